@@ -85,6 +85,6 @@ def test_a_cluster_fails_over():
 
 
 def test_the_manual_and_its_examples_are_installed():
-    assert command("docs", "resume").startswith("# Checked resume")
+    assert command("docs", "devices").startswith("# Write a device")
     assert "plugins" in yaml.safe_load(command("docs", "secure.yaml"))
     assert "[Service]" in command("docs", "amqtt-durable.service")

@@ -7,6 +7,7 @@ import sys
 import threading
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
+from pathlib import Path
 
 import paho.mqtt.client as mqtt
 import pytest
@@ -21,8 +22,9 @@ from broker_ext.client import (
     Refused,
     ResumeError,
 )
+from tests.broker_ext.access.deployment import printed
 from tests.broker_ext.cli.processes import run
-from tests.broker_ext.cli.test_manual import PATIENCE_S, blocks, wait_until
+from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -84,8 +86,9 @@ def take(follower, count):
 
 @contextmanager
 def program(broker, name):
-    """Run the page's program with this file name, until it is killed at the end of the block."""
-    (text,) = [text for text in blocks("resume", "python") if text.startswith(f"# {name}\n")]
+    """Run an example or a program of the manual, until it is killed at the end of the block."""
+    example = Path(__file__).with_name("examples") / name
+    text = example.read_text() if example.exists() else printed("receiving", name)
     arguments = [sys.executable, "-c", text.replace("1883", str(broker.port))]
     with subprocess.Popen(
         arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

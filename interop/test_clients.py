@@ -1,4 +1,4 @@
-"""What ``broker_ext/docs/clients.md`` says of client libraries, seen over a socket.
+"""What ``broker_ext/docs/devices.md`` says of client libraries, seen over a socket.
 
 The broker is a script, but for the one case that is about ours. A library is skipped where another
 release is installed than the page names.
@@ -39,7 +39,7 @@ from broker_ext.wire import (
 from broker_ext.wire.properties import Property
 from tests.broker_ext.mqtt import running
 
-PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "clients.md").read_text()
+PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "devices.md").read_text()
 HOST: Final = "127.0.0.1"
 PATIENCE_S: Final = 20.0
 AGAIN_S: Final = 0.05
@@ -49,7 +49,7 @@ P = TypeVar("P")
 
 def library(name: str) -> pytest.MarkDecorator:
     """Skip the test if the page does not name the installed release."""
-    heading = next(line for line in PAGE.splitlines() if line.startswith(f"## {name} "))
+    heading = next(line for line in PAGE.splitlines() if line.startswith(f"### {name} "))
     installed = version(name)
     return pytest.mark.skipif(installed not in heading, reason=f"{name} {installed} is not there")
 

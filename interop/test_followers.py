@@ -29,7 +29,7 @@ from interop.test_checked_resume import (
 )
 from tests.broker_ext.access.deployment import Authority, client_context
 from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_manual import PATIENCE_S, blocks, wait_until
+from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -280,7 +280,7 @@ def test_a_device_with_aiomqtt_learns_what_became_of_its_session(tmp_path):
 
 @contextmanager
 def node_program(broker, name):
-    (text,) = blocks("resume", "js")
+    text = (Path(__file__).with_name("examples") / name).read_text()
     Path(name).write_text(text.replace("1883", str(broker.port)))
     with subprocess.Popen(
         ["node", name], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

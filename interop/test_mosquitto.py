@@ -31,7 +31,8 @@ pytestmark = needs_mosquitto = pytest.mark.skipif(
 
 def printed(heading: str, language: str, ours: int, theirs: int) -> str:
     """The block of a section, with the ports of this test."""
-    text = (PAGES / "bridges.md").read_text().partition(f"## {heading}")[2].partition("\n## ")[0]
+    pages = (PAGES / "bridges.md").read_text() + (PAGES / "mosquitto.md").read_text()
+    text = pages.partition(f"## {heading}")[2].partition("\n## ")[0]
     (block,) = re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.DOTALL | re.MULTILINE)
     ports = {"1884": str(ours), "1883": str(theirs)}
     return re.sub(r"188[34]", lambda found: ports[found[0]], textwrap.dedent(block))

@@ -75,8 +75,9 @@ def server(tmp_path, monkeypatch):
     program("openssl")
     monkeypatch.chdir(tmp_path)
     server = Server()
-    sh(printed("security", "a CA and two certificates, for a first try (OpenSSL 3)"))
-    for name in ("broker.yaml", "acl", "send_command.py"):
+    sh(printed("tls", "a CA and two certificates, for a first try (OpenSSL 3)"))
+    sh("amqtt-durable docs fleet.acl > acl")
+    for name in ("broker.yaml", "send_command.py"):
         Path(name).write_text(server.block(name))
     sh(server.block("Install the configuration"))
     unit = server.localized((INTEROP / "deploy" / "amqtt-durable.service").read_text())
@@ -106,6 +107,14 @@ def test_commands_and_replies_pass(server):
         assert device.process.stdout.readline() == b"subscribed\n"
         sent = commander.send("dev-2", "open", response_topic="replies/dev-2")
         assert commander.reply(sent, timeout=PATIENCE_S) == b"done: open"
+
+
+def test_the_backend_needs_one_of_its_client_ids(server):
+    program("mosquitto_sub")
+    login = f"-u backend -P '{password('backend')}'"
+    subscribe = f"mosquitto_sub -h 127.0.0.1 -p {server.port} {login} -t 'sensors/#' -E"
+    sh(f"! {subscribe}")
+    sh(f"{subscribe} -i follower-debug")
 
 
 def test_readings_wait_for_the_backend_and_devices_are_confined(server):

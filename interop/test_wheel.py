@@ -20,39 +20,51 @@ TUTORIAL = "interop/test_tutorial.py"
 
 RUN_BY = {
     "README": (6, [TUTORIAL, CLI]),
-    "backend": (
-        5,
+    "backup": (5, [CLI]),
+    "commands": (
+        4,
         [
             "interop/test_commander.py::test_the_programs_of_the_manual_are_as_printed",
-            "interop/test_fleet.py",
             "interop/test_web_commands.py::test_the_example_runs_as_the_manual_prints_it",
         ],
     ),
-    "bridges": (1, ["interop/test_mosquitto.py::test_a_device_moves_and_misses_nothing"]),
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL]),
-    "embedding": (3, [ACCESS]),
-    "history": (2, [CLI]),
-    "mosquitto": (2, ["interop/test_import_mosquitto.py::test_a_secured_fleet_moves_unchanged"]),
-    "mqtt5": (1, [CLI]),
-    "operating": (6, [CLI]),
-    "production": (3, ["interop/test_production.py"]),
-    "resume": (
-        5,
+    "devices": (
+        1,
         [
             f"{RESUME}::test_a_device_learns_what_became_of_its_session",
-            f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
             f"{FOLLOWERS}::test_a_device_with_aiomqtt_learns_what_became_of_its_session",
+        ],
+    ),
+    "embedding": (2, [ACCESS]),
+    "encryption": (2, [CLI]),
+    "logins": (3, [ACCESS]),
+    "metrics": (1, [CLI]),
+    "mosquitto": (
+        3,
+        [
+            "interop/test_import_mosquitto.py::test_a_secured_fleet_moves_unchanged",
+            "interop/test_mosquitto.py::test_a_device_moves_and_misses_nothing",
+        ],
+    ),
+    "mqtt": (1, [CLI]),
+    "production": (3, ["interop/test_production.py"]),
+    "receiving": (
+        4,
+        [
+            CLI,
+            "interop/test_fleet.py",
+            f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
             f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
         ],
     ),
-    "sealing": (2, [CLI]),
-    "security": (4, [ACCESS]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
-    "sinks": (1, [CLI]),
-    "site": (1, [CLI]),
+    "testing": (1, [ACCESS]),
+    "tls": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
     "tutorial": (11, [TUTORIAL]),
+    "webhooks": (1, [CLI]),
 }
 """For each page: how many blocks of sh, Python and JavaScript it has, and the tests that run them.
 

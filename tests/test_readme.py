@@ -112,7 +112,7 @@ def test_docs_lists_the_pages() -> None:
 
 
 def test_docs_prints_a_page() -> None:
-    assert CliRunner().invoke(app, ["docs", "clients"]).output == DOCS["clients.md"]
+    assert CliRunner().invoke(app, ["docs", "devices"]).output == DOCS["devices.md"]
 
 
 @pytest.mark.parametrize(
@@ -128,15 +128,36 @@ def test_docs_finds_a_page_by_its_earlier_or_its_usual_name(name, heading):
     assert heading in CliRunner().invoke(app, ["docs", name]).output
 
 
+EARLIER_PAGES: Final = """
+    backend bridges checklist clients cluster concepts configuration containers details durability
+    embedding events history limitations mosquitto mqtt5 operating performance platforms plugins
+    production receipts resume retention sealing security sessions shards sinks site troubleshooting
+    tutorial upgrading
+"""
+
+
+@pytest.mark.parametrize("name", EARLIER_PAGES.split())
+def test_docs_needs_no_search_for_a_page_of_an_earlier_release(name):
+    result = CliRunner().invoke(app, ["docs", name])
+    assert result.stdout in DOCS.values()
+    assert result.stderr == ""
+
+
+@pytest.mark.parametrize(("page", "example"), [("devices", "device.py"), ("acl", "fleet.acl")])
+def test_the_first_block_of_a_page_comes_from_its_example(page, example):
+    block = re.search(r"```\w+\n(.*?)```", DOCS[f"{page}.md"], re.DOTALL)[1]
+    assert block in (ROOT / "interop" / "examples" / example).read_text()
+
+
 def test_docs_names_the_pages_when_there_is_no_such_page() -> None:
     result = CliRunner().invoke(app, ["docs", "zeppelin("])
     assert result.exit_code == 1
-    assert "no page is named 'zeppelin(' or mentions it. The pages are tutorial, " in result.output
+    assert "no page is named 'zeppelin(' or mentions it. The pages are install, " in result.output
 
 
 @pytest.mark.parametrize(
     ("keyword", "page"),
-    [("jwt", "security"), ("RabbitMQ", "bridges"), ("poison message", "sessions")],
+    [("jwt", "logins"), ("RabbitMQ", "bridges"), ("poison message", "retention")],
 )
 def test_docs_finds_a_page_by_a_keyword(keyword, page):
     result = CliRunner().invoke(app, ["docs", keyword])

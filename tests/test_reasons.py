@@ -1,4 +1,4 @@
-"""The table of reason codes in the page ``mqtt5`` against the code: each that can be sent, and a
+"""The table of reason codes in the page ``mqtt`` against the code: each that can be sent, and a
 test that sees it on the wire, which has the code in its name."""
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from broker_ext.wire import valid_reason
 from broker_ext.wire.reasons import Reason, return_code
 
 ROOT: Final = Path(__file__).parent.parent
-PAGE: Final = (ROOT / "broker_ext" / "docs" / "mqtt5.md").read_text()
+PAGE: Final = (ROOT / "broker_ext" / "docs" / "mqtt.md").read_text()
 ROWS: Final = [
     (int(code, 16), packets)
     for code, packets in re.findall(r"^\| (0x[0-9A-F]{2}) \| ([^|]*) \|", PAGE, re.MULTILINE)

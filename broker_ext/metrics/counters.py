@@ -18,6 +18,15 @@ class DropReason(StrEnum):
 
     The value names the counter in ``Metrics``. The name, in lower case, is the ``reason`` label of
     the Prometheus metric.
+
+    A message counts once for each subscriber that misses it, with these exceptions:
+
+    - A message that is deleted from disk as expired, superseded or by retention counts once for all
+      subscribers together, unless ``receipts`` covers its topic.
+    - A range of damaged messages counts as a single drop, as does the unread backlog that an
+      UNSUBSCRIBE discards.
+    - A message of a deleted backlog that is superseded before its receipt counts for both reasons.
+    - For a very large lost backlog, the recorded size and the drop counter are estimates.
     """
 
     SLOW_CLIENT = "dropped_qos0"

@@ -21,12 +21,12 @@ RENAMED = {
     ROOT / "README.md": "index.md",
     ROOT / "CHANGELOG.md": "changelog.md",
     ROOT / "DESIGN.md": "design.md",
-    ROOT / "tests" / "README.md": "testing.md",
+    ROOT / "tests" / "README.md": "test-suite.md",
 }
 NAVIGATION = {
     **SECTIONS,
-    "Reference": ("commands", "python-api", *SECTIONS["Reference"]),
-    "Project": ("changelog", "design", "testing"),
+    "Reference": (*SECTIONS["Reference"], "command-line", "python-api"),
+    "Project": ("changelog", "design", "test-suite"),
 }
 
 _CODE_OR_LINK = re.compile(r"```.*?```|\]\((?P<path>[\w./-]+)(?=[#)])", re.DOTALL)
@@ -36,7 +36,7 @@ def write_pages(folder: Path) -> None:
     """Write all pages of the site, and every file that a page links, into an empty folder."""
     for source in (*RENAMED, *MANUAL.glob("*.md")):
         _add(source, folder)
-    (folder / "commands.md").write_text(commands_page(), encoding="utf-8")
+    (folder / "command-line.md").write_text(commands_page(), encoding="utf-8")
     (folder / "python-api.rst").write_text(python_api_page(), encoding="utf-8")
     with (folder / "index.md").open("a", encoding="utf-8") as index:
         index.writelines(_menu(caption, pages) for caption, pages in NAVIGATION.items())

@@ -20,7 +20,10 @@ PUBLIC_MODULES = {
 
 def commands_page() -> str:
     """Return the help of every command as Markdown."""
-    blocks = ["# Commands", "`amqtt-durable COMMAND --help` prints the same help in a terminal."]
+    blocks = [
+        "# Command line",
+        "`amqtt-durable COMMAND --help` prints the same help in a terminal.",
+    ]
     for name, command in sorted(get_command(app).commands.items()):
         blocks.extend(_command(name, command))
     return "\n\n".join(blocks) + "\n"

@@ -253,7 +253,7 @@ async def test_a_plugin_that_relied_on_the_anonymous_plugin_gets_advice(caplog):
 
 
 async def test_the_manuals_replacement_for_the_old_sections_keeps_their_rules():
-    config = yaml.safe_load(printed("embedding", "instead of auth and topic-check"))
+    config = yaml.safe_load(printed("amqtt", "instead of auth and topic-check"))
     async with started(config | {"listeners": {"default": TCP}}) as broker:
         assert await cell(broker, "default") == "---U-"
         alice = await broker.login(b"alice")

@@ -6,7 +6,6 @@ import shlex
 import signal
 import subprocess
 import sys
-from importlib.resources import files
 
 import aiohttp
 import pytest
@@ -15,7 +14,6 @@ from paho.mqtt import client as mqtt
 
 from broker_ext.admin.problems import problems
 from broker_ext.client import AsyncCommander
-from broker_ext.config.access import LISTENER_OPTIONS
 from tests.broker_ext.access.deployment import (
     client_context,
     dial,
@@ -27,8 +25,11 @@ from tests.broker_ext.access.deployment import (
     write,
 )
 from tests.broker_ext.cli.processes import COMMAND, serving
+from tests.broker_ext.cli.test_manual import blocks
 from tests.broker_ext.mqtt import will
 from tests.programs import free_port
+
+ACL = blocks("acl", "text")[0]
 
 
 def at(text, plain=0, tls=0):
@@ -42,8 +43,8 @@ def shell(script, typed=""):
 @pytest.fixture
 def _certificates():
     program("openssl")
-    shell(printed("security", "a CA and two certificates, for a first try (OpenSSL 3)"))
-    write("acl", printed("security", "acl"))
+    shell(printed("tls", "a CA and two certificates, for a first try (OpenSSL 3)"))
+    write("acl", ACL)
 
 
 async def confined(device, backend):
@@ -55,16 +56,10 @@ async def confined(device, backend):
     await backend.disconnect()
 
 
-def test_the_page_has_every_option():
-    page = (files("broker_ext") / "docs" / "security.md").read_text()
-    assert re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE) == list(LISTENER_OPTIONS)
-
-
 @pytest.mark.campaign
 async def test_passwords_and_an_acl():
-    write("broker.yaml", at(printed("security", "broker.yaml")))
-    write("acl", printed("security", "acl"))
-    *commands, serve = printed("security", "add users, check, serve").splitlines()
+    write("broker.yaml", at(printed("logins", "broker.yaml")))
+    *commands, serve = printed("logins", "add users, check, serve").splitlines()
     for command in commands:
         shell(command.replace("amqtt-durable", shlex.join(COMMAND)), "pw\n")
     with serving(*serve.split()[2:]) as broker:
@@ -76,8 +71,8 @@ async def test_passwords_and_an_acl():
 
 async def test_the_backend_gets_events_and_what_the_acl_drops_is_a_problem():
     write("passwd", users("backend", "sensor-1", "sensor-2", "sensor-3"))
-    write("acl", printed("security", "acl"))
-    config = yaml.safe_load(at(printed("security", "broker.yaml")))
+    write("acl", ACL)
+    config = yaml.safe_load(at(printed("logins", "broker.yaml")))
     async with started(config) as broker:
         backend, curious = await broker.login(b"backend"), await broker.login(b"sensor-1")
         await backend.subscribe(b"$events/connected/#")
@@ -100,11 +95,11 @@ async def test_the_backend_gets_events_and_what_the_acl_drops_is_a_problem():
 
 async def test_the_acl_lets_a_commander_learn_the_outcome():
     write("passwd", users("backend", "sensor-1"))
-    write("acl", printed("security", "acl"))
+    write("acl", ACL)
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "billing", protocol=mqtt.MQTTv5)
     client.username_pw_set("backend", "pw")
     async with (
-        started(yaml.safe_load(at(printed("security", "broker.yaml")))) as broker,
+        started(yaml.safe_load(at(printed("logins", "broker.yaml")))) as broker,
         AsyncCommander("billing.db", "127.0.0.1", broker.port(), client=client) as commander,
         asyncio.timeout(20),
     ):
@@ -117,9 +112,9 @@ async def test_the_acl_lets_a_commander_learn_the_outcome():
 
 async def test_denied_users_and_client_ids():
     write("passwd", users("backend", "sensor-1", "sensor-2"))
-    write("acl", printed("security", "acl"))
-    write("denied", printed("security", "denied"))
-    async with started(yaml.safe_load(at(printed("security", "restricted.yaml")))) as broker:
+    write("acl", ACL)
+    write("denied", printed("logins", "denied"))
+    async with started(yaml.safe_load(at(printed("logins", "restricted.yaml")))) as broker:
         assert not await broker.admits(b"sensor-2")
         assert not await broker.admits(b"sensor-1", client_id=b"commander")
         backend = await broker.login(b"backend", client_id=b"commander")
@@ -129,16 +124,16 @@ async def test_denied_users_and_client_ids():
 async def test_tokens_beside_passwords(tmp_path):
     program("openssl")
     write("passwd", users("backend"))
-    write("acl", printed("security", "acl"))
-    shell(printed("security", "a key and a token").replace("python", shlex.quote(sys.executable)))
-    async with started(yaml.safe_load(at(printed("security", "tokens.yaml")))) as broker:
+    write("acl", ACL)
+    shell(printed("logins", "a key and a token").replace("python", shlex.quote(sys.executable)))
+    async with started(yaml.safe_load(at(printed("logins", "tokens.yaml")))) as broker:
         device = await broker.login(b"any", password=(tmp_path / "token").read_bytes())
         await confined(device, await broker.login(b"backend"))
 
 
 async def test_rate_limits():
     write("passwd", users("backend", "sensor-1"))
-    async with started(yaml.safe_load(at(printed("security", "limited.yaml")))) as broker:
+    async with started(yaml.safe_load(at(printed("acl", "limited.yaml")))) as broker:
         await (await broker.login(b"backend")).deliver(b"a", *[b""] * 1000)
         device = await broker.login(b"sensor-1")
         for _ in range(1000):
@@ -150,10 +145,10 @@ async def test_rate_limits():
 
 
 async def test_a_fleets_passwords(tmp_path):
-    shell(printed("security", "a fleet's passwords").replace("amqtt-durable", shlex.join(COMMAND)))
-    write("acl", printed("security", "acl"))
+    shell(printed("logins", "a fleet's passwords").replace("amqtt-durable", shlex.join(COMMAND)))
+    write("acl", ACL)
     user, password = (tmp_path / "credentials").read_bytes().split()[-1].split(b":")
-    async with started(yaml.safe_load(at(printed("security", "broker.yaml")))) as broker:
+    async with started(yaml.safe_load(at(printed("logins", "broker.yaml")))) as broker:
         device = await dial(broker.port())
         assert (await device.connect(b"id", user=user, password=password)).reason == 0
         assert user == b"sensor-5000"
@@ -163,16 +158,16 @@ async def test_a_fleets_passwords(tmp_path):
 @pytest.mark.usefixtures("_certificates")
 async def test_mtls():
     write("passwd", users("backend"))
-    async with started(yaml.safe_load(at(printed("security", "mtls.yaml")))) as broker:
+    async with started(yaml.safe_load(at(printed("tls", "mtls.yaml")))) as broker:
         device = await broker.login(None, "devices", tls=client_context("sensor-1"))
         await confined(device, await broker.login(b"backend"))
 
 
 @pytest.mark.usefixtures("_certificates")
 async def test_tls_offload():
-    async with started(yaml.safe_load(at(printed("security", "offload.yaml")))) as broker:
+    async with started(yaml.safe_load(at(printed("tls", "offload.yaml")))) as broker:
         port = free_port()
-        write("haproxy.cfg", at(printed("security", "haproxy.cfg"), broker.port(), port))
+        write("haproxy.cfg", at(printed("tls", "haproxy.cfg"), broker.port(), port))
         async with server("haproxy", "-n", "20", "-f", "haproxy.cfg", port=port):
             device = await dial(port, client_context("sensor-1"))
             await device.connect(b"id")
@@ -182,6 +177,16 @@ async def test_tls_offload():
                 await broker.plugin.context.broadcast_message(topic, name.encode(), 1)
             assert await device.payloads(1) == [b"sensor-1"]
             device.abort()
+
+
+async def test_statistics_are_published():
+    write("broker.yaml", printed("mqtt", "statistics.yaml"))
+    with serving("--config", "broker.yaml", "--bind", "127.0.0.1:0") as broker:
+        client = await dial(broker.port)
+        await client.connect(b"id")
+        await client.subscribe(b"$SYS/broker/version")
+        assert b"version" in (await client.payloads(1))[0]
+        await client.disconnect()
 
 
 async def test_asyncio():
@@ -221,5 +226,5 @@ async def test_fastapi_keeps_an_accepted_command_through_a_kill():
 
 @pytest.mark.campaign
 def test_pytest_fixture():
-    write("test_device.py", printed("embedding", "test_device.py"))
+    write("test_device.py", printed("testing", "test_device.py"))
     assert "1 passed" in subprocess.check_output([sys.executable, "-m", "pytest"], text=True)

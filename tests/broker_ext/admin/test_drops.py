@@ -17,6 +17,6 @@ def test_each_reason_is_counted_and_only_through_drop():
 
 
 def test_the_manual_lists_each_reason_and_event():
-    page = (PACKAGE / "docs" / "operating.md").read_text("utf-8")
+    page = "".join((PACKAGE / "docs" / name).read_text() for name in ("metrics.md", "events.md"))
     names = [*LEVELS, *(reason.name.lower() for reason in DropReason)]
     assert [name for name in names if f"`{name}`" not in page] == []

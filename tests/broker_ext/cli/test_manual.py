@@ -66,7 +66,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def test_commands_of_an_operator() -> None:
-    backup, *stopped = blocks("operating", "sh")
+    backup, *stopped = blocks("backup", "sh")
     assert len(stopped) == 4
     with serving(*ANYWHERE):
         sh(backup)
@@ -75,7 +75,7 @@ def test_commands_of_an_operator() -> None:
 
 
 def test_commands_for_keys() -> None:
-    make, change = blocks("sealing", "sh")
+    make, change = blocks("encryption", "sh")
     sh(make)
     with serving(*ANYWHERE, "--key-file", "broker.keys"):
         sh(change)
@@ -92,7 +92,7 @@ def test_readme_serves_the_configuration_that_it_prints(folder: Path) -> None:
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl here")
 def test_calls_of_the_admin_api() -> None:
-    (text,) = blocks("site", "sh")
+    (text,) = blocks("metrics", "sh")
     Path("passwd").touch()
     options = {"broker_ext.DurableSessionPlugin": {"access": {"password_file": "passwd"}}}
     Path("broker.yaml").write_text(yaml.safe_dump({"plugins": options}))
@@ -103,7 +103,7 @@ def test_calls_of_the_admin_api() -> None:
 
 
 def test_a_receiver_knows_who_sent_a_webhook() -> None:
-    is_genuine = made_by("sinks", "is_genuine")
+    is_genuine = made_by("webhooks", "is_genuine")
     secret, now_s = b"a secret of 24 bytes ...", int(time.time())
     headers = {"webhook-id": "1", "webhook-timestamp": str(now_s)}
     headers["webhook-signature"] = sign([b"another one", secret], "1", now_s, b"{}")
@@ -113,7 +113,7 @@ def test_a_receiver_knows_who_sent_a_webhook() -> None:
 
 
 async def test_an_authentication_method() -> None:
-    method = made_by("mqtt5", "Token")
+    method = made_by("mqtt", "Token")
     exchange = method.authentication_exchange(None, client_id="dev")
     assert await exchange.proceed(None) == Challenge(b"your token?")
     assert await exchange.proceed(b"open sesame") == Accepted(b"alice")
@@ -129,12 +129,11 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 def test_programs_that_follow_the_history(folder: Path) -> None:
     for module, program in (("dashboard", "Dashboard"), ("mail", "Mail")):
-        text = next(text for text in blocks("history", "python") if f"class {program}(" in text)
+        text = next(text for text in blocks("receiving", "python") if f"class {program}(" in text)
         (folder / f"{module}.py").write_text(text)
-    (folder / "resets.py").write_text(blocks("operating", "python")[0])
-    plugins = yaml.safe_load(blocks("resume", "yaml")[0])["plugins"]
+    plugins = yaml.safe_load(blocks("receiving", "yaml")[0])["plugins"]
     plugins["broker_ext.DurableSessionPlugin"]["data"] = "data"
-    plugins |= {"dashboard.Dashboard": {}, "mail.Mail": {}, "resets.Resets": {}}
+    plugins |= {"dashboard.Dashboard": {}, "mail.Mail": {}}
     plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
     with BrokerProcess(folder, plugins) as broker:
         broker.start()

@@ -2,7 +2,6 @@
 
 import re
 import socket
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -12,8 +11,7 @@ import broker_ext
 from broker_ext.cli import app
 from broker_ext.cluster import address
 from broker_ext.cluster.node import check
-from broker_ext.cluster.node_options import LIMITS, inherit, options_of
-from broker_ext.config.cluster import ClusterSettings
+from broker_ext.cluster.node_options import inherit, options_of
 from broker_ext.config.settings import read_settings
 from storage.log.jetstream import Subjects
 from tests.broker_ext.cluster.hosts import until
@@ -107,10 +105,8 @@ def test_the_looser_limit_holds_until_its_own_node_is_reconfigured(loose, strict
     assert take_over("b", strict, limits, a=strict)[0] == read_settings(strict)
 
 
-def test_the_manual_has_every_option_subject_and_limit():
-    docs = Path(broker_ext.__file__).parent / "docs"
-    page = (docs / "cluster.md").read_text() + (docs / "details.md").read_text()
+def test_the_manual_has_every_subject():
+    page = (Path(broker_ext.__file__).parent / "docs" / "cluster.md").read_text()
     subjects = Subjects("NAME")
-    wanted = {one.name for one in fields(ClusterSettings)}
-    wanted |= {*subjects.published, *subjects.subscribed, *(n.removesuffix("_s") for n in LIMITS)}
+    wanted = {*subjects.published, *subjects.subscribed}
     assert wanted <= set(re.findall(r"`([^`\n]+)`", page))

@@ -17,30 +17,40 @@ RETRY_S = 2
 
 DEAD_LETTER = cite("dead letter of a bridge", "bridges", "becomes a dead letter")
 LOST_SESSION = cite(
-    "lost remote session", "bridges", "QoS 2 messages in flight may be lost or delivered twice"
+    "lost remote session", "guarantees", "QoS 2 messages in flight may be lost or delivered twice"
 )
 CLEAN_START = cite(
-    "clean start", "bridges", "the remote broker queues nothing, and QoS 2 is at least once"
+    "clean start", "options", "the remote broker queues nothing, and QoS 2 is at least once"
 )
 RENAMED = cite("renamed bridge", "bridges", "If you remove or rename a bridge")
-LOST_CONNACK = cite("lost CONNACK", "bridges", "With other brokers that loss is not recorded.")
+LOST_CONNACK = cite("lost CONNACK", "guarantees", "With other brokers that loss is not recorded.")
 FIRST_CONNECTION = cite(
     "before the first connection", "bridges", "only when the bridge next connects"
 )
-PATTERN_QOS = cite("QoS of a pattern", "bridges", "The highest QoS with which a message crosses.")
+PATTERN_QOS = cite("QoS of a pattern", "options", "The highest QoS with which a message crosses.")
 OVERTAKEN = cite("overtaken", "bridges", "later messages may overtake the failing message")
-OWN_FILTERS = cite("wider filter refused", "bridges", "subscribes to each pattern separately")
-ONE_FAILURE = cite("topic of a culprit", "bridges", "one failure is enough")
-NO_SESSION_PRESENT = cite("MQTT 3.1", "bridges", "MQTT 3.1 has no Session Present flag")
+OWN_FILTERS = cite(
+    "wider filter refused", "broker_ext/bridges/README.md", "subscribes to each pattern separately"
+)
+ONE_FAILURE = cite("topic of a culprit", "broker_ext/bridges/README.md", "one failure is enough")
+NO_SESSION_PRESENT = cite("MQTT 3.1", "guarantees", "MQTT 3.1 has no Session Present flag")
 NOT_DELETED = cite("missed deletion", "bridges", "deleted only by a message that deletes it")
 NOT_SENT_BACK = cite("not sent back", "bridges", "from the remote broker is never sent back")
 SENT_AGAIN = cite("values sent again", "bridges", "the bridge sends its own values again")
 NO_DOWNLOAD = cite("no download", "bridges", "keeps its old value until the topic changes again")
-DELETED_AT_ONCE = cite("set and deleted", "bridges", "the value may remain on one side only")
+DELETED_AT_ONCE = cite(
+    "set and deleted", "broker_ext/bridges/README.md", "the value may remain on one side only"
+)
 OLD_STORE = cite("restored values", "bridges", "A restore can bring old values back")
-LEFT_OVER = cite("left over", "bridges", "a value may be delivered twice")
-NEXT_DOWNLOAD = cite("next download", "bridges", "that download also delivers the values again")
-UNSTORED = cite("value that was not stored", "bridges", "a QoS 0 value only on the remote broker")
+LEFT_OVER = cite("left over", "broker_ext/bridges/README.md", "a value may be delivered twice")
+NEXT_DOWNLOAD = cite(
+    "next download", "broker_ext/bridges/README.md", "that download also delivers the values again"
+)
+UNSTORED = cite(
+    "value that was not stored",
+    "broker_ext/bridges/README.md",
+    "a QoS 0 value only on the remote broker",
+)
 
 
 def _is_outbound(message):

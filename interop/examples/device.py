@@ -1,0 +1,26 @@
+"""A device that asks for its full state when its session may have missed messages."""
+
+import paho.mqtt.client as mqtt
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+
+from broker_ext.client import session_status
+
+
+def on_connect(client, _userdata, flags, reason, properties):
+    if reason.is_failure:
+        return
+    status = session_status(flags, properties)
+    print("session:", status, flush=True)
+    client.subscribe("devices/7/cmd", qos=1)
+    if not status.is_complete:
+        client.publish("devices/7/resync", qos=1)  # ask the backend for the full state
+
+
+client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "device-7", protocol=mqtt.MQTTv5)
+client.on_connect = on_connect
+client.on_message = lambda _client, _userdata, message: print(message.payload.decode(), flush=True)
+session = Properties(PacketTypes.CONNECT)
+session.SessionExpiryInterval = 30 * 86_400
+client.connect("127.0.0.1", 1883, clean_start=False, properties=session)
+client.loop_forever()

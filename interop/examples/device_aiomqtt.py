@@ -1,0 +1,31 @@
+"""The same device as device.py, with aiomqtt. Needs `pip install 'aiomqtt>=2.5,<3'`."""
+
+import asyncio
+
+import aiomqtt
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+
+from broker_ext.client.aiomqtt import AiomqttClient
+
+
+async def main():
+    session = Properties(PacketTypes.CONNECT)
+    session.SessionExpiryInterval = 30 * 86_400
+    async with AiomqttClient(
+        "127.0.0.1",
+        1883,
+        identifier="device-7",
+        protocol=aiomqtt.ProtocolVersion.V5,
+        clean_start=False,
+        properties=session,
+    ) as client:
+        print("session:", client.session_status, flush=True)
+        await client.subscribe("devices/7/cmd", qos=1)
+        if not client.session_status.is_complete:
+            await client.publish("devices/7/resync", qos=1)
+        async for message in client.messages:
+            print(message.payload.decode(), flush=True)
+
+
+asyncio.run(main())
