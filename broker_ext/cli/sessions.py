@@ -164,6 +164,7 @@ def forget(
             help="Delete sessions that have been offline for longer than this, such as 90d or 12h.",
         ),
     ] = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Delete sessions with their backlogs.
 
@@ -175,7 +176,7 @@ def forget(
     which: dict[str, Any] = {"client_id": client_id}
     if client_id is None:
         which = {"user": user, "older_than_ms": older_than or 0}
-    _change_all(partial(target.ask, "forget", **which), "forgotten", "deleted")
+    _change_all(partial(target.ask, "forget", **which), "forgotten", "deleted", as_json=as_json)
 
 
 @app.command()
@@ -195,6 +196,7 @@ def assign(
         ),
     ] = None,
     all_sessions: Annotated[bool, typer.Option("--all", help="Assign all sessions.")] = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Transfer persistent sessions to another user.
 
@@ -211,16 +213,20 @@ def assign(
         from_user=from_user,
         all_sessions=all_sessions,
     )
-    _change_all(ask, "assigned", f"assigned to {readable(to) or 'the anonymous user'}")
+    done = f"assigned to {readable(to) or 'the anonymous user'}"
+    _change_all(ask, "assigned", done, as_json=as_json)
 
 
-def _change_all(ask: Callable[..., dict[str, Any]], key: str, done: str) -> None:
+def _change_all(ask: Callable[..., dict[str, Any]], key: str, done: str, *, as_json: bool) -> None:
     """Repeat an operation to its last page, and print the sum of ``key``."""
     page = ask()
     changed = page[key]
     while page["next"] is not None:
         page = ask(after=page["next"])
         changed += page[key]
-    typer.echo(f"{changed} session{'' if changed == 1 else 's'} {done}")
+    if as_json:
+        print_json({key: changed})
+    else:
+        typer.echo(f"{changed} session{'' if changed == 1 else 's'} {done}")
     if not changed:
         raise typer.Exit(1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from pathlib import Path
 
@@ -21,7 +22,8 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
             Device(port, name).up().subscribe("t").down()
         gone = run("forget", "a", *data)
         assert (gone.code, gone.out) == (0, "1 session deleted\n"), gone
-        assert run("forget", "a", *data).code == 1
+        gone = run("forget", "a", "--json", *data)
+        assert (gone.code, json.loads(gone.out)) == (1, {"forgotten": 0})
         assert Device(port, "a").up().present is False
         watcher = Device(port, "watcher").up().subscribe("gone")
         dying = Device(port, "b")
@@ -31,8 +33,10 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
         broker.signal(signal.SIGKILL)
     for device in (watcher, dying):
         device.cut_off()
-    gone = run("forget", "b", *data)
-    assert (gone.code, gone.out) == (0, "1 session deleted\n"), gone
+    gone = run("forget", "b", "--json", *data)
+    assert (gone.code, json.loads(gone.out)) == (0, {"forgotten": 1}), gone
+    assigned = run("assign", "nobody", "--to", "ann", "--json", *data)
+    assert (assigned.code, json.loads(assigned.out)) == (1, {"assigned": 0}), assigned
     with serving(*serve) as broker:
         port = broker.address[1]
         assert Device(port, "b").up().present is False, "at once, before wills are recovered"
