@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
@@ -26,6 +27,7 @@ from broker_ext.metrics.problems import Unacknowledged
 from broker_ext.metrics.shards import ShardView
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.limits import Retention
+from broker_ext.retention.session_expiry import ExpiryOption
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Rules
@@ -194,6 +196,7 @@ class Broker:
             announcer.reports,
             router.publishers,
         )
+        self._expiry_option = ExpiryOption(self.committer, settings.session_expiry_interval_s)
         self.retention = Retention(consumers, settings, losses, self.metrics, self.bytes_max)
         if self.shard is not None:
             self.shard.attach(self)
@@ -236,6 +239,8 @@ class Broker:
 
     async def load(self) -> None:
         """Read what has to be in memory, such as retained messages, and start the timers."""
+        with suppress(StoreError):  # the committer logs the error, and `_expire` tries again
+            await self._expiry_option.apply()
         if self.shard is not None:
             await self.shard.load()
         await self.losses.load(self.committer, self.history.generation, self.opened.states)
@@ -378,6 +383,7 @@ class Broker:
             return
         while not self.committer.full and self.retained.expire():
             await self.committer.drain()
+        await self._expiry_option.apply()
         while True:
             why = Cause("expired", 0, "expired", self.clock.now_ms())
             gone = await self.committer.delete(Expire(why.at_ms, EXPIRE_MAX, why))

@@ -285,7 +285,6 @@ async def _stored(
     """
     consumer = snapshot.consumer
     owner = broker.registry.owners.get(consumer.client_id)
-    expires = owner is None and consumer.expiry_s is not None
     near = ahead.near_limit.get(consumer.client_id)
     owed = await broker.store.backlog(consumer.client_id, broker.clock.now_ms())
     in_flight = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
@@ -305,7 +304,7 @@ async def _stored(
         "waits": owed.messages,
         "oldest_ms": await broker.store.stored_ms(owed.oldest) if owed.oldest else 0,
         "holds": owed.bytes,
-        "expires_ms": consumer.detached_ms + 1000 * (consumer.expiry_s or 0) if expires else 0,
+        "expires_ms": (consumer.deadline_ms or 0) if owner is None else 0,
         "loses_ms": ahead.deadlines.get(consumer.client_id, 0),
         "near_limit": "" if near is None else near.limit,
         "now": await _outlook(broker, snapshot),

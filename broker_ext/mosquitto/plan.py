@@ -111,6 +111,7 @@ class PlannedSession:
     user: the owner of the session, UNCLAIMED = the first user to connect.
     expiry_s: the Session Expiry Interval, None = the session never expires.
     detached_ms: when the client went offline.
+    version: the MQTT protocol level. Only an interval of its own reveals an MQTT 5 client.
     next_packet_id: the packet id of the next new delivery.
     subscriptions: the subscriptions, by topic filter.
     inbound: the packet ids of the client's QoS 2 messages that await their PUBREL.
@@ -125,6 +126,7 @@ class PlannedSession:
     next_packet_id: int
     subscriptions: dict[bytes, Subscription] = field(default_factory=dict)
     inbound: set[int] = field(default_factory=set)
+    version: int = 4
     cursor: int = 0
     login: bytes = b""
 
@@ -233,6 +235,7 @@ class Plan:
             user=client.user if client.user and is_proven else UNCLAIMED,
             expiry_s=None if expiry_s == NEVER else expiry_s,
             detached_ms=detached_ms,
+            version=5 if client.expiry_s < self._expiry_s else 4,
             next_packet_id=client.last_packet_id % PACKET_IDS + 1,
         )
 

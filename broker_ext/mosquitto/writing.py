@@ -135,6 +135,7 @@ class _Writer:
                 one.user,
                 now_ms,
                 expiry_s=one.expiry_s,
+                version=one.version,
                 login=one.login,
             )
             for one in sessions

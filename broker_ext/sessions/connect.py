@@ -494,6 +494,7 @@ class Registry:
                 request.incarnation,
                 request.user,
                 expiry_s=request.expiry_s,
+                asked_expiry_s=_asked_expiry_s(request),
                 version=request.connection.version,
                 login=request.login,
                 why=why,
@@ -557,6 +558,15 @@ def _about(request: ConnectRequest, opened: _PendingSession) -> dict[str, object
         "version": request.connection.version,
         "session": "resumed" if opened.present else made,
     }
+
+
+def _asked_expiry_s(request: ConnectRequest) -> int:
+    """Return the Session Expiry Interval of a CONNECT that is granted less, and otherwise 0."""
+    properties = request.packet.properties
+    if properties is None or request.expiry_s is None:
+        return 0
+    asked_s: int = properties.get(Property.SESSION_EXPIRY_INTERVAL, 0)
+    return asked_s if asked_s > request.expiry_s else 0
 
 
 def _is_gone(connection: Peer) -> bool:

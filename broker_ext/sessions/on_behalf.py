@@ -82,7 +82,12 @@ async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant)
     owner = client_id, incarnation, user
     login = stored.consumer.login if stored is not None else b""
     acquired = await acquire(
-        registry.router, *owner, login=login, expiry_s=expiry_s, version=version
+        registry.router,
+        *owner,
+        login=login,
+        expiry_s=expiry_s,
+        asked_expiry_s=stored.consumer.asked_expiry_s if stored is not None else 0,
+        version=version,
     )
     assert acquired.snapshot is not None
     if not acquired.existed:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from storage.api.entry import Entry
+from storage.api.expiry import ChangeExpiry
 from storage.api.notices import Notice
 from storage.api.outbox import DeadLetter, Enqueue, OutboxOp
 from storage.api.outcome import Operation
@@ -48,6 +49,7 @@ class Acquire(Operation["Acquired"]):
     create: make a record if there is none.
     why: the cause of a deletion by ``clean``, see Discard. A deletion by expiry has the kind
         "expired" instead.
+    asked_expiry_s: see ``Consumer``.
 
     Outcome: Acquired; or NotOwner unless ``may_own``, and then nothing changes.
     """
@@ -63,6 +65,7 @@ class Acquire(Operation["Acquired"]):
     version: int = 4
     login: bytes = b""
     why: Cause | None = None
+    asked_expiry_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +232,8 @@ class Detach(Operation[None]):
     """The last save of an owner: it leaves at ``now_ms``, and the expiry of the record starts. Also
     a checkpoint.
 
-    expiry_s: a new expiry (MQTT 5 DISCONNECT), UNCHANGED = that of the record.
+    expiry_s: a new expiry (MQTT 5 DISCONNECT), UNCHANGED = that of the record. Another value than
+        the record's is the client's own interval, and clears ``Consumer.asked_expiry_s``.
     qos0_after: of the record, None = unchanged.
     cursor: None = unchanged.
     Outcome: None or Fenced. The incarnation stays on the record, but its owner writes nothing more.
@@ -535,6 +539,7 @@ Op: TypeAlias = (
     | DropState
     | EndStale
     | CloseBacklog
+    | ChangeExpiry
 )
 
 Outcome: TypeAlias = object

@@ -258,6 +258,8 @@ class Consumer:
     login: the unverified user name in the last CONNECT of an anonymous client.
     notice: what CONNACK has to report to the client.
     dropped: set only in a consumer of the kind DROPPED, which holds the backlog's position.
+    asked_expiry_s: the interval that an MQTT 5 client asked for, if it was granted less. Else 0.
+    expiry_from_ms: ``expiry_s`` does not count before this time (``storage.api.expiry``).
     """
 
     id: int
@@ -277,6 +279,20 @@ class Consumer:
     login: bytes = b""
     notice: Notice = NO_NOTICE
     dropped: DroppedBacklog | None = None
+    asked_expiry_s: int = 0
+    expiry_from_ms: int = 0
+
+    @property
+    def deadline_ms(self) -> int | None:
+        """When the consumer expires; None while it is online, or if it never expires."""
+        return expiry_deadline_ms(self.detached_ms, self.expiry_from_ms, self.expiry_s)
+
+
+def expiry_deadline_ms(detached_ms: int, expiry_from_ms: int, expiry_s: int | None) -> int | None:
+    """Return the ``Consumer.deadline_ms`` of a record with these fields."""
+    if detached_ms == 0 or expiry_s is None:
+        return None
+    return max(detached_ms, expiry_from_ms) + expiry_s * 1000
 
 
 def may_own(owner: bytes, login: bytes, user: bytes) -> bool:

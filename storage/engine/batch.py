@@ -14,6 +14,7 @@ from typing import Final
 from storage import api
 from storage.api import Batch, Entry, Opened, Outcome, Will, WillHeader, outbox
 from storage.api.errors import RecordDamaged, StoreRefusal
+from storage.api.expiry import ChangeExpiry
 from storage.engine import consumers, losses, states, succession
 from storage.engine.compaction import prune
 from storage.engine.history import WriterState
@@ -98,6 +99,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.CloseBacklog: consumers.close_backlog,
     api.Discard: consumers.discard,
     api.Expire: consumers.expire,
+    ChangeExpiry: consumers.change_expiry,
     api.Retain: _retain,
     api.StoreWill: _store_will,
     api.DelayWill: _delay_will,
@@ -138,6 +140,7 @@ _FREEING: Final = (
     api.Erase,
     api.DropQos0,
     api.Detach,
+    ChangeExpiry,
     api.CloseBacklog,
     outbox.Drop,
     outbox.Purge,

@@ -47,6 +47,7 @@ from storage.api import (
 )
 from storage.api.errors import ClaimNotHeld, Fenced, NotOwner, RecordDamaged, StoreRefusal
 from storage.api.expired_notices import EXPIRED_NOTICES, expired_notice_key
+from storage.api.expiry import APPLIED_EXPIRY, ChangeExpiry, changed_expiry
 from storage.engine import index, losses, reports, states
 from storage.engine.activity import bring_online, go_back, note_dropped, take_offline, wake
 from storage.engine.backlogs import BATCH_EFFORT, OPERATION_EFFORT, Tally, Turn, backlog_owner_of
@@ -168,6 +169,7 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
     record.incarnation = op.incarnation
     record.version = op.version
     record.detached_ms, record.expiry_s = 0, op.expiry_s
+    record.asked_expiry_s = op.asked_expiry_s
     if is_online or record.id in history.with_claims:
         progress = progress_of(txn, history.journal, record)
     else:
@@ -445,8 +447,8 @@ def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
     record.detached_ms = op.now_ms
     if op.qos0_after is not None:
         record.qos0_after = op.qos0_after
-    if op.expiry_s != UNCHANGED:
-        record.expiry_s = op.expiry_s
+    if op.expiry_s not in (UNCHANGED, record.expiry_s):
+        record.expiry_s, record.asked_expiry_s = op.expiry_s, 0
     replace_rows(txn, before, presence_rows(record))
     _put(txn, record)
 
@@ -503,6 +505,21 @@ def discard(txn: WriteTxn, history: WriterState, op: Discard) -> LostBacklog | N
     if op.reset_ms:
         _leave_notice(txn, history, record, _notice(op.why, lost), op.reset_ms)
     return lost
+
+
+def change_expiry(txn: WriteTxn, _: WriterState, op: ChangeExpiry) -> int:
+    rows = txn.scan(Space.CONSUMER, U64.pack(op.after + 1))
+    packed_ids = [packed_id for packed_id, _ in islice(rows, op.limit)]
+    for record in records(txn, packed_ids):
+        if new := changed_expiry(record.consumer, op, has_subscriptions=record.subscriptions > 0):
+            before = indexes(record)
+            record.expiry_s, record.expiry_from_ms = new
+            _save(txn, record, before)
+    if len(packed_ids) < op.limit:
+        states.put(txn, APPLIED_EXPIRY.put(op.option_s))
+        return 0
+    states.drop(txn, APPLIED_EXPIRY.prefix)  # after a crash, the option may be changed back
+    return int.from_bytes(packed_ids[-1], "big")
 
 
 def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ...]:

@@ -101,6 +101,7 @@ NUMBERED: Final = (
     "PassQos0",
     "CloseBacklog",
     "MoveCursors",
+    "ChangeExpiry",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)

@@ -4,7 +4,7 @@
                   16s incarnation, u64 cursor, u64 next_claim, u64 next_copy, u16 next_packet_id,
                   u64 detached_ms, u64 created_ms, u8 version, u64 qos0_after, u32 subscriptions,
                   user, login, extras, client id
-                  The extras are [notice, dropped backlog] in MessagePack, or nothing without both.
+                  The extras are ``_Extras`` in MessagePack, or nothing if all have their defaults.
     CLAIM         u64 member; for each delivery u64 offset, u16 packet id, u8 qos, u8 state,
                   u8 attempts
     SUBSCRIPTION  u8 qos, u8 options, u32 identifier, u64 from_offset, u64 behind (NONE = no
@@ -25,7 +25,7 @@ from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
 from struct import Struct
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -41,6 +41,7 @@ from storage.api import (
     RetainedDue,
     Subscription,
     Will,
+    expiry_deadline_ms,
 )
 from storage.api.errors import RecordDamaged
 from storage.rows.blocks import Damage, decode_message, encode_message
@@ -59,8 +60,19 @@ _MEMBER: Final = Struct(">Q")
 _DELIVERY: Final = Struct(">QHBBB")
 _SUBSCRIPTION: Final = Struct(">BBIQQQQQQQH")
 _WILL: Final = Struct(">IQQHH")
-_NO_EXTRAS: Final = NO_NOTICE, None
-_decode_extras: Final = msgspec.msgpack.Decoder(tuple[Notice, DroppedBacklog | None]).decode
+
+
+class _Extras(NamedTuple):
+    """The fields that few consumers have. Format 16 has only the first two."""
+
+    notice: Notice = NO_NOTICE
+    dropped: DroppedBacklog | None = None
+    asked_expiry_s: int = 0
+    expiry_from_ms: int = 0
+
+
+_NO_EXTRAS: Final = _Extras()
+_decode_extras: Final = msgspec.msgpack.Decoder(_Extras).decode
 
 
 def _opened(
@@ -100,6 +112,8 @@ class ConsumerRow:
     login: bytes = b""
     notice: Notice = NO_NOTICE
     dropped: DroppedBacklog | None = None
+    asked_expiry_s: int = 0
+    expiry_from_ms: int = 0
 
     @property
     def consumer(self) -> Consumer:
@@ -109,16 +123,14 @@ class ConsumerRow:
     @property
     def deadline_ms(self) -> int | None:
         """When the consumer expires; None while it is online, or if it never does."""
-        if self.detached_ms == 0 or self.expiry_s is None:
-            return None
-        return self.detached_ms + self.expiry_s * 1000
+        return expiry_deadline_ms(self.detached_ms, self.expiry_from_ms, self.expiry_s)
 
     def pack(self) -> bytes:
         """Return the row."""
         generation = bytes.fromhex(self.generation)
         expiry_s = NONE if self.expiry_s is None else self.expiry_s
         user, login = self.user, self.login
-        values = self.notice, self.dropped
+        values = self.notice, self.dropped, self.asked_expiry_s, self.expiry_from_ms
         extras = b"" if values == _NO_EXTRAS else msgspec.msgpack.encode(values)
         packed = _CONSUMER.pack(
             generation, expiry_s, len(user), len(login), len(extras), *_NUMBERS(self)
@@ -161,7 +173,7 @@ def presence_rows(record: ConsumerRow, *, is_online: bool = False) -> Rows:
 
 
 _SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)))
-_NUMBERS: Final = attrgetter(*(field.name for field in fields(ConsumerRow)[5:-3]))
+_NUMBERS: Final = attrgetter(*(field.name for field in fields(ConsumerRow)[5:-5]))
 """Fields that are stored as they are, in the order of the row."""
 
 

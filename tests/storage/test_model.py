@@ -68,6 +68,7 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
+from storage.api.expiry import NEVER_S, ChangeExpiry
 from tests.storage.harness import (
     BACKENDS,
     ENCRYPTED,
@@ -232,6 +233,7 @@ class Machine(RuleBasedStateMachine):
         clean=st.sampled_from([False, False, False, True]),
         create=st.sampled_from([True, True, True, False]),
         expiry_s=st.sampled_from([None, 0, 1, 5, 4_294_967_295]),
+        asked_expiry_s=st.sampled_from([0, 7]),
         version=st.sampled_from([3, 4, 5]),
         login=st.sampled_from([b"", b"ann", b"bob"]),
         why=st.sampled_from([None, WHY, WHY._replace(code=410)]),
@@ -432,6 +434,12 @@ class Machine(RuleBasedStateMachine):
     @rule(client_id=st.sampled_from(CLIENTS), user=st.sampled_from(USERS))
     def assign(self, client_id, user):
         self.add(Assign(client_id, user))
+
+    @rule(
+        option_s=st.sampled_from([1, 9, NEVER_S]), after=st.integers(0, 1), limit=st.integers(2, 5)
+    )
+    def change_expiry(self, option_s, after, limit):
+        self.add(ChangeExpiry(option_s, self.now_ms, after, limit))
 
     @rule(limit=st.integers(1, 3))
     def expire(self, limit: int) -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from broker_ext.bridges.notes import Todo, drop_others
+from broker_ext.bridges.notes import NOTES, Todo, drop_others
 from broker_ext.bridges.remote_values import Copies
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason, Subscribe
@@ -703,10 +703,10 @@ async def test_the_notes_name_no_topic_in_their_keys_and_end_with_the_session(re
         await publish(edge, b"out/secret", b"x", retain=True)
         await edge.restart(bridges=())
         await edge.restart()
-        assert len(edge.core.opened.states) == 2
+        assert sum(key.startswith(NOTES) for key in edge.core.opened.states) == 2
         assert b"secret" not in b"".join(edge.core.opened.states)
         edge.clock.advance(ms=1000 * (UNUSED_S + 1))
         await edge.core._expire()
         await edge.restart()
         await edge.restart()
-        assert not edge.core.opened.states
+        assert not any(key.startswith(NOTES) for key in edge.core.opened.states)

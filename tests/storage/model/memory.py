@@ -91,6 +91,7 @@ from storage.api.errors import (
     StoreUnavailable,
 )
 from storage.api.expired_notices import EXPIRED_NOTICES, expired_notice_key
+from storage.api.expiry import APPLIED_EXPIRY, ChangeExpiry, changed_expiry
 from storage.api.outbox import (
     AuditRecord,
     Backlog,
@@ -335,6 +336,7 @@ class MemoryStore:
             login=op.login,
             incarnation=op.incarnation,
             expiry_s=op.expiry_s,
+            asked_expiry_s=op.asked_expiry_s,
             version=op.version,
             detached_ms=0,
             qos0_after=found.consumer.qos0_after
@@ -553,7 +555,23 @@ class MemoryStore:
             expiry_s=expiry_s,
             qos0_after=qos0_after,
         )
+        if expiry_s != snapshot.consumer.expiry_s:
+            left.asked_expiry_s = 0
         self._save(replace(snapshot, consumer=left))
+
+    @_apply.register
+    def _change_expiry(self, op: ChangeExpiry) -> int:
+        later = (one for one in self._tables.consumers.values() if one.consumer.id > op.after)
+        page = sorted(later, key=lambda one: one.consumer.id)[: op.limit]
+        for one in page:
+            if new := changed_expiry(one.consumer, op, has_subscriptions=bool(one.subscriptions)):
+                changed = replace(one.consumer, expiry_s=new[0], expiry_from_ms=new[1])
+                self._save(replace(one, consumer=changed))
+        if len(page) < op.limit:
+            self._apply(APPLIED_EXPIRY.put(op.option_s))
+            return 0
+        self._apply(DropState(APPLIED_EXPIRY.prefix))
+        return page[-1].consumer.id
 
     @_apply.register
     def _discard(self, op: Discard) -> LostBacklog | None:
@@ -1236,7 +1254,7 @@ def _deadline_ms(consumer: Consumer) -> int | None:
     """When the record expires; None = not while it is attached, or never."""
     if consumer.detached_ms == 0 or consumer.expiry_s is None:
         return None
-    return consumer.detached_ms + consumer.expiry_s * 1000
+    return max(consumer.detached_ms, consumer.expiry_from_ms) + consumer.expiry_s * 1000
 
 
 def _matches(topic_filter: bytes, topic: bytes) -> bool:

@@ -1,0 +1,35 @@
+"""Applies a changed ``session_expiry_interval`` to stored sessions (``storage.api.expiry``)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from storage.api.expiry import APPLIED_EXPIRY, NEVER_S, ChangeExpiry
+from storage.commit.committer import Committer
+
+CHANGE_MAX: Final = 500
+"""The consumers that one transaction looks at."""
+
+
+class ExpiryOption:
+    """The option ``session_expiry_interval`` during one run of the broker."""
+
+    def __init__(self, committer: Committer, interval_s: int | None) -> None:
+        self._committer = committer
+        self._option_s = NEVER_S if interval_s is None else interval_s
+        # an interval of 0 would delete every session at the start
+        self._is_due = interval_s != 0
+
+    async def apply(self) -> None:
+        """Give the stored sessions this interval, unless they have it already.
+
+        Call this method before any session expires. Raises StoreError, and can then be repeated.
+        """
+        committer = self._committer
+        if self._is_due and await APPLIED_EXPIRY.read(committer.store) == self._option_s:
+            self._is_due = False
+        after = 0
+        while self._is_due:
+            op = ChangeExpiry(self._option_s, committer.clock.now_ms(), after, CHANGE_MAX)
+            after = await committer.delete(op)  # expiry must also work on a full disk
+            self._is_due = after != 0
