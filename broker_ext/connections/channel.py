@@ -18,7 +18,7 @@ from typing import Final
 
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.timers import Timer
-from broker_ext.connections.transport import Transport
+from broker_ext.connections.transport import MessageTransport, Transport
 from storage.commit.policy import ReactionTime
 
 SLICE_BYTES: Final = 64 << 10
@@ -143,6 +143,8 @@ class Channel:
             return
         if self._connection_set.traffic is not None:
             self._connection_set.traffic.sent_publish(len(head) + len(payload))
+        if isinstance(self._transport, MessageTransport):
+            self._transport.begin_message(len(head) + len(payload))
         self._transport.write(head + payload[:SLICE_BYTES])
         self._large = _LargeWrite(memoryview(payload)[SLICE_BYTES:], bytearray())
         self._write_slices()
