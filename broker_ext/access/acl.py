@@ -5,8 +5,7 @@ Rule 1. The user's ``topic`` lines are tried first, then the ``pattern`` lines. 
 Rule 2. ``topic`` lines above the first ``user`` line are for anonymous clients.
 Rule 3. Patterns grant nothing to a client with a wildcard in its user name or client id.
 Rule 4. Every ordinary subscription is granted; each message is checked when it is sent. Unlike in
-        Mosquitto, a shared subscription needs read access to every topic of its filter, because a
-        member takes messages away from the other members.
+        Mosquitto, a shared subscription needs read access to some topic of its filter.
 Rule 5. No line lets a client publish under $SYS, except the state of a bridge.
 """
 
@@ -16,6 +15,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Iterable
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final
 
@@ -85,9 +85,21 @@ class Permissions:
         self._writable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
 
     def may_subscribe(self, topic_filter: bytes) -> bool:
-        return not is_shared(topic_filter) or self._reads_all(unshared(topic_filter))
+        return not is_shared(topic_filter) or self._reads_some(unshared(topic_filter))
 
-    def _reads_all(self, topic_filter: bytes) -> bool:
+    def _reads_some(self, topic_filter: bytes) -> bool:
+        """Whether a rule grants read access to a part of a filter that no rule denies entirely."""
+        denied: list[bytes] = []
+        for rules in (self._own.items() if self._own else (), self._patterns):
+            denied += (rule for rule, access in rules if access & DENY)
+            for rule, access in rules:
+                if access & READ and _intersect(rule, topic_filter):
+                    part = _intersection(rule, topic_filter)
+                    if not any(covers(one, part) for one in denied):
+                        return True
+        return False
+
+    def reads_all(self, topic_filter: bytes) -> bool:
         """Whether one rule grants read access to a whole filter, and no rule denies a part."""
         for rules in (self._own.items() if self._own else (), self._patterns):
             if any(access & DENY and _intersect(rule, topic_filter) for rule, access in rules):
@@ -126,6 +138,18 @@ class Permissions:
 def _intersect(one: bytes, other: bytes) -> bool:
     """Whether a topic matches both filters. A leading wildcard does not match ``$``."""
     return one.startswith(b"$") == other.startswith(b"$") and overlap(one, other)
+
+
+def _intersection(one: bytes, other: bytes) -> bytes:
+    """Return the filter of the topics that match two intersecting filters."""
+    ours, theirs = one.split(b"/"), other.split(b"/")
+    common: list[bytes] = []
+    for at, (our, their) in enumerate(zip_longest(ours, theirs)):
+        if b"#" in (our, their):
+            common += theirs[at:] if our == b"#" else ours[at:]
+            break
+        common.append(their if our == b"+" else our)
+    return b"/".join(common)
 
 
 class AclFile:

@@ -43,6 +43,8 @@ HANG_UPS_MIN: Final = 3
 """So many connections in a row that end at the same message are a problem."""
 TOPIC_BYTES_MAX: Final = 200
 """So much of a topic is kept."""
+JOIN: Final = "join"
+"""The denied action of a client whose shared subscription is refused or paused."""
 
 
 class ProblemKind(StrEnum):
@@ -502,6 +504,11 @@ def _full_queue_text(drops: _Recurrence[None]) -> str:
 
 def _denial_text(denials: _Recurrence[_Denial]) -> str:
     action, topic = denials.last
+    if action == JOIN:
+        return (
+            f"The ACL denies the shared subscription {_quoted(topic)}. A member needs read access "
+            "to some of its topics, or with shards to all of them."
+        )
     messages = "1 message" if denials.times == 1 else f"{denials.times:,} messages"
     text = f"{messages} denied by the ACL. The client may not {action} {_quoted(topic)}."
     if topic.startswith(b"$"):

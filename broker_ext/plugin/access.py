@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -31,6 +31,7 @@ from broker_ext.plugin.file_plugins import AclFilePlugin, PasswordFilePlugin, pe
 from broker_ext.plugin.logins import LoginMechanisms, Logins
 from broker_ext.plugin.passwords import Users, file_of
 from broker_ext.plugin.views import SessionView
+from broker_ext.sessions.groups.member import MemberIdentity
 from storage.api import Store
 from storage.api.errors import StoreError
 from storage.system.clock import SystemClock
@@ -68,7 +69,7 @@ class AccessControl:
         self.logins = Logins(mechanisms)
         for warning in self.logins.warnings(has_topic_plugins=plugins.filter_topics):
             log.warning("%s", warning)
-        self._acls = list(self._load_acls(plugins))
+        self._acls = dict(self._load_acls(plugins))
         if not self.logins.verifies_users and mechanisms.host is None:
             for acl in self._acls:
                 acl.trust_names()
@@ -153,12 +154,31 @@ class AccessControl:
                 self.signing_keys.append(issuers[options.jwt].keys)
             yield name, issuers[options.jwt]
 
-    def _load_acls(self, plugins: Plugins) -> Iterator[AclFile]:
-        yield from (plugin.file for plugin in plugins.all if isinstance(plugin, AclFilePlugin))
+    def _load_acls(self, plugins: Plugins) -> Iterator[tuple[AclFile, Collection[str]]]:
+        """Yield each ACL file, with the listeners on which the file certainly applies."""
+        for plugin in plugins.all:
+            if isinstance(plugin, AclFilePlugin):
+                yield plugin.file, () if is_overridden(plugin, "acl_for") else self._listeners
         for path, listeners in self._files("acl_file").items():
             file = AclFile(path)
             plugins.add_acl(partial(_permissions, file, listeners))
-            yield file
+            yield file, listeners
+
+    def reading_logins(self, member: MemberIdentity, topic: bytes) -> set[Hashable]:
+        """Return the ways to log in with which the ACL files let a client read a topic.
+
+        A stored session names neither its listener, nor whether its user name was verified.
+        """
+        logins: set[Hashable] = set()
+        for is_unverified in (False, True):
+            allowing = set(self._listeners)
+            for file, listeners in self._acls.items():
+                user = member.user or (member.login if file.trusts_names else b"")
+                permissions = file.acl.of(user, member.client_id, is_unverified=is_unverified)
+                if not permissions.may_receive(topic):
+                    allowing.difference_update(listeners)
+            logins.update((listener, is_unverified) for listener in allowing)
+        return logins
 
     def _files(self, option: str) -> dict[Path, set[str]]:
         """Return each file that an option names, and the listeners that use it."""

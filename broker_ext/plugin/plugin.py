@@ -374,6 +374,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         broker.bridges.prepared = self._diallers
         broker.losses.on_reset = plugins.tell_reset
         broker.router.checks_acl = plugins.filter_topics
+        broker.groups.reading_logins = access.reading_logins
         if plugins.filter_topics:
             broker.wills.permits = partial(permits_will, plugins)
         context = self._context = Context(self._amqtt_broker, broker, plugins)

@@ -17,6 +17,7 @@ from amqtt.contexts import Action
 from amqtt.plugins.base import BaseTopicPlugin
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabooPlugin
 
+from broker_ext.access.acl import Permissions
 from broker_ext.connections.hooks import ClientAcl
 from broker_ext.plugin.access_server import AccessServer, is_http_plugin
 from broker_ext.plugin.broker_methods import is_customized
@@ -24,7 +25,7 @@ from broker_ext.plugin.file_plugins import AclFilePlugin
 from broker_ext.plugin.views import SessionView
 from broker_ext.routing.topics import plain_filter
 from storage.rows.names import NameCache
-from storage.topics.filters import is_shared, is_wild
+from storage.topics.filters import is_shared, is_wild, unshared
 
 T = TypeVar("T")
 AclFactory: TypeAlias = Callable[[SessionView], ClientAcl | None]
@@ -95,6 +96,27 @@ class _StaticAcl:
 
     def may_receive(self, topic: bytes) -> bool:
         return self._receive.allows(self._view, topic)
+
+
+class _ShardPermissions:
+    """An ACL file on a shard, where a member of a group must be allowed the group's whole filter.
+
+    A member draws messages to its shard, which cannot offer a denied message to other shards.
+    """
+
+    __slots__ = ("_permissions",)
+
+    def __init__(self, permissions: Permissions) -> None:
+        self._permissions = permissions
+
+    def may_publish(self, topic: bytes) -> bool:
+        return self._permissions.may_publish(topic)
+
+    def may_subscribe(self, topic_filter: bytes) -> bool:
+        return not is_shared(topic_filter) or self._permissions.reads_all(unshared(topic_filter))
+
+    def may_receive(self, topic: bytes) -> bool:
+        return self._permissions.may_receive(topic)
 
 
 class _AllOf:
@@ -174,6 +196,8 @@ class TopicChecks:
     def acl_of(self, view: SessionView) -> ClientAcl:
         """Return the permissions of a client, apart from the awaited plugins."""
         acls = [acl for factory in self.factories if (acl := factory(view)) is not None]
+        if self._has_shards:
+            acls = [_ShardPermissions(one) if isinstance(one, Permissions) else one for one in acls]
         return acls[0] if len(acls) == 1 else _AllOf(acls)
 
     async def ask_subscribe(self, view: SessionView, name: bytes) -> bool | None:

@@ -67,6 +67,7 @@ class Client:
     """One client on one connection.
 
     id: the client id.
+    user, login: as in ``ConnectRequest``.
     peer: the connection.
     record: the session's record in the store. None = the session is transient.
     """
@@ -75,12 +76,14 @@ class Client:
         "committer",
         "fates",
         "id",
+        "login",
         "metrics",
         "parts",
         "peer",
         "record",
         "router",
         "state",
+        "user",
     )
 
     def __init__(self, parts: BrokerParts, request: ConnectRequest, *, durable: bool) -> None:
@@ -91,6 +94,8 @@ class Client:
         self.fates = parts.fates
         self.peer = request.connection
         self.id = request.packet.client_id
+        self.user = request.user
+        self.login = request.login
         self.state = SessionState.CONNECTING
         self.record = Record(self.committer, self.metrics, request.incarnation) if durable else None
 

@@ -26,6 +26,7 @@ from typing import Final
 from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
+from broker_ext.metrics.problems import JOIN
 from broker_ext.routing.options import Options
 from broker_ext.sessions.backoff import Backoff
 from broker_ext.sessions.client import ENDED, ONLINE
@@ -178,6 +179,8 @@ class Denials:
             subscriber.detach(name)
         _DropCounter(subscriber).attach(names)
         self._note("denied", names)
+        for name in filter(is_shared, names):
+            self._note_excluded(name)
         self._save(paused)
 
     def allow(self, filters: Collection[bytes]) -> None:
@@ -269,8 +272,12 @@ class Denials:
     def note_refused(self, name: bytes) -> None:
         """Tell the operator of a refused shared subscription, since many clients ignore SUBACK."""
         if is_shared(name):
-            why = f"subscription {text_of(name)}, which needs read access to all of its topics"
-            self._client.parts.losses.events.add("denied", self._client.id, why=why)
+            self._note("denied", [name])
+            self._note_excluded(name)
+
+    def _note_excluded(self, group: bytes) -> None:
+        client = self._client
+        client.parts.problems.denied(client.id, JOIN, group, client.committer.clock.now_ms())
 
     # ------------------------------------------------------------------------- deliveries
 

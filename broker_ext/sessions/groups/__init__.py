@@ -13,9 +13,8 @@ Rule 3. A message that a client may have had with QoS 2 never goes to another on
         MQTT-4.8.2-5].
 Rule 4. All changes of a group in one batch are one ``Advance`` of its record (P3, P4). A returned
         packet id is used again only after the row that had it is rewritten.
-Rule 5. A client cannot end a message that it may not read. An ACL file admits only members that may
-        read the whole filter. A topic plugin decides for each message, so a stored message that all
-        online members are denied is withheld until no durable member is offline.
+Rule 5. A client cannot end a message that it may not read. A stored message that all online members
+        are denied is withheld while an offline member may have other rights.
 
 What happens to a delivery when its member leaves:
 
@@ -32,6 +31,7 @@ below 0.
     groups      all groups of a broker, their records, and deliveries that wait for a client
     group       one group: its members, and the way of a delivery between them
     turns       which member gets the next message, and the deliveries that no member has
+    offline     whether an offline member may read what the online members are denied
     member      a session as a member, one delivery, and how deliveries are stored
 """
 

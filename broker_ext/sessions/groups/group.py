@@ -22,6 +22,7 @@ from broker_ext.history.stale import StaleMessages
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
+from broker_ext.sessions.groups.offline import OfflineMembers
 from broker_ext.sessions.groups.turns import Turns, Unassigned
 from storage.api import (
     AT_MOST_ONCE,
@@ -90,6 +91,8 @@ class Group:
         self.record = GroupRecord(self.committer, self.metrics, groups.incarnation)
         self.subscription = Subscription(topic_filter, QOS, 0)
         """The group's own subscription. Each member has another one."""
+        self._offline = OfflineMembers(self)
+        self._has_warned = False
         self._last_from_memory = -(1 << 62)
         self._latest = LatestQueued[GroupDelivery](lambda one: one.is_unassigned)
 
@@ -118,10 +121,10 @@ class Group:
 
     @property
     def _awaits_member(self) -> bool:
-        """Whether a stored message that no online member can take is kept for an offline member.
+        """Whether a stored message that no online member can take may be for an offline member.
 
-        A topic plugin may admit a member and then deny it the messages. Such a member must not end
-        them, whether by the denial or by a small Maximum Packet Size.
+        An ACL may admit a member and then deny it the messages. Such a member must not end them,
+        whether by the denial or by a small Maximum Packet Size.
         """
         online = sum(bool(qos and one.consumer_id) for one, (qos, _) in self.members.items())
         return self.router.checks_acl and self.wanted > online
@@ -249,6 +252,9 @@ class Group:
         """Add an online member, or change the options of one."""
         self.turns.add(member, MemberOptions(qos, options))
         member.groups[self] = None
+        if qos and member.consumer_id:
+            self._offline.joined(member)
+        self._has_warned = False
         self.unassigned.restore_withheld()
         for inflight in member.inflights:
             if inflight.group is self:
@@ -374,14 +380,31 @@ class Group:
                 return
             elif fits:
                 self._drop(inflight, DropReason.SLOW_CLIENT)
-            elif inflight.offset > 0 and self._awaits_member:
+            elif self._is_for_offline_member(inflight, entry):
                 if len(self.unassigned.withheld) >= WITHHELD_MAX:
+                    self._warn_of_waiting()
                     return
                 self.unassigned.withhold_first()
             elif inflight.forbidden:
                 self._drop(inflight, DropReason.FORBIDDEN)
             else:
                 self._too_large(entry, inflight)
+
+    def _is_for_offline_member(self, inflight: GroupDelivery, entry: Entry) -> bool:
+        """Whether a delivery that no online member can take has to be kept."""
+        if inflight.offset < 0 or not self._awaits_member:
+            return False
+        return self._offline.may_read(entry.topic, inflight.forbidden)
+
+    def _warn_of_waiting(self) -> None:
+        if not (self._has_warned or self._offline.is_loading):
+            self._has_warned = True
+            log.warning(
+                "group %r waits for an offline member, because no online member can receive %d of "
+                "its messages; if that member is retired, run `amqtt-durable forget` for it",
+                self.name,
+                WITHHELD_MAX,
+            )
 
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. Returns False if no member has send quota."""

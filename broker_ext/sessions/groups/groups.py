@@ -33,6 +33,7 @@ from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.groups.group import QOS, Group
 from broker_ext.sessions.groups.member import GroupDelivery, Member
+from broker_ext.sessions.groups.offline import ReadingLogins
 from broker_ext.sessions.home_shard import OtherShards
 from broker_ext.sessions.peer import STORE
 from broker_ext.sessions.subscriber import Subscriber
@@ -85,6 +86,9 @@ class Groups:
         self.groups: dict[bytes, Group] = {}
         self.counts = router.shared_counts
         """Group -> how many durable sessions are members with QoS >= 1."""
+        self.reading_logins: ReadingLogins = lambda _member, _topic: {"without ACL files"}
+        self.lookups = Tasks()
+        """The searches for offline members in the store."""
         self._kept: dict[int, dict[GroupDelivery, None]] = {}
         self._reloading = Tasks()
         self._members: WeakSet[Member] = WeakSet()
@@ -385,6 +389,7 @@ class Groups:
         The records take no more changes. So what follows from a session whose deletion is still
         being committed is left to the next start, or its receipts would come twice.
         """
+        self.lookups.cancel_nowait()
         self.router.on_shared_unused = lambda _: None
         self.router.on_deleted = lambda _: None
         for group in list(self.groups.values()):

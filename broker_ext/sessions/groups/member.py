@@ -36,6 +36,18 @@ class MemberOptions(NamedTuple):
     options: Options
 
 
+class MemberIdentity(NamedTuple):
+    """The names on which the rights of a member depend.
+
+    user: the authenticated user, b"" = the client is anonymous.
+    login: the unverified user name of an anonymous client.
+    """
+
+    client_id: bytes
+    user: bytes
+    login: bytes
+
+
 @dataclass(slots=True)
 class TopicAssignee:
     """The member that gets all messages of a topic, while it has unsettled ones.
@@ -106,6 +118,7 @@ class Member:
     def __init__(self, session: Subscriber) -> None:
         self.session = session
         self.client = session.client
+        self.identity = MemberIdentity(self.client.id, self.client.user, self.client.login)
         self.sender = session.sender
         self.window = session.window
         self.consumer_id = session.consumer_id

@@ -1,4 +1,4 @@
-"""A member of a shared subscription needs read access to every topic of the group."""
+"""Who may join a shared subscription, and what becomes of messages that members are denied."""
 
 import pytest
 from amqtt.broker import Broker
@@ -7,9 +7,11 @@ from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext import DurableSessionPlugin
 from broker_ext.access.acl import read_acl
+from broker_ext.plugin.topic_checks import TopicChecks
 from broker_ext.plugin.views import SessionView
 from tests.broker_ext.access.deployment import TCP, deployed, users, write
 from tests.broker_ext.plugin.amqtt_broker import DURABLE
+from tests.broker_ext.sinks.steps import until
 
 JOBS = b"$share/workers/jobs/#"
 WORKER = "user worker\ntopic readwrite jobs/#\n"
@@ -17,23 +19,31 @@ ACCESS = {"acl_file": "acl", "password_file": "passwd"}
 
 
 @pytest.mark.parametrize(
-    ("rules", "topic_filter", "may_join"),
+    ("rules", "topic_filter", "reads"),
     [
-        ("topic read jobs/#", b"jobs/+", True),
-        ("topic write jobs/#", b"jobs/+", False),
-        ("topic read jobs/+", b"jobs/#", False),
-        ("pattern read jobs/%u", b"jobs/+", False),
-        ("pattern read jobs/%u", b"jobs/ann", True),
-        ("topic read #\ntopic deny jobs/secret", b"jobs/+", False),
-        ("pattern read #\ntopic deny +/secret", b"jobs/+", False),
-        ("pattern read #\npattern deny jobs/%c", b"jobs/+", False),
-        ("topic read jobs/#\npattern deny #", b"jobs/+", True),
-        ("topic read #\ntopic deny $SYS/#", b"#", True),
-        ("topic read #", b"$events/#", False),
+        ("topic read jobs/#", b"jobs/+", "all"),
+        ("topic write jobs/#", b"jobs/+", "none"),
+        ("topic read jobs/+", b"jobs/#", "some"),
+        ("pattern read jobs/%u", b"jobs/+", "some"),
+        ("pattern read jobs/%u", b"jobs/ann", "all"),
+        ("topic read #\ntopic deny jobs/secret", b"jobs/+", "some"),
+        ("pattern read #\ntopic deny +/secret", b"jobs/+", "some"),
+        ("pattern read #\npattern deny jobs/%c", b"jobs/+", "some"),
+        ("pattern read #\ntopic deny jobs/#", b"jobs/+", "none"),
+        ("topic read +/a/#\ntopic deny jobs/a", b"jobs/+", "none"),
+        ("topic read +/a/#\ntopic deny jobs/a", b"jobs/#", "some"),
+        ("topic read jobs/#\npattern deny #", b"jobs/+", "all"),
+        ("topic read #\ntopic deny $SYS/#", b"#", "all"),
+        ("topic read #", b"$events/#", "none"),
     ],
 )
-def test_who_may_join(rules, topic_filter, may_join):
-    permissions = read_acl(write("acl", f"user ann\n{rules}\n")).of(b"ann", b"phone")
+@pytest.mark.parametrize("has_shards", [False, True])
+def test_who_may_join(rules, topic_filter, reads, has_shards):
+    acl = read_acl(write("acl", f"user ann\n{rules}\n"))
+    checks = TopicChecks([], None, has_shards=has_shards)
+    checks.factories.append(lambda _: acl.of(b"ann", b"phone"))
+    permissions = checks.acl_of(SessionView())
+    may_join = reads == "all" if has_shards else reads != "none"
     assert permissions.may_subscribe(b"$share/g/" + topic_filter) is may_join
     assert permissions.may_subscribe(topic_filter)
 
@@ -49,15 +59,76 @@ async def test_a_client_without_read_access_leaves_the_backlog_alone(was_member)
         await broker.event("disconnected")
         if was_member:
             assert await sensor.subscribe(JOBS) == b"\x01"
-        write("acl", WORKER + "pattern read jobs/%u\n")
+        write("acl", WORKER + "pattern read status/%u\n")
         await broker.reload()
         if not was_member:
             assert await sensor.subscribe(JOBS) == b"\x80"
         assert (await broker.event("denied")).client_id == "sensor"
+        now_ms = broker.core.committer.clock.now_ms()
+        (problem,) = broker.core.events.problems.of("sensor", now_ms, is_online=True)
+        assert f"denies the shared subscription '{JOBS.decode()}'" in problem.text
         sender = await broker.login(b"worker", client_id=b"sender")
         await sender.deliver(b"jobs/print", b"1", b"2", b"3")
         await sensor.quiet()
         assert await (await broker.login(b"worker")).payloads(3) == [b"1", b"2", b"3"]
+
+
+class NobodyReceivesKeys(BaseTopicPlugin):
+    async def topic_filtering(self, *, topic=None, action=None, **_):
+        return action != Action.RECEIVE or topic != "jobs/keys"
+
+
+async def park_member(broker, user, client_id):
+    before = len(broker.core.events.after(kind="disconnected"))
+    member = await broker.login(user, client_id=client_id)
+    assert await member.subscribe(JOBS) == b"\x01"
+    await member.close()
+    await broker.event("disconnected", before + 1)
+
+
+@pytest.mark.parametrize(
+    ("retired_user", "denial"), [(b"worker", "file"), (b"other", "file"), (b"worker", "plugin")]
+)
+async def test_messages_that_no_member_may_read_do_not_stop_the_group(
+    monkeypatch, retired_user, denial
+):
+    monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", 3)
+    write("passwd", users("worker", "other", "sender"))
+    rules = "pattern read jobs/#\nuser sender\ntopic write jobs/#\n"
+    write("acl", rules + "pattern deny jobs/keys\n" if denial == "file" else rules)
+    plugins = {f"{__name__}.NobodyReceivesKeys": {}} if denial == "plugin" else {}
+    async with deployed(access=ACCESS, plugins=plugins) as broker:
+        await park_member(broker, retired_user, b"retired")
+    async with deployed(access=ACCESS, plugins=plugins) as broker:
+        worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
+        assert await worker.subscribe(JOBS) == b"\x01"
+        await sender.deliver(b"jobs/keys", *10 * [b"hidden"])
+        await until(lambda: broker.core.metrics.forbidden == 10)
+        await sender.deliver(b"jobs/print", b"1")
+        assert await worker.payloads(1) == [b"1"]
+
+
+@pytest.mark.promise("P15")
+@pytest.mark.parametrize("offline_user", [b"worker", b"other"])
+async def test_a_denied_message_waits_for_a_member_with_other_rights(
+    monkeypatch, caplog, offline_user
+):
+    """That member replaces a retired member, so the number of members stays the same."""
+    monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", 2)
+    write("passwd", users("worker", "other", "sender"))
+    write("acl", "pattern read jobs/%c\nuser sender\ntopic write jobs/#\n")
+    async with deployed(access=ACCESS) as broker:
+        await park_member(broker, offline_user, b"retired")
+        worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
+        await worker.subscribe(JOBS)
+        await sender.deliver(b"jobs/printer", b"for nobody")
+        await until(lambda: broker.core.metrics.forbidden)
+        await broker.core.forget(b"retired")
+        await park_member(broker, offline_user, b"printer")
+        await sender.deliver(b"jobs/printer", b"1", b"2", b"3")
+        await until(lambda: "waits for an offline member" in caplog.text)
+        printer = await broker.login(offline_user, client_id=b"printer")
+        assert sorted(await printer.payloads(3)) == [b"1", b"2", b"3"]
 
 
 class OnlyWorkerReceives(BaseTopicPlugin):

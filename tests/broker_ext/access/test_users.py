@@ -34,14 +34,15 @@ async def may_publish(client, topic):
     return (await client.next(Puback)).reason != 0x87
 
 
-async def test_a_device_gets_nothing_of_its_neighbour_retained_live_or_queued():
+@pytest.mark.parametrize("subscription", [b"d/#", b"$share/group/d/#"])
+async def test_a_device_gets_nothing_of_its_neighbour_retained_live_or_queued(subscription):
     """More denied messages than fit in flight must not hold up the permitted one."""
     async with deployed(access=FILES, max_inflight=5) as broker:
         backend = await broker.login(b"backend")
         backend.publish(b"d/2/state", b"retained", retain=True)
         await backend.next(Puback)
         device = await broker.login(b"1")
-        assert await device.subscribe(b"d/#", b"$share/group/d/#") == b"\1\x80"
+        assert await device.subscribe(subscription) == b"\1"
         await backend.deliver(b"d/2/cmd", *[b"live"] * 300)
         await backend.deliver(b"d/1/cmd", b"first")
         assert await device.payloads(1) == [b"first"]

@@ -31,19 +31,19 @@ def findings(evidence, _fates):
 
 
 def _members(evidence):
-    """A client may join a group if, and only if, it may read all topics of the group."""
+    """A client may join a group if, and only if, the ACL does not exclude the client."""
     exclusions = evidence.time.exclusions
     for one in evidence.subscriptions:
         is_member = one.group and one.granted < inf
         if is_member and all(exclusions(one.client, one.group, one.asked, one.granted)):
-            text = f"{one.link} is granted {one.name}, and may not read all of it"
+            text = f"{one.link} is granted {one.name}, which the ACL denies"
             yield Finding("let-in", text, one.granted, one.client)
     for one in evidence.refused:
         at, reason = one.answer
         if one.group and reason == Reason.NOT_AUTHORIZED:
             evidence.reached["member refused"] += 1
             if not any(exclusions(one.client, one.group, one.asked, at)):
-                text = f"{one.link} is refused {one.name}, and may read all of it"
+                text = f"{one.link} is refused {one.name}, which the ACL allows"
                 yield Finding("needless-refusal", text, at, one.client)
 
 

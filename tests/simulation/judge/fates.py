@@ -144,19 +144,25 @@ class Fates:
         return found | {cause.sentence for cause in self.causes(client, subscription.asked, until)}
 
     def _may_be_forbidden(self, message, subscription, until):
-        """A member without read access ends no message that its group has queued on disk.
+        """A member without read access ends no queued message that another member may read.
 
-        The exception is a QoS 2 message that was in flight to the member while it had access.
+        The exception is a QoS 2 message that may have been in flight to the member.
         """
         client, group, evidence = subscription.client, subscription.group, self.evidence
+
+        def is_denied(who):
+            return any(self.time.denials(who, message.topic, message.sent, until))
+
         if not group:
-            return any(self.time.denials(client, message.topic, message.sent, until))
-        if not any(self.time.exclusions(client, group, message.sent, until)):
+            return is_denied(client)
+        if not (is_denied(client) or any(self.time.exclusions(client, group, message.sent, until))):
             return False
+        is_member = not all(self.time.exclusions(client, group, message.sent, until))
         is_queued = any(
             one.group == group
             and self.is_certain(one, message)
             and all(link.expiry_s for link in evidence.links[one.client])
+            and not (is_member and is_denied(one.client))
             for one in self.owed(message)
         )
         may_be_in_flight = message.qos == 2 and any(

@@ -148,9 +148,16 @@ class Timeline:
         return self._denied(client, lambda name: matches(name, topic), begin, end)
 
     def exclusions(self, client, group, begin, end):
-        """Return whether each ACL that may have been in force excludes a client from a group."""
+        """Return whether each ACL that may have been in force excludes a client from a group.
+
+        Shards exclude a client that is denied any topic, and a single broker only a client that is
+        denied all topics.
+        """
         topic_filter = group.split("/", 2)[2]
-        return self._denied(client, lambda name: matches(topic_filter, name), begin, end)
+        partly = self._denied(client, lambda name: matches(topic_filter, name), begin, end)
+        wholly = self._denied(client, lambda name: name == topic_filter, begin, end)
+        counts = self.values("shards", begin, end, default=1)
+        return [one for count in counts for one in (partly if count > 1 else wholly)]
 
     def _denied(self, client, applies, begin, end):
         if not self._acls:
