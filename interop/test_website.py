@@ -1,4 +1,4 @@
-"""The site's search, in a browser that opens the site from disk."""
+"""The site's search and layout, in a browser that opens the site from disk."""
 
 import subprocess
 import sys
@@ -15,14 +15,18 @@ __all__ = ["chromium"]
 pytestmark = pytest.mark.campaign
 
 
-@pytest.mark.timeout(300)
-def test_the_search_finds_sections(tmp_path, chromium):
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
     pytest.importorskip("furo", reason="the extra `docs` is not installed")
-    build = [sys.executable, "-m", "interop.website", tmp_path]
+    folder = tmp_path_factory.mktemp("site")
+    build = [sys.executable, "-m", "interop.website", folder]
     subprocess.run(build, cwd=Path(__file__).parents[1], check=True)
+    return folder.as_uri()
 
+
+def test_the_search_finds_sections(site, chromium):
     def search(query):
-        chromium.get(f"{tmp_path.as_uri()}/search.html?q={quote(query)}")
+        chromium.get(f"{site}/search.html?q={quote(query)}")
         return [item.text for item in chromium.find_elements(By.CSS_SELECTOR, "ul.search li")]
 
     assert any("410" in result for result in search("410"))
@@ -32,3 +36,16 @@ def test_the_search_finds_sections(tmp_path, chromium):
     assert search("lost sessions")[0].startswith("Troubleshooting > Lost session")
     chromium.find_element(By.CSS_SELECTOR, "ul.search a").click()
     assert chromium.find_element(By.CSS_SELECTOR, ":target").text.startswith("Lost session")
+
+
+def test_the_options_fit_the_screen_of_a_phone(site, chromium):
+    phone = {"width": 375, "height": 700, "deviceScaleFactor": 1, "mobile": True}
+    chromium.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
+    try:
+        chromium.get(f"{site}/options.html")
+        edges = chromium.execute_script(
+            "return [...document.querySelectorAll('td')].map(c => c.getBoundingClientRect().right)"
+        )
+    finally:
+        chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+    assert 0 < max(edges) <= phone["width"]

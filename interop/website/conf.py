@@ -25,6 +25,8 @@ html_theme = "furo"
 html_title = f"{project} {release}"
 templates_path = ["templates"]
 html_static_path = ["static"]
+html_css_files = ["tables.css"]
+html_js_files = ["tables.js"]
 html_copy_source = False
 html_show_copyright = False
 
