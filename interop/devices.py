@@ -40,7 +40,7 @@ class Device:
 
     def reconnect(self) -> None:
         """After a failed attempt paho would publish a QoS 2 message again that has had its PUBREC
-        (the manual's page `clients`). This device keeps to the protocol."""
+        (the manual's page `devices`). This device keeps to the protocol."""
         for message in self.client._out_messages.values():
             if message.state == mqtt.mqtt_ms_resend_pubrel:
                 message.state = mqtt.mqtt_ms_wait_for_pubcomp

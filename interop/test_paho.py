@@ -265,7 +265,7 @@ def test_the_newer_connection_takes_over(devices: Devices) -> None:
 def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devices) -> None:
     device = devices("device").up().subscribe(devices.topic("a"), 2)
     sensor = devices("sensor").up()
-    # after an attempt that fails it would publish anew what is in flight: see the page `clients`
+    # after an attempt that fails it would publish anew what is in flight: see the page `devices`
     sensor.paho.on_pre_connect = lambda *_: until(broker._answers, "no broker")
     mids = {sensor.publish(devices.topic("a"), payload, 2) for payload in numbered(150)}
     until(lambda: len(device.got) >= 30, "nothing arrives")

@@ -5,6 +5,9 @@ Otherwise the position does: what matches at or below it was delivered, unless i
 dead letter. The newest single drops are known with their subscribers (``events.fates``), others are
 only counted. The outcome is in doubt if there is a sign of one for this very message; otherwise the
 evidence names the reasons that were counted. Clean sessions and QoS 0 subscriptions leave no trace.
+
+Only the current subscription is known. So a delivered message is reported as "not subscribed then"
+if its client has since unsubscribed and subscribed again.
 """
 
 from __future__ import annotations

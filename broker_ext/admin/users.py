@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 IN_A_CLUSTER: Final = (
     "each node of a cluster has its own password file: let clients log in by JWT or HTTP instead "
-    "(`amqtt-durable docs security`)"
+    "(`amqtt-durable docs logins`)"
 )
 
 

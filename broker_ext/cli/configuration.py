@@ -269,7 +269,7 @@ def _admit_local_clients(
             raise CannotServe(
                 f"refusing to listen on {bind}, where others can connect, without "
                 "authentication: give a --config with a password_file, jwt, user_from or "
-                "allow_anonymous under 'access' (see `amqtt-durable docs security`) or with an "
+                "allow_anonymous under 'access' (see `amqtt-durable docs logins`) or with an "
                 f"authentication plugin, or bind to loopback with --bind {DEFAULT_BIND}"
             )
     return {ANONYMOUS: {"allow_anonymous": True}} if open_listeners else {}

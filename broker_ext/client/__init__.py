@@ -1,4 +1,4 @@
-"""Checked resume for programs that use paho-mqtt. The manual's page ``resume`` has examples.
+"""Checked resume for programs that use paho-mqtt. The manual's page ``devices`` has examples.
 
 A device passes its CONNACK to ``session_status``. A backend iterates a ``Follower`` or an
 ``AsyncFollower`` from a position that it stores itself, and sends commands with a ``Commander`` or

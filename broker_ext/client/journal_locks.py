@@ -3,6 +3,10 @@
 A lock is an exclusive transaction on an empty SQLite database beside the journal. SQLite's locks
 work on every platform, end with their process, are not inherited by a forked child, and also
 exclude a second journal object in the same process.
+
+A suspended process, for example in a debugger, keeps the connection, so commands wait until that
+process continues or ends. If the process was suspended while writing to the journal, calls in other
+processes block, even beyond their timeout.
 """
 
 from __future__ import annotations

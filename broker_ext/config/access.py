@@ -1,4 +1,4 @@
-"""The ``access`` section of the options. The page ``security`` explains each of them."""
+"""The ``access`` section of the options."""
 
 from __future__ import annotations
 

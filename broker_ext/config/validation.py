@@ -203,7 +203,7 @@ class UnknownOption(ValueError):
         elif len(allowed) <= NAMED_MAX:
             self.advice = f"the options are {', '.join(allowed)}"
         else:
-            self.advice = "see `amqtt-durable docs configuration`"
+            self.advice = "see `amqtt-durable docs options`"
         subject = f"{whose} has" if whose else "there is"
         super().__init__(f"{subject} no option {name!r}; {self.advice}")
 

@@ -4,6 +4,9 @@ A payload that waits for many clients is in memory once, and counts once. To kee
 out of the send path, only additions are counted. When the additions could have reached the limit,
 the queues are measured. If they exceed the limit, the largest queue drops its newest message, until
 the rest fits.
+
+The queues can therefore exceed the limit briefly, and the dropped message may be the latest of a
+``keep: latest`` topic. A group of clean sessions has its own limit, and is not counted here.
 """
 
 from __future__ import annotations

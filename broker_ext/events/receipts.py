@@ -1,4 +1,8 @@
-"""Publishes receipts: what became of a message with QoS 1 or 2, for each of its subscribers."""
+"""Publishes receipts: what became of a message with QoS 1 or 2, for each of its subscribers.
+
+If the last clean member of a group leaves just before the broker crashes, the group's messages in
+memory may get no receipt.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Each loss is counted and stored, so that a restart or a failover remembers it. Plugins are told of
 a reset. The client is told by the notice on its record (``history.resume``).
+
+A recorded gap has no size if a session skipped messages under ``on_history_pruned: skip``, or if a
+group lost messages to ``max_age``. The messages are still counted as dropped by retention.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ RESTRICTING: Final = _by_name(
         "all MQTT versions would be accepted": "accept_protocol_versions",
         "pages of any origin could connect": "websockets_origin",
         "a retained message stays when its publisher loses access": "check_retain_source",
-        "name the proxies in proxy_from: see `amqtt-durable docs security`": """
+        "name the proxies in proxy_from: see `amqtt-durable docs tls`": """
             enable_proxy_protocol proxy_protocol_v2_require_tls
         """,
     }

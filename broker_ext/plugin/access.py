@@ -347,7 +347,7 @@ def _ignored_algorithm(plugin: Any) -> str:
     return (
         f"amqtt's {type(plugin).__name__} ignores `algorithm: {algorithm}` and refuses every such "
         "token, because it verifies HS256 only; for public keys use `jwt` under "
-        "`access` (see `amqtt-durable docs security`)"
+        "`access` (see `amqtt-durable docs logins`)"
     )
 
 

@@ -141,7 +141,7 @@ def check_old_sections(auth: object, topic_check: object) -> None:
     raise ValueError(
         f"the configuration uses amqtt's old '{name}' section, which amqtt ignores once a plugin "
         f"is named; replace the section with access.{option}, or with entries of 'plugins' such "
-        f"as {plugin} (see `amqtt-durable docs embedding`)"
+        f"as {plugin} (see `amqtt-durable docs amqtt`)"
     )
 
 

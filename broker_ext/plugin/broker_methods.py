@@ -202,7 +202,7 @@ def check_overrides(amqtt_broker: Any) -> None:
         if name in mistakes:
             log.warning("%s", mistakes.pop(name))
     if mistakes:
-        raise ValueError(f"{'; '.join(mistakes.values())} (see `amqtt-durable docs embedding`)")
+        raise ValueError(f"{'; '.join(mistakes.values())} (see `amqtt-durable docs amqtt`)")
 
 
 class ChecksAtStart:

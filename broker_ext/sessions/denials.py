@@ -11,6 +11,11 @@ Rule 4. When ``denial_grace`` is over, the backlog is dropped and recorded as a 
         period begins. A shared subscription only leaves its group, which has the backlog.
 Rule 5. Nobody asks about an offline client, so an old denial proves little: it must also have
         lasted CONFIRM_MS on this connection.
+
+Overlapping subscriptions are not exact. When a paused subscription continues, it skips what another
+subscription is assumed to have delivered. If the client has removed that other subscription
+meanwhile, those messages arrive twice. If the other subscription has QoS 0, the stored QoS 0
+messages from the time offline are skipped without being counted.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ Rule 3. Every reader needs the first fragment of a large message until the last 
         happened, and a process that only hung ends.
 Rule 4. The last records of a shard that is given up stay, so that it learns which of its wills and
         events the log has had. They go, the oldest first, only if nothing else keeps the log full.
+
+An operator's request may have no effect if another shard returns at the same moment. A shard that
+was given up may publish a will twice, if the will's record is missing from the log when the shard
+returns: the record was deleted to free space, or a delayed write has not reached NATS yet.
 """
 
 from __future__ import annotations

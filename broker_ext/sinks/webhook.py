@@ -1,4 +1,4 @@
-"""Webhooks: each message is one HTTP POST. The page ``sinks`` lists its headers.
+"""Webhooks: each message is one HTTP POST. The page ``webhooks`` lists its headers.
 
 The signature is that of Standard Webhooks (https://www.standardwebhooks.com): HMAC-SHA256 over
 "<id>.<timestamp>.<body>". A secret that begins with "whsec_" is the base64 behind that; any other

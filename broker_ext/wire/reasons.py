@@ -1,7 +1,7 @@
 """Reason codes of MQTT 5 (section 2.4): those that this broker sends, their reason strings,
 and the packets that may carry each code.
 
-The page ``mqtt5`` of the manual has a table of them: when each is sent, and by which clause. MQTT
+The page ``mqtt`` of the manual has a table of them: when each is sent, and by which clause. MQTT
 3.1.1 is told the return codes of CONNACK and 0x80 in SUBACK; for everything else its connection is
 closed.
 """

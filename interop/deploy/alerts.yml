@@ -1,4 +1,4 @@
-# Prometheus alert rules. `amqtt-durable docs site` explains the metrics.
+# Prometheus alert rules. `amqtt-durable docs metrics` explains the metrics.
 groups:
   - name: amqtt-durable
     rules:

@@ -1,7 +1,7 @@
 """The clients of the demo: paho-mqtt, with sessions that are kept. They count what they see.
 
 A client never reconnects by itself. The demo connects it once the broker answers: an attempt that
-fails would make paho publish a QoS 2 message as a new one (``broker_ext/docs/clients.md``).
+fails would make paho publish a QoS 2 message as a new one (``broker_ext/docs/devices.md``).
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
         ({"max_inflght": 1}, "there is no option 'max_inflght'; did you mean 'max_inflight'?"),
         (
             {"password": "pst"},
-            "there is no option 'password'; see `amqtt-durable docs configuration`",
+            "there is no option 'password'; see `amqtt-durable docs options`",
         ),
     ],
 )

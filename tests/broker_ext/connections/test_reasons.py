@@ -1,4 +1,4 @@
-"""Every reason code that the broker sends, over the wire; the page ``mqtt5`` has the table."""
+"""Every reason code that the broker sends, over the wire; the page ``mqtt`` has the table."""
 
 from __future__ import annotations
 
