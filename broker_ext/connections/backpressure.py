@@ -70,9 +70,9 @@ class Backpressure:
     def _stores_qos0(self, packet: Publish) -> bool:
         if packet.qos:
             return False
-        router = self._session.publisher.router
+        router, client_id = self._session.publisher.router, self._session.client_id
         # an empty topic stands for a Topic Alias that is not resolved yet
-        return not packet.topic or router.stores_qos0(packet.topic, self._session.client_id)
+        return not packet.topic or router.stores_qos0(packet.topic, client_id, len(packet.payload))
 
     def _needs_turn(self, size: int) -> bool:
         return size > SMALL_BYTES and self._committer.must_wait(owes_acks=self._owes_acks)

@@ -424,10 +424,20 @@ class Router:
         deadline_ms = max(self.committer.clock.now_ms() - age_ms + route.expire_after_ms, 1)
         return min(expires_ms or deadline_ms, deadline_ms)
 
-    def stores_qos0(self, topic: bytes, origin: bytes) -> bool:
-        """Return whether a client's message with QoS 0 would be logged now."""
-        audience = self.audience(topic, origin) if self.committer.takes_qos0 else None
-        return audience is not None and self._needs_qos0(topic, audience)
+    def stores_qos0(self, topic: bytes, origin: bytes, size: int) -> bool:
+        """Return whether a client's QoS 0 message with this payload size would be logged now."""
+        audience = self.audience(topic, origin)
+        if audience is None or not self._needs_qos0(topic, audience):
+            return False
+        return self._may_store_qos0(audience, size)
+
+    def _may_store_qos0(self, audience: Audience, size: int) -> bool:
+        """Return whether the store takes a QoS 0 message.
+
+        If no online subscriber waits for the message, a slow disk only slows the publisher down.
+        """
+        is_awaited = audience.direct or not all(r.catches_up for r, _, _ in audience.durable)
+        return self.committer.takes_qos0 and not (is_awaited and self.committer.sheds_qos0(size))
 
     def _needs_qos0(self, topic: bytes, audience: Audience) -> bool:
         """Return whether a session wants the QoS 0 messages of a topic to be logged."""
@@ -443,7 +453,7 @@ class Router:
         also the sessions that are online.
         """
         logged = self._needs_qos0(message.topic, audience)
-        if logged and not self.committer.takes_qos0:
+        if logged and not self._may_store_qos0(audience, len(message.payload)):
             logged = False
             if _is_for_offline(message.topic, audience):
                 self.metrics.drop(DropReason.SLOW_CLIENT)

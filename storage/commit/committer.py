@@ -49,6 +49,7 @@ from storage.commit.fetches import Fetches
 from storage.commit.pending import Done, Participant, PendingBatch, call_done
 from storage.commit.policy import CommitPolicy, Wait
 from storage.commit.recent import Recent
+from storage.commit.shedding import Shedding
 from storage.commit.stall import StallWatch
 from storage.commit.timer import BatchTimer
 from storage.system.clock import Clock
@@ -179,6 +180,7 @@ class Committer:
         """The publishers that wait for capacity, by priority and ``owes_acks``."""
         self._is_waking = False
         self._stall = StallWatch()
+        self._shedding = Shedding(clock)
         self._room_until: dict[Priority, int] = {}
         """Up to which ``appended_bytes`` a priority need not wait for retention."""
         self._watchers: list[asyncio.Future[None]] = []
@@ -356,6 +358,7 @@ class Committer:
             return
         self._committing = batch
         self._bytes += batch.appended_bytes
+        self._shedding.note_began()
         if batch.appended_bytes:
             self._policy.note_began(self.clock.monotonic())
         if batch.entries:
@@ -407,6 +410,7 @@ class Committer:
         self.batches += 1
         self._committing = None
         self._bytes -= batch.appended_bytes
+        self._shedding.note_ended()
         if batch.appended_bytes:
             self._policy.note_ended(self.clock.monotonic())
         if batch.entries:
@@ -557,6 +561,11 @@ class Committer:
             and self._pace.pause_at > 0  # else the history exceeds a limit
             and self.waiting_bytes < self.bytes_max + QOS0_EXCESS_BYTES_MAX
         )
+
+    def sheds_qos0(self, size: int) -> bool:
+        """Return whether the disk is too slow to store a QoS 0 payload without delaying it."""
+        backlog = (self.waiting_bytes - self.reserved_bytes + size) / self.bytes_max
+        return self._shedding.sheds(size, backlog, len(self.open_batch.entries))
 
     @property
     def log_level(self) -> int:

@@ -35,16 +35,7 @@ class FairQueue(Generic[T]):
         self._last_ranks[size_class] = rank
         heappush(self._heap, (rank, next(self._arrivals), size, item))
 
-    def add_first(self, item: T, size: int) -> None:
-        """Queue an item ahead of all other items."""
-        heappush(self._heap, (self._served_rank, -next(self._arrivals), size, item))
-
-    def peek(self) -> tuple[T, int]:
-        """Return the next item and its size. Raises IndexError if the queue is empty."""
-        _, _, size, item = self._heap[0]
-        return item, size
-
     def pop(self) -> tuple[T, int]:
-        """Remove the next item, and return it as ``peek`` does."""
+        """Remove the next item, and return it with its size. Raises IndexError if there is none."""
         self._served_rank, _, size, item = heappop(self._heap)
         return item, size
