@@ -20,6 +20,7 @@ from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.subscription import History
+from broker_ext.inline.subscription import InlineSessions
 from broker_ext.metrics.counters import SAMPLE_S, HourOfSamples, Metrics
 from broker_ext.metrics.events import Events, text_of
 from broker_ext.metrics.nodes import Cluster
@@ -161,7 +162,7 @@ class Broker:
             queues_qos0=settings.queue_qos0,
         )
         self.groups = Groups(router, settings, losses)
-        self.history = History(router, settings.history_filters, log_state)
+        self.history = History(router, settings, log_state, self.events.problems)
         self.wills = Wills(router, settings, self.events)
         announcer = self.announcer = Announcer(router, settings, losses, self.groups, opened.states)
         self.groups.fates = announcer.fates
@@ -180,6 +181,7 @@ class Broker:
         )
         self.registry = Registry(parts, self.wills)
         self.connection_set = ConnectionSet(self.registry, self.events)
+        self.inline = InlineSessions(self.registry)
         self.sinks = Sinks(self.connection_set, settings, losses, log_state)
         self.bridges = Bridges(self.connection_set, log_state.db_id)
         self.reissued = ReissuedLetters(self.committer, self.groups, self.online)
@@ -297,7 +299,9 @@ class Broker:
         # would delay that, and send the devices back while no node serves.
         with self.connection_set.postponed_closing(DRAIN_S):
             closing = [one.finished(SHUTDOWN) for one in list(self.connection_set.connections)]
+            self.inline.close()
             await self.registry.settle()
+            await self.inline.tasks.cancel()
             await self.history.close()
             await self.wills.settle()
             if self.shard is not None:

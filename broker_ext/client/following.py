@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from datetime import UTC, datetime
 
 from paho.mqtt.client import Client, ConnectFlags, MQTTMessage
 from paho.mqtt.packettypes import PacketTypes
@@ -31,24 +32,31 @@ class Following:
         self.position = position
         self._filters = filters
         self._previous = previous
-        self._received: deque[MQTTMessage] = deque()
+        self._received: deque[tuple[MQTTMessage, datetime | None]] = deque()
+        self._has_times = False
         client.on_subscribe = self._on_subscribe
 
     def take(self) -> Message | None:
         """Return the next message that has arrived, and move the position past it."""
         if not self._received or self.position is None:
             return None
-        message = self._received.popleft()
+        message, time = self._received.popleft()
         # the User Properties of a QoS 0 message are all the publisher's, whatever their names
         if message.qos:
             self.position = _position_in(message.properties) or self.position
         return Message(
-            message.topic, bytes(message.payload), message.qos, self.position, message.properties
+            message.topic,
+            bytes(message.payload),
+            message.qos,
+            self.position,
+            message.properties,
+            time,
         )
 
     def _receive(self, message: MQTTMessage) -> None:
         """Acknowledge at once: the position that the caller stores is what counts."""
-        self._received.append(message)
+        time = _take_time(message.properties) if self._has_times else None
+        self._received.append((message, time))
         self.connection.client.ack(message.mid, message.qos)
 
     def _subscribe(self, _flags: ConnectFlags, _properties: Properties | None) -> None:
@@ -60,6 +68,7 @@ class Following:
                 ("resume-generation", self.position.generation),
                 ("resume-position", str(self.position.offset)),
             ]
+        request.UserProperty = ("with-time", "1")  # paho appends to the earlier User Properties
         options = SubscribeOptions(qos=1, retainHandling=SubscribeOptions.RETAIN_DO_NOT_SEND)
         subscriptions = [(name, options) for name in self._filters]
         self.connection.client.subscribe(subscriptions, properties=request)
@@ -80,7 +89,20 @@ class Following:
             return
         if warning := getattr(properties, "ReasonString", ""):
             log.warning("the broker warns: %r", warning)
+        self._has_times = "with-time" in user_properties(properties)
         self.position = self.position or start
+
+
+def _take_time(properties: Properties | None) -> datetime | None:
+    """Remove the broker's ``time-ms`` from the User Properties, and return that time."""
+    pairs = getattr(properties, "UserProperty", [])
+    for index, (name, value) in enumerate(pairs):
+        if name == "time-ms" and value.isdecimal():
+            del pairs[index]
+            if not pairs:
+                delattr(properties, "UserProperty")  # as in any message without User Properties
+            return datetime.fromtimestamp(int(value) / 1000, UTC)
+    return None
 
 
 def _position_in(properties: Properties | None) -> Position | None:

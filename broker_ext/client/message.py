@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import NamedTuple
 
 from paho.mqtt.properties import Properties
@@ -31,6 +32,8 @@ class Message:
     position: store this position after handling the message, and resume from there. A QoS 0 message
         repeats the position of the previous message.
     properties: the MQTT 5 properties. With QoS 1, the broker adds the first two User Properties.
+    time: when the message arrived at the broker, in UTC, to about a second. None if the broker is
+        older than 0.6.0.
     """
 
     topic: str
@@ -38,3 +41,4 @@ class Message:
     qos: int
     position: Position
     properties: Properties | None = field(repr=False)
+    time: datetime | None = field(default=None, compare=False)

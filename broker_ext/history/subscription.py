@@ -23,11 +23,18 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
 from typing import Final, NamedTuple, Self
 
+from broker_ext.config.settings import Settings
+from broker_ext.delivery.window import MESSAGE_BYTES
+from broker_ext.history.arrival import arrival_date, dated
 from broker_ext.history.followers import store_filters
 from broker_ext.history.reader import READ_ENTRIES_MAX, MatchedRange, Reader
 from broker_ext.history.record import acquire
+from broker_ext.history.verification import Verification
+from broker_ext.metrics.counters import DropReason
+from broker_ext.metrics.problems import ClientProblems
 from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
 from broker_ext.wire import valid_filter
@@ -44,7 +51,12 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
-from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable, StoreError
+from storage.api.errors import (
+    DatabaseGenerationChanged,
+    ResumeHistoryUnavailable,
+    ResumeRefused,
+    StoreError,
+)
 from storage.topics.filters import covers
 
 log = logging.getLogger("amqtt_durable.history")
@@ -56,21 +68,26 @@ WARNED_MAX: Final = 100
 """Filters that are logged as not covered, once each."""
 
 
-class HistoryMessage(NamedTuple):
-    """A message that a ``HistorySubscription`` yields.
-
-    topic: the topic name.
-    payload: the payload.
-    qos: the QoS with which the message was published, 1 or 2.
-    position: store this position after handling the message, and pass it as ``resume`` later.
-    properties: the MQTT 5 properties, encoded as they were received.
-    """
-
+class _MessageFields(NamedTuple):
     topic: str
     payload: bytes
     qos: int
     position: Position
     properties: bytes = b""
+
+
+class HistoryMessage(_MessageFields):
+    """A message that a ``HistorySubscription`` yields.
+
+    topic: the topic name.
+    payload: the payload.
+    qos: the QoS with which the message was published.
+    position: store this position after handling the message, and pass it as ``resume`` later.
+    properties: the MQTT 5 properties, encoded as they were received.
+    time: when the message arrived at the broker, in UTC, to about a second.
+    """
+
+    time: datetime  # not an item of the tuple, because programs may unpack the five items
 
     def __repr__(self) -> str:
         """No payload in logs (P13)."""
@@ -82,18 +99,18 @@ def _is_covered(name: bytes, filters: Iterable[bytes]) -> bool:
 
 
 class History:
-    """Reads the broker's log of stored messages. Get the instance from ``plugin.history``.
+    """Reads the broker's log of stored messages. Get the instance from ``plugin.history``."""
 
-    always: the configured ``history_filters``. Matching messages are stored even if no session
-        subscribes to them.
-    """
-
-    def __init__(self, router: Router, always: Iterable[str], log_state: LogState) -> None:
+    def __init__(
+        self, router: Router, settings: Settings, log_state: LogState, problems: ClientProblems
+    ) -> None:
         self.router = router
         self.committer = router.committer
         self._generation = log_state.generation
         self._is_first_start = log_state.boot <= 1
-        self._always = tuple(always)
+        self._settings = settings
+        self._problems = problems
+        self._always = settings.history_filters
         self._warned: set[int] = set()
         self._kept: tuple[Subscription, ...] = ()
         self._consumer_id = 0
@@ -116,6 +133,7 @@ class History:
         *,
         resume: Position | None = None,
         previous: int | None = None,
+        qos0: bool = False,
     ) -> HistorySubscription:
         """Read messages that match one of ``filters``, as they are committed.
 
@@ -123,6 +141,8 @@ class History:
 
         resume: the position after which reading resumes.
         previous: reading begins with the last N messages that the history still has.
+        qos0: also yield the QoS 0 messages that are published while the subscription is open. They
+            cannot be replayed, and at most ``max_queued_bytes`` of them wait for a slow reader.
 
         Raises:
             ValueError: a filter is invalid, or ``previous`` is negative or given with ``resume``.
@@ -132,6 +152,26 @@ class History:
                 the position. The iterator raises it when later messages were pruned or are damaged.
         """
         names = [f.encode() for f in filters]
+        reader_name = b"$history/" + b",".join(names)
+        return self.open_reader(reader_name, names, resume=resume, previous=previous, qos0=qos0)
+
+    def open_reader(
+        self,
+        reader_name: bytes,
+        names: Sequence[bytes],
+        *,
+        resume: Position | None,
+        previous: int | None,
+        qos0: bool = False,
+    ) -> HistorySubscription:
+        """Like ``subscribe``. If the position is refused, ``problems`` lists ``reader_name``.
+
+        :meta private:
+        """
+
+        def note_refusal(error: ResumeRefused) -> None:
+            self._problems.position_refused(reader_name, error.code, self.committer.clock.now_ms())
+
         if not names or not all(valid_filter(name) for name in names):
             raise ValueError("filters must be at least one valid topic filter")
         if previous is not None and (previous < 0 or resume is not None):
@@ -139,22 +179,33 @@ class History:
             raise ValueError(msg)
         uncovered = [name for name in names if self._kept_since(name) is None]
         self._warn(uncovered)
-        if resume is not None:
-            self._check(names, resume)
+        if resume is not None and (refusal := self._refusal(names, resume)) is not None:
+            note_refusal(refusal)
+            raise refusal
         start = self.committer.last if resume is None else resume.offset
-        subscription = HistorySubscription(self, names, start, previous or 0)
+        subscription = HistorySubscription(
+            self,
+            names,
+            start,
+            previous or 0,
+            qos0_bytes_max=self._settings.max_queued_bytes if qos0 else 0,
+            on_refused=note_refusal,
+        )
         subscription.is_resumable = not uncovered
         self._open.add(subscription)
         return subscription
 
-    def _check(self, names: Sequence[bytes], resume: Position) -> None:
+    def _refusal(self, names: Sequence[bytes], resume: Position) -> ResumeRefused | None:
         head = self.committer.head
         if resume.generation != self.generation or resume.offset > head:
-            raise DatabaseGenerationChanged(resume.generation, self.generation, resume.offset, head)
+            return DatabaseGenerationChanged(
+                resume.generation, self.generation, resume.offset, head
+            )
         for name in names:
             since = self._kept_since(name)
             if since is None or resume.offset < since:
-                raise ResumeHistoryUnavailable(resume.offset, since or head, name)
+                return ResumeHistoryUnavailable(resume.offset, since or head, name)
+        return None
 
     def _kept_since(self, name: bytes) -> int | None:
         """Return the offset after which all messages of a filter were stored, if there is one."""
@@ -179,6 +230,11 @@ class History:
     async def load(self) -> None:
         """Store the configured ``history_filters``, at start."""
         committer = self.committer
+        if self._always and not self._settings.retain_for_s:
+            log.warning(
+                "history_filters is set without retain_for, so the messages are deleted within "
+                "seconds, and a reader that resumes gets 410: set retain_for, for example to 7d"
+            )
         if not self._always and await committer.store.snapshot(HISTORY_CLIENT_ID) is None:
             return
         owner = HISTORY_CLIENT_ID, _INCARNATION, HISTORY_CLIENT_ID
@@ -240,6 +296,7 @@ class _Watcher:
     """The router's ``Receiver`` for a subscription, which thus sleeps through other traffic.
 
     on_logged: is called with the offset of each matching message, before its commit.
+    on_qos0: is called with each matching QoS 0 message.
     """
 
     durable: Final = True
@@ -247,15 +304,17 @@ class _Watcher:
     catches_up: Final = False
     client_id: Final = HISTORY_CLIENT_ID
 
-    def __init__(self, on_logged: Callable[[int], None]) -> None:
+    def __init__(self, on_logged: Callable[[int], None], on_qos0: Callable[[Entry], None]) -> None:
         self._on_logged = on_logged
+        self._on_qos0 = on_qos0
 
     def offer(self, entry: Entry, _qos: int, _options: Options) -> None:
         """Report an entry that is being logged."""
         self._on_logged(entry.offset)
 
-    def deliver(self, entry: Entry, qos: int, options: Options) -> None:
-        """Do nothing: a subscription returns no messages with QoS 0."""
+    def deliver(self, entry: Entry, _qos: int, _options: Options) -> None:
+        """Report a message with QoS 0."""
+        self._on_qos0(entry)
 
 
 class HistorySubscription:
@@ -268,32 +327,45 @@ class HistorySubscription:
         resuming always raises ResumeHistoryUnavailable.
     verified: a future that completes when all messages stored before ``subscribe`` have been read.
         The future returns the end of the history at that time, or raises the reason why reading
-        cannot resume. Messages are read only while you iterate.
+        cannot resume. If no other task iterates, awaiting the future checks those messages
+        without consuming them.
     """
 
     def __init__(
-        self, history: History, filters: Sequence[bytes], start: int, previous: int
+        self,
+        history: History,
+        filters: Sequence[bytes],
+        start: int,
+        previous: int,
+        *,
+        qos0_bytes_max: int = 0,
+        on_refused: Callable[[ResumeRefused], None] = lambda _: None,
     ) -> None:
         self.generation = history.generation
         self.is_resumable = True
-        self.verified: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        self._verification = Verification(history.position, self._check_range)
+        self.verified: asyncio.Future[Position] = self._verification
+        self._on_refused = on_refused
         self._history = history
         self._router = history.router
         self._committer = history.committer
         self.filters = tuple(dict.fromkeys(filters))
         subscriptions = [Subscription(name, 2, 0) for name in self.filters]
-        self._reader = Reader(self._committer, subscriptions, are_stored=False)
+        self._reader = Reader(self._committer, subscriptions, are_stored=False, is_dated=True)
         self._deleted_before = 0
         """With ``previous``: the newest matching message that was gone when it began."""
         self._through = start
         self._last_match = self._committer.last
         """No message above this offset matches."""
         self._previous = previous
-        self._target = self._committer.head
         self._buffer: deque[Entry] = deque()
+        self._qos0: deque[tuple[int, Entry]] = deque()
+        """The waiting QoS 0 messages, each with the offset of the stored message before it."""
+        self._qos0_bytes = 0
+        self._qos0_bytes_max = qos0_bytes_max
         self._waiting: asyncio.Future[None] | None = None
         self._closed = False
-        self._watcher = _Watcher(self._logged)
+        self._watcher = _Watcher(self._logged, self._add_qos0)
         for subscription in subscriptions:
             self._router.count(subscription.filter, 1)
             self._router.follow(subscription.filter, 1)
@@ -305,6 +377,14 @@ class HistorySubscription:
         self._skip_to(offset - 1)
         self._last_match = offset
         self._wake()
+
+    def _add_qos0(self, entry: Entry) -> None:
+        if self._qos0_bytes < self._qos0_bytes_max:
+            self._qos0_bytes += entry.size + MESSAGE_BYTES
+            self._qos0.append((self._last_match, dated(entry, self._committer.clock.now_ms())))
+            self._wake()
+        elif self._qos0_bytes_max:
+            self._router.metrics.drop(DropReason.SLOW_CLIENT)
 
     def _skip_to(self, offset: int) -> None:
         """Move on to an offset without reading, if every matching message is read."""
@@ -337,20 +417,30 @@ class HistorySubscription:
 
     async def next_entry(self) -> Entry | None:
         """Return the next message as it is stored, or None if the subscription was closed."""
-        while not self._buffer:
+        if not self.verified.done():
+            self._verification.iterating = asyncio.current_task()
+        while True:
+            returned = self._buffer[0].offset - 1 if self._buffer else self._through
+            if self._qos0 and self._qos0[0][0] <= returned and not self._previous:
+                _, entry = self._qos0.popleft()
+                self._qos0_bytes -= entry.size + MESSAGE_BYTES
+                return entry
+            if self._buffer:
+                return self._buffer.popleft()
             if self._closed:
                 return None
-            await self._fill(waits=True)
-        return self._buffer.popleft()
+            await self._fill(waits=not self._previous)
 
     async def __anext__(self) -> HistoryMessage:
         entry = await self.next_entry()
         if entry is None:
             raise StopAsyncIteration
-        position = Position(self.generation, entry.offset)
-        return HistoryMessage(
+        position = Position(self.generation, entry.offset) if entry.qos else self.progress()
+        message = HistoryMessage(
             entry.topic.decode(), entry.payload, entry.qos, position, entry.properties
         )
+        message.time = arrival_date(entry, self._committer.timeline)
+        return message
 
     async def _fill(self, *, waits: bool) -> None:
         """Read the next messages.
@@ -365,9 +455,7 @@ class HistorySubscription:
             head = committer.head
             self._skip_to(head)
             if self._through < head:
-                entries, self._through, lost = await self._read(self._through, head)
-                if lost is not None and (lost.floor > self._deleted_before or lost.__cause__):
-                    raise lost
+                entries, self._through = await self._read_complete(self._through, head)
                 self._buffer.extend(entries)
                 self._verify()
             elif waits and not self._closed:
@@ -378,11 +466,25 @@ class HistorySubscription:
                     self._waiting = asyncio.get_running_loop().create_future()
                 await self._waiting
         except StoreError as error:
-            if not self.verified.done():
-                self.verified.set_exception(error)
-                self.verified.exception()  # else asyncio reports that no one has looked at it
+            self._verification.fail(error)
             self.close()
             raise
+
+    async def _check_range(self, after: int) -> int:
+        """Check the next unread range without keeping its messages. Returns the range's end."""
+        after, head = max(after, self._through), self._committer.head
+        if after >= head:
+            return after
+        _, through = await self._read_complete(after, head)
+        return through
+
+    async def _read_complete(self, after: int, head: int) -> tuple[list[Entry], int]:
+        """Return the next messages and the end of their range. Raises ResumeRefused at a gap."""
+        entries, through, lost = await self._read(after, head)
+        if lost is not None and (lost.floor > self._deleted_before or lost.__cause__):
+            self._on_refused(lost)
+            raise lost
+        return entries, through
 
     async def _read(self, after: int, head: int) -> MatchedRange:
         """Read the next matching messages up to ``head``."""
@@ -420,8 +522,8 @@ class HistorySubscription:
             distance *= 8
 
     def _verify(self) -> None:
-        if self._through >= self._target and not self._previous and not self.verified.done():
-            self.verified.set_result(Position(self.generation, self._target))
+        if not self._previous:
+            self._verification.reached(self._through)
 
     async def aclose(self) -> None:
         """End the subscription. A second call does nothing."""

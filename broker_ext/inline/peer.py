@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from broker_ext.history.arrival import arrived_ms, dated
+from broker_ext.history.record import Record
 from broker_ext.inline.filters import FilterChange
 from broker_ext.inline.message import InlineMessage
 from broker_ext.metrics.counters import DropReason
@@ -23,11 +24,13 @@ from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import STORE, End
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Puback, Reason, ReasonString
-from storage.api import NO_NOTICE, Entry, Notice
+from storage.api import NO_NOTICE, Entry, Notice, Pending
 from storage.api.errors import StoreUnavailable
 
 ACK_TIMEOUT_S: Final = 30.0
 """How long the program may wait for a message that only its own acknowledgement can release."""
+LOOK_AGAIN_S: Final = 0.25
+"""How often a waiting task looks for a gap that no later message reveals, and at ACK_TIMEOUT_S."""
 
 
 class _Publication(NamedTuple):
@@ -63,6 +66,7 @@ class InlinePeer(LocalPeer):
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._filters: FilterChange
+        self._record: Record
         self._refusal = ""
         self._received: deque[_Publication] = deque()
         self._waiting_tasks = 0
@@ -85,13 +89,31 @@ class InlinePeer(LocalPeer):
         await self._finished.wait()
 
     def take_notice(self) -> Notice:
-        """Return what the program has to be told, and store that the program was told."""
-        assert self.session is not None
-        record = self.session.record
-        assert record is not None
-        notice = record.notice
-        record.notify(NO_NOTICE)
+        """Return what the program has to be told now, and store that the program was told."""
+        if not self._is_notice_due():
+            return NO_NOTICE
+        notice = self._record.notice
+        self._record.notify(NO_NOTICE)
         return notice
+
+    def _is_notice_due(self) -> bool:
+        """Return whether the record has a notice to report now.
+
+        A gap is reported when the session has passed the gap. The report usually ends the session,
+        so an earlier report would be repeated at every opening.
+        """
+        notice = self._record.notice
+        if notice.pending is not Pending.GAP:
+            return notice.pending is not Pending.NOTHING
+        if self._received:
+            first = self._received[0]
+            return first.entry.offset > notice.through and not first.retain
+        return self._has_sent_everything()
+
+    def _has_sent_everything(self) -> bool:
+        assert self.session is not None
+        subscriber = self.session.subscriber
+        return subscriber.cursor.live and not subscriber.window.ready
 
     async def next_message(self) -> InlineMessage | None:
         """Wait for a message. Returns None if the caller has to check the session and ask again.
@@ -109,6 +131,8 @@ class InlinePeer(LocalPeer):
                     return None
             finally:
                 self._waiting_tasks -= 1
+        if self._is_notice_due():
+            return None
         if not arrived_ms(self._received[0].entry):
             await self._date_first()
             return None
@@ -121,22 +145,25 @@ class InlinePeer(LocalPeer):
         return InlineMessage(entry, self._committer.timeline, acknowledge, retain=retain, dup=dup)
 
     async def _wait(self, session: Session) -> None:
-        if self.ended is not None:
+        if self.ended is not None or self._is_notice_due():
             return
         self._changed.clear()
         window = session.subscriber.window
-        if window.sent < window.size:
+        if window.sent < window.size and self._has_sent_everything():
             await self._changed.wait()
             return
-        self._ack_deadline = self._ack_deadline or self._loop.time() + ACK_TIMEOUT_S
+        if window.sent >= window.size:
+            self._ack_deadline = self._ack_deadline or self._loop.time() + ACK_TIMEOUT_S
+            if self._loop.time() > self._ack_deadline:
+                raise RuntimeError(
+                    f"{session.client_id.decode()} has {window.sent} unacknowledged messages, "
+                    "which is the limit (max_inflight): call ack() for every message"
+                )
+        timer = self._loop.call_later(LOOK_AGAIN_S, self._changed.set)
         try:
-            async with asyncio.timeout_at(self._ack_deadline):
-                await self._changed.wait()
-        except TimeoutError:
-            raise RuntimeError(
-                f"{session.client_id.decode()} has {window.sent} unacknowledged messages, which is "
-                "the limit (max_inflight): call ack() for every message"
-            ) from None
+            await self._changed.wait()
+        finally:
+            timer.cancel()
 
     async def _date_first(self) -> None:
         """Find the time of a redelivered or retained message, which no dated reader has read."""
@@ -173,6 +200,8 @@ class InlinePeer(LocalPeer):
     ) -> None:
         del connect, reason_string
         assert self.session is not None
+        assert self.session.record is not None
+        self._record = self.session.record
         self.session.connack_watch = None  # ``take_notice`` clears the notice instead
         self.session_present = session_present
         self.since_ms = self._committer.clock.now_ms()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -30,6 +31,7 @@ from broker_ext.config.access import AccessSettings
 from broker_ext.config.settings import Settings, read_settings
 from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
+from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.log_limits import limited_logs
 from broker_ext.plugin.access import AccessControl
@@ -55,6 +57,7 @@ from broker_ext.plugin.process import (
     restart_process,
     script_config_file,
 )
+from broker_ext.plugin.publish import publish
 from broker_ext.plugin.requires import SeamError, broker_of
 from broker_ext.plugin.session_db import clear_queue, import_session_db
 from broker_ext.shards.directory import check_directory
@@ -148,6 +151,59 @@ class DurableSessionPlugin(BasePlugin[Any]):
             raise LookupError("the broker has no DurableSessionPlugin")
         return found
 
+    def subscribe(self, name: str, filters: str | Iterable[str]) -> InlineSubscription:
+        """Return a durable subscription for this program. Use it in an ``async with`` block.
+
+        From the first use of a name on, the broker queues matching messages until the program
+        acknowledges them, also across restarts. The ACL does not apply.
+
+        name: identifies the subscription. Operators see it as the session ``$inline/NAME``.
+        filters: the topic filters. They replace the filters of the last use of this name.
+
+        Raises:
+            ValueError: the name or a filter is invalid.
+            RuntimeError: the broker is not running, is a standby, or is a shard other than 0.
+        """
+        return self._running_in_this_loop().inline.subscribe(name, filters)
+
+    async def publish(
+        self,
+        topic: str,
+        payload: bytes | str = b"",
+        *,
+        qos: int = 1,
+        retain: bool = False,
+        expiry: float | None = None,
+        content_type: str | None = None,
+        response_topic: str | None = None,
+        correlation_data: bytes | None = None,
+        user_properties: Mapping[str, str] | Iterable[tuple[str, str]] = (),
+    ) -> None:
+        """Publish a message, and return when it is stored for all persistent subscribers.
+
+        The ACL applies only to the subscribers. A cancelled call may still publish the message.
+
+        payload: a string is encoded as UTF-8.
+        expiry: the seconds after which the message is no longer delivered.
+
+        Raises:
+            ValueError: the message is invalid, exceeds a limit, or its topic begins with ``$``.
+            StoreUnavailable: the store cannot write, and nothing was published.
+            RuntimeError: the broker is not running, or is a standby.
+        """
+        await publish(
+            self._running_in_this_loop(),
+            topic,
+            payload,
+            qos=qos,
+            retain=retain,
+            expiry=expiry,
+            content_type=content_type,
+            response_topic=response_topic,
+            correlation_data=correlation_data,
+            user_properties=user_properties,
+        )
+
     @property
     def history(self) -> History:
         """The ``History``, for reading stored messages. Available while the broker runs."""
@@ -194,8 +250,17 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     def _running(self) -> Broker:
         if self.broker is None:
-            raise RuntimeError("the broker is not running")
+            standby = "" if self.config.cluster is None else ", or this node is a standby"
+            raise RuntimeError(f"the broker is not running{standby}")
         return self.broker
+
+    def _running_in_this_loop(self) -> Broker:
+        broker = self._running()
+        if asyncio.get_running_loop() is not broker.connection_set.loop:
+            raise RuntimeError(
+                "the broker runs in another event loop: use asyncio.run_coroutine_threadsafe()"
+            )
+        return broker
 
     def _own_queue(self, queue: str) -> bytes:
         name = queue.encode()

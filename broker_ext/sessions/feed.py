@@ -7,6 +7,10 @@ extension to MQTT 5, for clients without a stored session. User Properties say w
 Each message from the history has the User Properties ``position`` and ``generation``, which the
 client keeps with its results. SUBACK has them, too: where the reading begins.
 
+If the SUBSCRIBE also has ``with-time`` = ``1``, SUBACK repeats that property, and each message gets
+``time-ms``: its time of arrival, in milliseconds since 1970. Retained messages have no such time.
+The broker's User Properties come before those of the publisher.
+
 The position is checked before SUBACK, as in ``history.subscribe``
 (``broker_ext.history.subscription``). If it cannot be continued, the SUBSCRIBE is refused with 0x83
 and the verdict in the Reason String.
@@ -22,8 +26,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
+from broker_ext.history.arrival import arrived_ms
 from broker_ext.history.reader import Reader
 from broker_ext.history.resume import Finding, Verdict, reason_string_of
 from broker_ext.history.subscription import HistorySubscription
@@ -48,6 +54,7 @@ _DIGITS_MAX: Final = 19
 GENERATION: Final = b"resume-generation"
 POSITION: Final = b"resume-position"
 PREVIOUS: Final = b"previous-count"
+WITH_TIME: Final = b"with-time", b"1"
 _NAMES: Final = frozenset({GENERATION, POSITION, PREVIOUS})
 
 STORED_SESSION: Final = ReasonString(
@@ -76,14 +83,16 @@ class BadAskError(Exception):
 
 
 class Ask(NamedTuple):
-    """Where a feed begins. One of the fields is set.
+    """Where a feed begins. Either ``resume`` or ``previous`` is set.
 
     resume: the feed begins behind this position.
     previous: the feed begins with the last so many messages.
+    with_time: each message gets its time of arrival.
     """
 
     resume: Position | None = None
     previous: int | None = None
+    with_time: bool = False
 
 
 def ask_of(properties: Properties | None) -> Ask | None:
@@ -93,6 +102,7 @@ def ask_of(properties: Properties | None) -> Ask | None:
     pairs = [pair for pair in properties.all(Property.USER_PROPERTY) if pair[0] in _NAMES]
     if not pairs:
         return None
+    with_time = WITH_TIME in properties.all(Property.USER_PROPERTY)
     asked = dict(pairs)
     if len(asked) < len(pairs):
         raise BadAskError("asked-twice")
@@ -100,10 +110,10 @@ def ask_of(properties: Properties | None) -> Ask | None:
         previous = _number(asked[PREVIOUS])
         if previous > PREVIOUS_MAX:
             raise BadAskError("previous-count-too-large")
-        return Ask(previous=previous)
+        return Ask(previous=previous, with_time=with_time)
     if asked.keys() != {GENERATION, POSITION}:
         raise BadAskError("incomplete")
-    return Ask(Position(asked[GENERATION].decode(), _number(asked[POSITION])))
+    return Ask(Position(asked[GENERATION].decode(), _number(asked[POSITION])), with_time=with_time)
 
 
 def _number(digits: bytes) -> int:
@@ -132,7 +142,10 @@ class Feed:
         session: Subscriber,
         messages: HistorySubscription,
         subscriptions: Iterable[Subscription],
+        *,
+        with_time: bool,
     ) -> None:
+        self._with_time = with_time
         self.session = session
         session.sender.has_feed = True
         self.client_id = session.client_id
@@ -198,8 +211,17 @@ class Feed:
 
     def deliver(self, entry: Entry, qos: int, options: Options) -> None:
         """Deliver a message, unless it is read from the history."""
-        if not entry.offset:
-            self.session.deliver(entry, qos, options)
+        if entry.offset:
+            return
+        if self._with_time:
+            options = options._replace(identifiers=options.identifiers + self._time_of(entry))
+        self.session.deliver(entry, qos, options)
+
+    def _time_of(self, entry: Entry) -> bytes:
+        """Return the User Property with the time of arrival."""
+        committer = self.session.client.committer
+        time_ms = arrived_ms(entry) or committer.clock.now_ms()
+        return _time_property(committer.timeline.date_of(time_ms))
 
     # ------------------------------------------------------------------------- reading
 
@@ -218,14 +240,12 @@ class Feed:
                     return
                 self._unsent_offset = 0
                 position = _user_property(b"position", str(entry.offset).encode())
-                session.deliver(
-                    entry,
-                    min(qos, entry.qos),
-                    options._replace(identifiers=options.identifiers + position + self._generation),
-                )
+                added = options.identifiers + position + self._generation
+                if self._with_time:
+                    added += self._time_of(entry)
+                session.deliver(entry, min(qos, entry.qos), options._replace(identifiers=added))
         except ResumeRefused as error:
             log.warning("%r cannot resume: %s", self, error)
-            _note_refusal(session, error)
             self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, reason_string_for(error))
         except StoreError as error:
             log.warning("%r: cannot read (%s); closing", self, error)
@@ -254,13 +274,14 @@ async def open_feed(
     wanted = [Subscription(g.filter, g.qos, 0, *g[3:5]) for g in grants if not g.code]
     if not wanted:
         return None, refused(grants), NO_REASON_STRING
-    names = [subscription.filter.decode() for subscription in wanted]
+    names = [subscription.filter for subscription in wanted]
     try:
-        messages = history.subscribe(names, resume=ask.resume, previous=ask.previous)
+        messages = history.open_reader(
+            session.client_id, names, resume=ask.resume, previous=ask.previous
+        )
         await messages.begin()
     except ResumeRefused as error:
         metrics.feeds_refused += 1
-        _note_refusal(session, error)
         log.info("%r may not resume from its position: %s", session, error)
         return None, refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), reason_string_for(error)
     except StoreError as error:
@@ -269,18 +290,14 @@ async def open_feed(
     if session.client.state is ENDED:
         messages.close()
         return None, refused(grants), NO_REASON_STRING
-    feed = Feed(session, messages, wanted)
+    feed = Feed(session, messages, wanted, with_time=ask.with_time)
     metrics.feeds += 1
     session.client.parts.losses.events.problems.followers.subscribed(session.client_id)
     start = messages.progress()
-    pairs = (b"position", b"%d" % start.offset), (b"generation", start.generation.encode())
-    return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, pairs)
-
-
-def _note_refusal(session: Subscriber, error: ResumeRefused) -> None:
-    client = session.client
-    problems = client.parts.losses.events.problems
-    problems.position_refused(client.id, error.code, client.committer.clock.now_ms())
+    pairs = [(b"position", b"%d" % start.offset), (b"generation", start.generation.encode())]
+    if ask.with_time:
+        pairs.append(WITH_TIME)
+    return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, tuple(pairs))
 
 
 def follower_position(session: Subscriber) -> int:
@@ -304,6 +321,11 @@ def only_follows(session: Subscriber) -> bool:
     followed = {name for feed in session.feeds for name in feed.filters}
     subscriptions = session.subscriptions.values()
     return bool(followed) and all(one.filter in followed for one in subscriptions if one.qos)
+
+
+@lru_cache(maxsize=16)  # the messages of one commit have the same time
+def _time_property(date_ms: int) -> bytes:
+    return _user_property(b"time-ms", b"%d" % date_ms)
 
 
 def _user_property(name: bytes, value: bytes) -> bytes:

@@ -22,11 +22,13 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.client import ENDED, ONLINE, BrokerParts, Client
 from broker_ext.sessions.connack import ConnackWatch
+from broker_ext.sessions.dated import DatedSubscriber
 from broker_ext.sessions.feed import note_departure, only_follows
 from broker_ext.sessions.peer import ConnectRequest, End
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
+from broker_ext.wire.home import INLINE
 from storage.api import NO_NOTICE, RECEIVED, Consumer, LostBacklog, Snapshot
 
 TRANSIENT: Final = Snapshot(Consumer(0, b"", b"", b"", "", 1 << 62), (), (), {}, frozenset())
@@ -84,7 +86,8 @@ class Session:
         client = self.client = Client(parts, request, durable=self.durable)
         make_publisher = Publisher if parts.shard is None else parts.shard.publisher
         self.publisher = make_publisher(client, snapshot.inbound)
-        subscriber = self.subscriber = Subscriber(client, snapshot)
+        make_subscriber = DatedSubscriber if self.client_id.startswith(INLINE) else Subscriber
+        subscriber = self.subscriber = make_subscriber(client, snapshot)
         self.subscriptions = Subscriptions(subscriber)
         self.denials = self.subscriptions.denials
         self._authorizer = Authorizer(subscriber, self.denials) if parts.router.checks_acl else None

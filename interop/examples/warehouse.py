@@ -1,7 +1,7 @@
 """An amqtt plugin that stores each message of sensors/# in SQLite exactly once, across crashes.
 
 Each message and its position are saved in one transaction. The plugin stores the messages that are
-published after its first start.
+published after its first start. QoS 0 messages are stored only while the plugin runs.
 
     plugins:
       warehouse.Warehouse: {database: warehouse.db}
@@ -49,7 +49,7 @@ class Warehouse(BasePlugin):
         )
         await db.commit()
         (last,) = await db.execute_fetchall("SELECT generation, offset FROM position")
-        async with history.subscribe(["sensors/#"], resume=Position(*last)) as messages:
+        async with history.subscribe(["sensors/#"], resume=Position(*last), qos0=True) as messages:
             async for message in messages:
                 reading = (message.topic, message.payload)
                 await db.execute("INSERT INTO readings VALUES (?, ?)", reading)

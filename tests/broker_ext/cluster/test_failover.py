@@ -14,6 +14,7 @@ import pytest
 from amqtt.broker import Broker
 from amqtt.errors import BrokerError
 
+from broker_ext import DurableSessionPlugin
 from tests.broker_ext.access import test_tokens as tokens
 from tests.broker_ext.cluster import network
 from tests.broker_ext.cluster.fleet import Wire
@@ -342,6 +343,8 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
         await a.ready()
 
     try:
+        with pytest.raises(RuntimeError, match="standby"):
+            DurableSessionPlugin.of(broker).subscribe("app", "#")
         await queue_messages(b)
         for host in (b, a, b):
             await host.ask("cluster_move", node=host.name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from typing import Any
 
@@ -423,6 +424,20 @@ async def test_what_expired_in_the_outbox_takes_no_room(
         await publish(broker, b"last")
         await done(broker, 2)
         assert bodies(receiver)[-1] == b"last"
+
+
+async def test_after_an_outage_each_request_has_the_time_of_its_message(backend: Backend) -> None:
+    receiver, times = Receiver(), {}
+    async with running(backend, sinks=hook(receiver, outstanding=1, body="json")) as broker:
+        for name in ("in the outbox", "on disk", "in memory"):
+            await broker.restart()
+            times[name] = broker.clock.wall_ms()
+            await publish(broker, name.encode())
+            broker.clock.advance(ms=60_000)
+        await receiver.start()
+        await after_pauses(broker, lambda: len(set(bodies(receiver))) == 3)
+    await receiver.stop()
+    assert {one["payload"]: one["time_ms"] for one in map(json.loads, bodies(receiver))} == times
 
 
 async def test_what_expired_in_the_history_does_not_enter_the_outbox(backend: Backend) -> None:

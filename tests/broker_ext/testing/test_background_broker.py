@@ -1,0 +1,70 @@
+"""``broker_ext.testing`` serves synchronous tests with real clients."""
+
+import queue
+import time
+
+import paho.mqtt.client as mqtt
+import pytest
+from amqtt.errors import BrokerError, PluginError
+
+from broker_ext import MessagesLost
+from broker_ext.client import Follower, session_status
+from broker_ext.testing import BackgroundBroker
+from broker_ext.testing.fixtures import mqtt_broker  # noqa: F401
+
+# ruff: noqa: F811 - fixtures
+
+
+def test_a_device_resumes_and_is_told_of_409_and_410(mqtt_broker):
+    statuses = queue.Queue()
+    device = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "lamp", protocol=mqtt.MQTTv5)
+    device.on_connect = lambda _c, _u, flags, _r, found: statuses.put(session_status(flags, found))
+    device.reconnect_delay_set(0.05, 0.05)
+    properties = mqtt.Properties(mqtt.PacketTypes.CONNECT)
+    properties.SessionExpiryInterval = 3600
+    device.connect(mqtt_broker.host, mqtt_broker.port, clean_start=False, properties=properties)
+    device.loop_start()
+    try:
+        assert str(statuses.get(timeout=20)) == "new"
+        mqtt_broker.restart()
+        assert str(statuses.get(timeout=20)) == "resumed"
+        mqtt_broker.new_generation()
+        assert str(statuses.get(timeout=20)) == "unchecked (409 generation-changed)"
+        mqtt_broker.forget("lamp")
+        assert str(statuses.get(timeout=20)) == "reset (410 deleted)"
+    finally:
+        device.disconnect()
+        device.loop_stop()
+
+
+def test_an_inline_subscription_is_told_of_409_and_keeps_its_backlog(mqtt_broker):
+    async def receive(count):
+        async with mqtt_broker.plugin.subscribe("app", "a") as messages:
+            return [(await anext(messages)).payload for _ in range(count)]
+
+    mqtt_broker.run(receive(0))
+    mqtt_broker.run(mqtt_broker.plugin.publish("a", "queued"))
+    mqtt_broker.new_generation()
+    with pytest.raises(MessagesLost, match="409 generation-changed"):
+        mqtt_broker.run(receive(1))
+    assert mqtt_broker.run(receive(1)) == [b"queued"]
+
+
+def test_a_follower_gets_the_brokers_time_and_the_publishers_properties(mqtt_broker):
+    own = [("time-ms", "7")]
+    with Follower("a", mqtt_broker.host, mqtt_broker.port) as messages:
+        for qos in (0, 1):
+            before = time.time()
+            mqtt_broker.run(mqtt_broker.plugin.publish("a", qos=qos, user_properties=own))
+            message = next(messages)
+            assert before - 3 < message.time.timestamp() < time.time() + 3
+            assert message.properties.UserProperty[2 if qos else 0 :] == own
+
+
+def test_mistakes_are_raised_in_the_callers_thread(mqtt_broker):
+    with pytest.raises(LookupError, match="no session"):
+        mqtt_broker.forget("nobody")
+    with pytest.raises(BrokerError), BackgroundBroker(port=mqtt_broker.port):
+        pass
+    with pytest.raises(PluginError, match="max_inflight"), BackgroundBroker(max_inflight=0):
+        pass
