@@ -48,6 +48,7 @@ PROBLEMS: Final = {
     "hangs_up": ProblemNames("hangs up", "hanging up at the same message"),
     "no_acks": ProblemNames("no acks", "not acknowledging messages"),
     "queue_full": ProblemNames("queue full", "losing messages to a full queue"),
+    "qos0_backlog": ProblemNames("QoS 0 backlog", "waiting behind stored QoS 0 messages"),
     "acl_drops": ProblemNames("ACL drops", "losing messages to the ACL"),
     "name_ignored": ProblemNames("name ignored", "sending an unverified user name"),
     "throttled": ProblemNames("throttled", "publishing faster than the rate limit"),

@@ -94,6 +94,8 @@ class Window:
     parked: see ``park``.
     unsent_bytes: the size of all queued deliveries.
     qos0_bytes: the size of all queued QoS 0 messages.
+    live_qos0_bytes: the size of the live messages among those. They do not keep the session from
+        claiming, or a command would wait in the history until they are sent.
     """
 
     __slots__ = (
@@ -104,6 +106,7 @@ class Window:
         "inflights",
         "ledger",
         "limit",
+        "live_qos0_bytes",
         "next_packet_id",
         "parked",
         "qos0_bytes",
@@ -121,7 +124,7 @@ class Window:
         self.inflights: dict[int, InFlightMessage] = {}
         self.ready: deque[InFlightMessage] = deque()
         self.parked: list[InFlightMessage] = []
-        self.qos0_bytes = 0
+        self.qos0_bytes = self.live_qos0_bytes = 0
         self.sent = self.dropped = 0
         self.unsent_bytes = 0
         self.next_packet_id = 1
@@ -191,13 +194,13 @@ class Window:
         is_roomy = used < self.size + self.ahead and used < self.limit  # the quick answer
         if not is_roomy and (used >= PACKET_IDS or self.claimed >= self._allowed):
             return False
-        return self.unsent_bytes < AHEAD_BYTES_MAX
+        return self.unsent_bytes - self.live_qos0_bytes < AHEAD_BYTES_MAX
 
     @property
     def low(self) -> bool:
         """Whether so few are claimed that it is time to look for more."""
         is_low = self.claimed < max((self._allowed + self.size) // 2, self.size)
-        return is_low and self.unsent_bytes * 2 < AHEAD_BYTES_MAX
+        return is_low and (self.unsent_bytes - self.live_qos0_bytes) * 2 < AHEAD_BYTES_MAX
 
     def add(self, inflight: InFlightMessage, packet_id: int = 0) -> bool:
         """Add a delivery. Returns False if its packet id is in use.
@@ -270,10 +273,16 @@ class Window:
 
     def add_qos0(self, inflight: InFlightMessage, queue: deque[InFlightMessage]) -> None:
         """Queue a QoS 0 delivery. It has no packet id, and ends with ``discard``."""
+        queue.append(inflight)
+        self.count_qos0(inflight)
+
+    def count_qos0(self, inflight: InFlightMessage) -> None:
+        """Like ``add_qos0``, for a delivery that the caller queues later."""
         size = qos0_bytes(inflight)
         self.unsent_bytes += size
         self.qos0_bytes += size
-        queue.append(inflight)
+        if is_live_qos0(inflight):
+            self.live_qos0_bytes += size
         if inflight.offset > 0:
             self._unsent_qos0[inflight] = None
 
@@ -327,6 +336,8 @@ class Window:
         size = qos0_bytes(inflight)
         self.unsent_bytes -= size
         self.qos0_bytes -= size
+        if is_live_qos0(inflight):
+            self.live_qos0_bytes -= size
         self._unsent_qos0.pop(inflight, None)
         inflight.state |= SETTLED
 
@@ -499,6 +510,11 @@ def _size(message: Entry) -> int:
 
 def _unsent_bytes(inflight: InFlightMessage) -> int:
     return 0 if inflight.dup or inflight.entry is None else _size(inflight.entry)
+
+
+def is_live_qos0(inflight: InFlightMessage) -> bool:
+    """Return whether a delivery has QoS 0, and is neither from the history nor a retained copy."""
+    return not inflight.qos and inflight.offset <= 0 and not inflight.state & RETAINED_COPY
 
 
 def qos0_bytes(inflight: InFlightMessage) -> int:

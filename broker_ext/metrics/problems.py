@@ -62,6 +62,8 @@ class ProblemKind(StrEnum):
     """The client is online, and does not acknowledge its oldest in-flight message."""
     QUEUE_FULL = "queue_full"
     """Messages for the client are dropped, because its queue in memory is full."""
+    QOS0_BACKLOG = "qos0_backlog"
+    """QoS 1 or 2 messages for the client wait behind stored QoS 0 messages on a slow link."""
     ACL_DROPS = "acl_drops"
     """The ACL or a topic plugin denies messages from the client, or to it."""
     NAME_IGNORED = "name_ignored"
@@ -253,6 +255,7 @@ class ClientProblems:
         """The oldest in-flight message of each client, and when it was first seen."""
         self._hang_ups = _Recurrences(HANG_UPS_MIN, _hang_up_text)
         self._full_queues = _Recurrences(1, _full_queue_text)
+        self._qos0_backlogs = _Recurrences(1, _qos0_backlog_text)
         self._denials = _Recurrences(1, _denial_text)
         self._ignored_names = _Recurrences(1, _ignored_name_text)
         self._throttled = _Recurrences(1, _throttled_text)
@@ -263,6 +266,7 @@ class ClientProblems:
             ProblemKind.FOLLOWER_GAP: self._gaps,
             ProblemKind.HANGS_UP: self._hang_ups,
             ProblemKind.QUEUE_FULL: self._full_queues,
+            ProblemKind.QOS0_BACKLOG: self._qos0_backlogs,
             ProblemKind.ACL_DROPS: self._denials,
             ProblemKind.NAME_IGNORED: self._ignored_names,
             ProblemKind.THROTTLED: self._throttled,
@@ -349,6 +353,10 @@ class ClientProblems:
     def queue_full(self, client_id: bytes, now_ms: int) -> None:
         """Take note of a message that is dropped, because its subscriber's queue is full."""
         self._full_queues.add(client_id, None, now_ms)
+
+    def behind_qos0(self, client_id: bytes, now_ms: int) -> None:
+        """Take note of a QoS 1 or 2 message that has waited long behind stored QoS 0."""
+        self._qos0_backlogs.add(client_id, None, now_ms)
 
     def throttled(self, client_id: bytes, rate: PublishRate, now_ms: int) -> None:
         """Take note of a message that has to wait for its client's rate limit."""
@@ -499,6 +507,14 @@ def _full_queue_text(drops: _Recurrence[None]) -> str:
         f"{messages} dropped, because the client receives too slowly and its queue in memory is "
         "full (max_queued_messages, max_queued_bytes or max_total_queued_bytes). A persistent "
         "session with QoS 1 queues on disk instead."
+    )
+
+
+def _qos0_backlog_text(_delays: _Recurrence[None]) -> str:
+    return (
+        "QoS 1 and 2 messages wait behind stored QoS 0 messages, because the client receives too "
+        "slowly. Let the client subscribe to the QoS 0 topics with QoS 0, give those topics "
+        "keep: latest or expire_after, or set queue_qos0: false."
     )
 
 

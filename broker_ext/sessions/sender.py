@@ -22,6 +22,8 @@ Rule 7. An entry of the history with QoS 0 never overtakes. The entries that wer
         because a topic's older value then arrives last.
 Rule 8. Under ``keep: latest``, only the newest QoS 0 message of a topic waits for a busy socket. It
         replaces the older message even in a full queue. Not so for groups and bridges.
+Rule 9. If live QoS 0 keeps waiting for a busy socket, the link is overloaded. QoS 1 and 2 then pass
+        the live QoS 0 of other topics (``delivery.priority``), except for followers and bridges.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.latest import LatestQueued
 from broker_ext.delivery.ledger import PAST, InFlightMessage
-from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Gate, Window, qos0_bytes
+from broker_ext.delivery.priority import pass_live_qos0
+from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Gate, Window
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
@@ -57,6 +60,9 @@ STALL_S: Final = 1.0
 STALL_TURNS: Final = 8
 """A stall also lasts so many turns of the loop. A busy loop may need all of STALL_S for one, and
 has then seen neither the commit nor the acknowledgement that waits for it."""
+OVERLOAD_CHECKS: Final = 3
+"""A link is overloaded when so many checks for a stall have found the socket busy, and QoS 0 has
+waited all the time. A shorter burst keeps its order."""
 BRIDGE_QOS0_BYTES_MAX: Final = 256 << 10
 """QoS 0 that waits for a busy bridge. On a slow uplink, more would delay QoS 1 for too long."""
 DEAD_BYTES_MAX: Final = 16 << 20
@@ -96,6 +102,7 @@ class Sender:
     """
 
     __slots__ = (
+        "_busy_checks",
         "_checks_each",
         "_client",
         "_dead_bytes",
@@ -131,6 +138,7 @@ class Sender:
         self._has_moved = False
         self._is_behind = False
         self._watches_after_answer = False
+        self._busy_checks = 0
         self._dead_bytes = 0
         self._checks_each = bool(
             self.packet_bytes_max
@@ -178,6 +186,8 @@ class Sender:
             return
         if self._overtaking:
             self._send(self._overtaking)
+        if self._busy_checks >= OVERLOAD_CHECKS:
+            self._pass_live_qos0()
         shared, ready = self.shared, self._window.ready
         if shared:
             if self._retransmit(shared) and self._retransmit(ready):
@@ -189,6 +199,16 @@ class Sender:
             ready[0].on_first()
         if self._checks_each and self._client.record is not None:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
+
+    def _pass_live_qos0(self) -> None:
+        """Reorder the queue of an overloaded link. That is costly, so each check allows it once."""
+        client = self._client
+        if client.peer.congested or self._is_asking:
+            return
+        if self.has_feed or not (self._window.live_qos0_bytes and is_client(client.id)):
+            self._busy_checks = 0
+        elif pass_live_qos0(self._window):
+            self._busy_checks = OVERLOAD_CHECKS - 1
 
     def send_after_commit(self, inflight: InFlightMessage) -> None:
         """Keep a delivery that has no claim in its queue until the open batch is committed."""
@@ -313,19 +333,21 @@ class Sender:
             client.metrics.drop(DropReason.SLOW_CLIENT)
             client.note_full_queue()
             return
+        if not window.live_qos0_bytes:
+            self._busy_checks = 0
         if not inflight.is_due:
             self.send_after_commit(inflight)
         if queue is None:
             if self.deferred is None:
                 self.deferred = deque()
             self.deferred.append((client.committer.last, inflight))
-            window.qos0_bytes += qos0_bytes(inflight)
+            window.count_qos0(inflight)
         else:
             window.add_qos0(inflight, queue)
             self.send()
         if not window.qos0_bytes:
             return
-        is_urgent = self.is_full_of_qos0 and not (self._is_asking or self._has_stored_qos0)
+        is_urgent = self.is_full_of_qos0 and not (self._is_asking or self.has_stored_qos0)
         if (is_urgent or client.committer.failing_since is not None) and not client.peer.congested:
             self._overtake()
         elif self._stall_timer is None:
@@ -365,15 +387,13 @@ class Sender:
         deferred = self.deferred
         assert deferred is not None, "a message that waits is in one of the queues"
         del deferred[next(at for at, (_, one) in enumerate(deferred) if one is inflight)]
-        self._window.unsent_bytes += qos0_bytes(inflight)  # as if it had been queued
 
     def release_deferred(self, through: int) -> None:
         """Queue the deferred messages that wait only for entries up to this offset."""
         deferred, window = self.deferred, self._window
         while deferred and deferred[0][0] <= through:
             _, inflight = deferred.popleft()
-            window.qos0_bytes -= qos0_bytes(inflight)
-            window.add_qos0(inflight, window.ready)
+            window.ready.append(inflight)
 
     def defer_behind_unsent(self) -> None:
         """Defer the QoS 0 messages behind deliveries that are about to be given back."""
@@ -385,7 +405,6 @@ class Sender:
                 if inflight.offset > 0:
                     after = inflight.offset
                 elif after:
-                    window.unsent_bytes -= qos0_bytes(inflight)
                     behind.append((after, inflight))
                     continue
             window.ready.append(inflight)
@@ -409,6 +428,8 @@ class Sender:
         self._stall_timer = None
         if not self._window.qos0_bytes:
             return
+        if self._client.peer.congested:
+            self._busy_checks += 1
         if self._is_asking:  # behind a slow plugin, overtaking starves QoS 1
             self._watches_after_answer = True
         elif self._has_moved or self._waits_for_its_turn(batches, reads):
@@ -430,13 +451,13 @@ class Sender:
         if client.peer.congested:
             return True
         if window.sent >= window.size or client.record is None:
-            return self._has_stored_qos0
+            return self.has_stored_qos0
         if client.record.cursor is not None and client.record.cursor.reading is not None:
             return client.committer.reads > reads
         return client.committer.batches > batches
 
     @property
-    def _has_stored_qos0(self) -> bool:
+    def has_stored_qos0(self) -> bool:
         """Whether a stored QoS 0 message is still to be sent."""
         record = self._client.record
         if record is None or record.cursor is None:
@@ -511,7 +532,7 @@ class Sender:
                 queue.clear()
                 queue.extend(staying)
         while self.deferred and self.deferred[-1][1] in leaving:
-            self._window.unsent_bytes += qos0_bytes(self.deferred.pop()[1])  # as if it was queued
+            self.deferred.pop()
         for inflight in inflights:
             if not (inflight.sent or inflight.state & PAST):
                 reason = DropReason.QUEUE_FULL if inflight.qos else DropReason.SLOW_CLIENT

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_ext.delivery.latest import LatestQueued
 from broker_ext.delivery.ledger import Changes, InFlightMessage
-from broker_ext.delivery.window import PACKET_IDS, Window
+from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, Window
 from broker_ext.history.cursor import Cursor
 from broker_ext.history.reader import Reader
 from broker_ext.history.retained import RetainedBacklog
@@ -46,6 +46,8 @@ log = logging.getLogger("amqtt_durable.session")
 
 AHEAD_MIN: Final = 1024
 """Deliveries that may be claimed beyond the window of a fast client (``sessions.claiming``)."""
+DELAYED_MS: Final = 10_000
+"""A QoS 1 or 2 message that waits so long behind stored QoS 0 is a client problem."""
 
 
 class Subscriber:
@@ -64,6 +66,7 @@ class Subscriber:
 
     __slots__ = (
         "__weakref__",
+        "_delayed",
         "_is_verified",
         "_last_missed",
         "_latest",
@@ -103,6 +106,8 @@ class Subscriber:
         self.downgraded = tuple(downgraded)
         self._is_verified = False
         self._last_missed = 0
+        self._delayed: tuple[int, int] | None = None
+        """The offset of a message that waits behind stored QoS 0, and since when it waits."""
         self._told_through = snapshot.loss.pruned_through if snapshot.loss else 0
         """CONNACK reports the lost messages up to this offset."""
         self._latest: LatestQueued[InFlightMessage] | None = None
@@ -167,6 +172,8 @@ class Subscriber:
             self.sender.last_stored_qos0 = entry.offset
         if not self.cursor.live:
             self._last_missed = entry.offset
+            if self.client.peer.congested and self.sender.has_stored_qos0:
+                self._watch_delay(entry.offset, qos)
             return
         if not qos:
             is_claimed = self._take_new_qos0(entry, options)
@@ -176,6 +183,19 @@ class Subscriber:
             is_claimed = self.window.claim(entry, qos, options)
         if not is_claimed:
             self.cursor.fall_behind(entry)
+
+    def _watch_delay(self, offset: int, qos: int) -> None:
+        """Tell ``problems`` if stored QoS 0 delays a QoS 1 or 2 message on a slow link.
+
+        offset, qos: those of a new message that has to wait in the history.
+        """
+        now_ms = self.client.committer.clock.now_ms()
+        delayed_offset, since_ms = self._delayed or (0, 0)
+        if delayed_offset <= self.cursor.at:
+            self._delayed = (offset, now_ms) if qos else None
+        elif now_ms - since_ms >= DELAYED_MS and is_client(self.client_id):
+            self._delayed = delayed_offset, now_ms
+            self.client.parts.problems.behind_qos0(self.client_id, now_ms)
 
     def _take_new_qos0(self, entry: Entry, options: Options) -> bool:
         """Take an entry with QoS 0 that is being logged. Returns False without send quota.
@@ -363,7 +383,8 @@ class Subscriber:
         if self.client.state is not ONLINE or not self.window.has_quota:
             return False
         if not self.durable:
-            return self.sender.takes_qos0
+            # a feed's QoS 0 deliveries count as live, so the window does not limit them
+            return self.sender.takes_qos0 and self.window.unsent_bytes < AHEAD_BYTES_MAX
         # a queue that is full of deferred QoS 0 must not stop the cursor, for which it waits
         return not (self.client.peer.congested and (self.cursor.catches_up or self.retained))
 

@@ -18,6 +18,7 @@ const PROBLEMS = {
   no_acks: { label: "no acks", one: "does not acknowledge messages", many: "do not acknowledge messages" },
   throttled: { label: "throttled", one: "publishes faster than its rate limit", many: "publish faster than their rate limits" },
   upload_waits: { label: "upload waits", one: "waits to upload a large message", many: "wait to upload large messages" },
+  qos0_backlog: { label: "QoS 0 backlog", one: "waits behind stored QoS 0", many: "wait behind stored QoS 0" },
   queue_full: { label: "queue full", one: "loses messages to a full queue", many: "lose messages to a full queue" },
   acl_drops: { label: "ACL drops", one: "loses messages to the ACL", many: "lose messages to the ACL" },
   name_ignored: { label: "name ignored", one: "sends an unverified user name", many: "send unverified user names" },
