@@ -206,6 +206,7 @@ CONSTANTS = {
     "storage.engine.stale.REPORT_DEBTS_MAX": [1, 2],
     "storage.engine.stale.UNRESOLVED_MAX": [64, 1, 2],
     "storage.rows.blocks.BLOCK_ENTRIES_MAX": [2, 5],
+    "broker_ext.sessions.sender.OVERLOAD_CHECKS": [1],
 }
 """Constants of the broker, and the small values that they may have instead."""
 
