@@ -1,5 +1,7 @@
 """The benchmark: what the broker does beside others, in one run.
 
+    python -m interop.bench everyday     CPU, latency and disk writes at ordinary rates
+    python -m interop.bench waiting      request and reply, and other clients that wait for answers
     python -m interop.bench fleet        a fleet's shapes beside other brokers, over TCP and TLS
     python -m interop.bench memory       what one more connection takes under load
     python -m interop.bench bulk         peak memory with firmware, pictures and upload bursts

@@ -16,6 +16,8 @@ from typing import Any, Final
 from interop.bench import brokers, hooking, queueing, resuming, storing, watching
 from interop.bench.bulk import compare as bulk
 from interop.bench.comparing import cluster_goals, compare, goals, is_chosen, overview, tell
+from interop.bench.everyday import compare as everyday
+from interop.bench.everyday import traffic, waiting
 from interop.bench.fleet import compare as fleet
 from interop.bench.fleet import events, memory, soak
 from interop.bench.scenarios import FULL, TINY
@@ -36,6 +38,8 @@ def _arguments() -> argparse.Namespace:
         "what",
         nargs="?",
         choices=(
+            "everyday",
+            "waiting",
             "fleet",
             "memory",
             "bulk",
@@ -52,7 +56,9 @@ def _arguments() -> argparse.Namespace:
             "page",
         ),
         default="brokers",
-        help="fleet: many devices with one message in flight each, beside other brokers; "
+        help="everyday: CPU, latency and disk writes at ordinary rates, for --seconds [10]; "
+        "waiting: clients that wait for each answer, for --seconds [1] each; "
+        "fleet: many devices with one message in flight each, beside other brokers; "
         "memory: what one more connection takes under load; "
         "bulk: peak memory and CPU time with firmware, pictures and upload bursts; "
         "together: all shapes of bulk on one broker, for --seconds [600]; "
@@ -99,7 +105,14 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--checkout",
         type=lambda text: Path(text).resolve(),
-        help="fleet, memory, bulk: each of ours once more, from the source in this folder",
+        help="everyday, waiting, fleet, memory, bulk: each of ours once more, from the source in "
+        "this folder",
+    )
+    parser.add_argument(
+        "--commit-interval",
+        type=float,
+        metavar="SECONDS",
+        help="everyday, waiting: this option for the brokers of this source",
     )
     arguments = parser.parse_args()
     for file in (arguments.mosquitto_sqlite, arguments.mosquitto):
@@ -177,6 +190,24 @@ def _fleet(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     return fleet.run(kinds, chosen, devices, seconds or fleet.SECONDS, arguments.repeat)
 
 
+def _everyday(arguments: argparse.Namespace) -> tuple[list[str], Any]:
+    kinds = [
+        kind for kind in _installed(arguments) if kind.store or kind.name == "mosquitto sqlite"
+    ]
+    kinds += [brokers.embedded(brokers.kind_of_store(store)) for store in arguments.stores]
+    kinds = [kind for kind in kinds if is_chosen(kind.name, _words(arguments.only))]
+    if arguments.checkout:
+        kinds += [brokers.of_checkout(kind, arguments.checkout) for kind in kinds if kind.store]
+    if arguments.commit_interval is not None:
+        options = {"commit_interval": arguments.commit_interval}
+        kinds = [replace(kind, options=options) if kind.is_this_source else kind for kind in kinds]
+    known = traffic.SCENARIOS if arguments.what == "everyday" else waiting.SCENARIOS
+    chosen = {name: known[name] for name in known if is_chosen(name, _words(arguments.scenarios))}
+    devices = arguments.devices or everyday.DEVICES
+    seconds = arguments.seconds or everyday.SECONDS[arguments.what]
+    return everyday.run(kinds, chosen, devices, seconds, arguments.repeat)
+
+
 def _shards(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     setup = shards.Setup(
         arguments.shards or shards.SHARDS,
@@ -199,6 +230,8 @@ def main() -> None:
     tell(host)
     if arguments.what in ("fleet", "memory", "bulk", "together"):
         texts, figures = _fleet(arguments)
+    elif arguments.what in ("everyday", "waiting"):
+        texts, figures = _everyday(arguments)
     elif arguments.what == "events":
         devices, seconds = arguments.devices or fleet.DEVICES, arguments.seconds or fleet.SECONDS
         texts, figures = events.run(arguments.stores, devices, seconds, arguments.repeat)

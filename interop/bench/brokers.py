@@ -15,7 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +35,17 @@ _SERVE: Final = (sys.executable, "-c", "from broker_ext.cli import main; main()"
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _PEM: Final = "broker.pem"
 
+_HOST_PROGRAM: Final = """\
+import asyncio, json, sys
+from amqtt.broker import Broker
+
+async def main():
+    broker = Broker(json.loads(sys.argv[1]))
+    await broker.start()
+    await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
 _MOSQUITTO: Final = """\
 listener {port} {host}
 allow_anonymous true
@@ -64,6 +75,8 @@ class Kind:
     slow: it gets smaller sizes where its cost grows with what is queued.
     tls_group: the group of its clients' key exchange, as OpenSSL names it.
     checkout: the source that runs, if it is ours.
+    embedded: a program runs the plugin on asyncio's own loop, instead of `serve`.
+    options: the plugin's options in every scenario.
     """
 
     name: str
@@ -78,6 +91,8 @@ class Kind:
     tls_group: str = "prime256v1"
     acl: bool = False
     checkout: Path = _ROOT
+    embedded: bool = False
+    options: dict[str, Any] = field(default_factory=dict, hash=False)
 
     @property
     def is_this_source(self) -> bool:
@@ -91,27 +106,7 @@ class Kind:
         if self.tls:
             listener |= {"ssl": True, "certfile": pem, "keyfile": pem}
         if self.store:
-            config = directory / "broker.yaml"
-            if self.acl:
-                options = options | {"access": {"acl_file": str(_write_acl(directory))}}
-            plugins = {
-                "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
-                "broker_ext.DurableSessionPlugin": options,
-            }
-            sections: dict[str, Any] = {"plugins": plugins}
-            if self.tls:
-                sections["listeners"] = {"default": listener}
-            config.write_text(json.dumps(sections))
-            if self.cluster:
-                program = (sys.executable, "-m", "interop.bench.clustering", str(directory))
-                return (*program, str(port), "--store", self.store, "--config", str(config))
-            data = ["--data", str(directory / "data"), "--store", self.store]
-            if self.encrypted:
-                keys = directory / "keys"
-                if not keys.exists():
-                    add_key(keys, "bench")
-                data += ["--key-file", str(keys)]
-            return (*_SERVE, *data, "--bind", f"{HOST}:{port}", "--config", str(config))
+            return self._own_command(directory, port, options, listener)
         if self.program == "amqtt":
             config = directory / "broker.yaml"
             auth = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
@@ -134,6 +129,36 @@ class Kind:
         config.write_text(text)
         return (self.program, "-c", str(config))
 
+    def _own_command(
+        self, directory: Path, port: int, options: dict[str, Any], listener: dict[str, Any]
+    ) -> Sequence[str]:
+        config = directory / "broker.yaml"
+        if self.acl:
+            options = options | {"access": {"acl_file": str(_write_acl(directory))}}
+        plugins = {
+            "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
+            "broker_ext.DurableSessionPlugin": options,
+        }
+        sections: dict[str, Any] = {"plugins": plugins}
+        if self.embedded:
+            where = {"data": str(directory / "data"), "store": self.store}
+            plugins["broker_ext.DurableSessionPlugin"] = options | where
+            sections["listeners"] = {"default": listener | {"bind": f"{HOST}:{port}"}}
+            return (sys.executable, "-c", _HOST_PROGRAM, json.dumps(sections))
+        if self.tls:
+            sections["listeners"] = {"default": listener}
+        config.write_text(json.dumps(sections))
+        if self.cluster:
+            program = (sys.executable, "-m", "interop.bench.clustering", str(directory))
+            return (*program, str(port), "--store", self.store, "--config", str(config))
+        data = ["--data", str(directory / "data"), "--store", self.store]
+        if self.encrypted:
+            keys = directory / "keys"
+            if not keys.exists():
+                add_key(keys, "bench")
+            data += ["--key-file", str(keys)]
+        return (*_SERVE, *data, "--bind", f"{HOST}:{port}", "--config", str(config))
+
 
 def _write_acl(directory: Path) -> Path:
     """Write rules for many users. The fleet's own user is allowed by the last pattern."""
@@ -147,6 +172,11 @@ def with_acl(kind: Kind) -> Kind:
     """Our broker behind an ACL file."""
     note = f"{kind.note}; ACL file of {ACL_USERS:,} users"
     return replace(kind, name=f"{kind.name} acl", note=note, acl=True)
+
+
+def embedded(kind: Kind) -> Kind:
+    """Our broker as a plugin in another program."""
+    return replace(kind, name=f"{kind.name} embedded", embedded=True)
 
 
 def of_checkout(kind: Kind, checkout: Path) -> Kind:
@@ -254,7 +284,7 @@ class Broker:
         self.data = directory / "data"
         self._log = directory / "broker.log"
         self._joined = directory / JOINED if kind.cluster else directory
-        command = kind.command(directory, self.port, options or {})
+        command = kind.command(directory, self.port, kind.options | (options or {}))
         began = time.monotonic()
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(

@@ -66,6 +66,19 @@ def test_brokers(tmp_path: Path) -> None:
         assert row in text
 
 
+def test_everyday(tmp_path):
+    text, figures = bench(tmp_path, "everyday", "--stores", "sqlite", "--scenarios", "1000")
+    assert list(figures) == ["durable sqlite", "durable sqlite embedded"]
+    assert all(total(runs["1000 QoS 1"], "p50 ms") > 0 for runs in figures.values())
+    assert "1000 QoS 1: GB a day" in text
+
+
+def test_waiting(tmp_path):
+    _, figures = bench(tmp_path, "waiting", "--only", "sqlite embedded", "--scenarios", "beside")
+    (found,) = figures["durable sqlite embedded"]["beside 200 QoS 1"]
+    assert found["request and reply, ms"] > 0
+
+
 def test_fleet(tmp_path):
     text, figures = bench(tmp_path, "fleet", "--only", "sqlite", "--scenarios", "tcp,wake")
     (steady,) = figures.pop("steady tcp")["durable sqlite"]

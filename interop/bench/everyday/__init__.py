@@ -1,0 +1,1 @@
+"""``python -m interop.bench everyday`` and ``waiting``: traffic far below saturation."""
