@@ -16,10 +16,11 @@ ACCESS = "tests/broker_ext/access/test_manual.py"
 RESUME = "interop/test_checked_resume.py"
 FOLLOWERS = "interop/test_followers.py"
 DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
+INLINE = "interop/test_inline_manual.py"
 TUTORIAL = "interop/test_tutorial.py"
 
 RUN_BY = {
-    "README": (6, [TUTORIAL, CLI]),
+    "README": (7, [TUTORIAL, CLI, INLINE]),
     "backup": (5, [CLI]),
     "commands": (
         4,
@@ -51,8 +52,9 @@ RUN_BY = {
     "mqtt": (1, [CLI]),
     "production": (3, ["interop/test_production.py"]),
     "receiving": (
-        4,
+        5,
         [
+            INLINE,
             CLI,
             "interop/test_fleet.py",
             f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
@@ -60,7 +62,7 @@ RUN_BY = {
         ],
     ),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
-    "testing": (1, [ACCESS]),
+    "testing": (2, [ACCESS]),
     "tls": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
     "tutorial": (11, [TUTORIAL]),

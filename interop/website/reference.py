@@ -15,6 +15,7 @@ PUBLIC_MODULES = {
     "broker_ext.client": "Backends and devices",
     "broker_ext.client.aiomqtt": "Devices that use aiomqtt",
     "broker_ext": "Plugins and programs that embed the broker",
+    "broker_ext.testing": "Tests",
 }
 
 

@@ -226,5 +226,6 @@ async def test_fastapi_keeps_an_accepted_command_through_a_kill():
 
 @pytest.mark.campaign
 def test_pytest_fixture():
+    write("conftest.py", printed("testing", "conftest.py"))
     write("test_device.py", printed("testing", "test_device.py"))
-    assert "1 passed" in subprocess.check_output([sys.executable, "-m", "pytest"], text=True)
+    assert "2 passed" in subprocess.check_output([sys.executable, "-m", "pytest"], text=True)
