@@ -384,6 +384,7 @@ class Group:
                 if len(self.unassigned.withheld) >= WITHHELD_MAX:
                     self._warn_of_waiting()
                     return
+                self.fates.prepare(inflight)  # for its receipt, since the message leaves memory
                 self.unassigned.withhold_first()
             elif inflight.forbidden:
                 self._drop(inflight, DropReason.FORBIDDEN)
