@@ -34,6 +34,7 @@ from tests.simulation.facts import (
 )
 from tests.simulation.judge import connacks, dead_letters, manual
 from tests.simulation.judge.accounts import SESSIONS
+from tests.simulation.last_packets import PACKET_TYPES
 from tests.simulation.logins import PASSWORD, LoginFiles, token_of
 from tests.simulation.loop import Process
 from tests.simulation.machine import Disk
@@ -398,6 +399,20 @@ class Single(Deployment):
                 self._is_booting = True
                 node.machine.reboot()
             self._start_after(down_s)
+
+    def kill_after(self, packet, client=""):
+        """Kill the broker right after its next write that begins with this type of packet.
+
+        client: only a write to this client counts.
+        """
+        network = self.world.network
+
+        def watch(host, data):
+            if data[0] >> 4 == PACKET_TYPES[packet] and client in ("", host):
+                network.after_write = lambda *_: None
+                self.world.loop.later(0, self._count_down, 0.05, 0)
+
+        network.after_write = watch
 
     def _count_down(self, down_s, commits):
         if not self.world.is_healed:

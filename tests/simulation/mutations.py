@@ -7,6 +7,7 @@ function is renamed, rename it here. If the plan no longer catches the fault,
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import contextmanager
 from dataclasses import replace
@@ -55,7 +56,40 @@ def _overlook_the_generation(verdict, snapshot, log, **options):
     return verdict(snapshot, replace(log, generation=snapshot.consumer.generation), **options)
 
 
+async def _save_without_waiting(_, subscriptions, op):
+    subscriptions._client.committer.submit(op, lambda _: None)
+    return True
+
+
+def _send_without_waiting(claim, subscriber, *args):
+    is_claimed = claim(subscriber, *args)
+    for inflight in subscriber.window.ready:
+        inflight.is_due = True
+    asyncio.get_running_loop().call_soon(subscriber.sender.send)
+    return is_claimed
+
+
+def _retain_without_waiting(keep, *args, **named):
+    keep(*args, **named)
+    return False
+
+
 MUTATIONS = {
+    "suback-precedes-its-commit": Mutation(
+        "broker_ext.sessions.subscriptions.Subscriptions._save",
+        _save_without_waiting,
+        "lost",
+        "kills",
+    ),
+    "delivery-precedes-its-commit": Mutation(
+        "broker_ext.sessions.subscriber.Subscriber._claim", _send_without_waiting, "twice", "kills"
+    ),
+    "retained-puback-precedes-its-commit": Mutation(
+        "broker_ext.routing.retained.RetainedStore.keep",
+        _retain_without_waiting,
+        "lost-retained",
+        "kills",
+    ),
     "pruned-session-resumes-without-410": Mutation(
         "broker_ext.sessions.connect.verdict", _overlook_the_loss, "untold", "absences,skip"
     ),

@@ -87,6 +87,8 @@ class Endpoint(asyncio.Transport):
         for piece in (data[:cut], data[cut:]):
             if piece:
                 self._send(bytes(piece))
+        if self.process is not None and data:
+            self.network.after_write(self.peer.address[0], data)
         if self._is_send_buffer_full and not self._is_congested:
             self._is_congested, self._congested_at = True, self.network.loop.time()
             self._tell("pause_writing")
@@ -197,6 +199,8 @@ class Network:
         """A broker's socket is busy while more is on its way to a client. 0 = no limit."""
         self.on_drained = lambda _port, _since: None
         """Is called when a socket to the client at this port is no longer busy."""
+        self.after_write = lambda _host, _data: None
+        """Is called when a process has written to this host."""
         self._listeners = {}
         self._ports = itertools.count(1)
         self._last_s = {}

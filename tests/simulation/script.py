@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from tests.simulation import swarm
 from tests.simulation.absences import Absence
+from tests.simulation.last_packets import LastPacket
 from tests.simulation.plan import Step
 
 WATCHER = "backend"
@@ -155,6 +156,8 @@ class Script:
             self.begin_episode()
             for _ in range(chance.choice(lengths)):
                 chance.choices(list(self.moves), list(self.moves.values()))[0]()
+        if plan.kind == "single" and self.has("kills"):
+            LastPacket(self, SENDER).write()
 
     def overfill(self):
         """The devices get backlogs of different sizes, which are just beyond a limit together."""

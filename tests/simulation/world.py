@@ -11,7 +11,7 @@ from collections import Counter
 from math import inf
 from pathlib import Path
 
-from tests.simulation import seams
+from tests.simulation import last_packets, seams
 from tests.simulation.clients import SECRET, Client
 from tests.simulation.commander import Commander
 from tests.simulation.facts import Drained, Ended, Facts, Noted
@@ -209,6 +209,6 @@ class World:
         return False
 
     def _read_retained(self):
-        if "retained" in self.plan.features:
+        if "retained" in self.plan.features or last_packets.DEVICE in self.clients:
             reader = self.clients["reader"] = Client(self, "reader", {"expiry_s": 0})
             reader.subscribe([("#", 1)])
