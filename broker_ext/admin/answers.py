@@ -661,11 +661,20 @@ class QueueRow(Partial):
     next_due_ms: int
 
 
+class FailedAttemptRow(TypedDict):
+    """When and why one attempt to deliver a message failed."""
+
+    at_ms: int
+    failure: str
+
+
 class OutboxMessage(TypedDict):
     """A message of the outbox. The optional keys need has_body.
 
     until_ms: When the lease of the message ends.
     said: The last response of the receiver.
+    failed_attempts: The last 10 failed attempts, oldest first.
+    outdated: "expired", "superseded" if a newer message with its key was delivered, or "".
     payload: The payload in base64.
     """
 
@@ -684,6 +693,8 @@ class OutboxMessage(TypedDict):
     reissue_of: int
     reissued_as: int
     said: str
+    failed_attempts: list[FailedAttemptRow]
+    outdated: str
     has_body: bool
     topic: NotRequired[str]
     qos: NotRequired[int]
@@ -700,11 +711,15 @@ class DeadLetterPage(Partial):
 
 
 class Reissued(TypedDict):
-    """A dead letter, and the new message that replaces it."""
+    """A dead letter, and the new message that replaces it.
+
+    outdated: "expired" or "superseded" if the message was reissued nevertheless.
+    """
 
     message_id: int
     new_id: int
     queue: str
+    outdated: NotRequired[str]
 
 
 class Dropped(TypedDict):

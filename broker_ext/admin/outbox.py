@@ -97,7 +97,7 @@ async def outbox_dead_letters(
     page = await source.store.outbox.dead_letters(name_of(queue), _after(after), limit)
     last = page[-1] if len(page) == limit else None
     return {
-        "dead_letters": await _message_rows(source.store, page),
+        "dead_letters": await _message_rows(source, page),
         "next": f"{last.ended_ms}-{last.id}" if last is not None else "",
     }
 
@@ -106,16 +106,21 @@ async def outbox_show(
     source: OutboxSource, *, message_id: int, payload: bool = False
 ) -> answers.OutboxMessage:
     """Get one message. Its payload and the body of the receiver's response need the token."""
+    message = await _read_message(source.store, message_id)
+    (row,) = await _message_rows(source, [message])
+    if payload and message.message is not None:
+        row["payload"] = base64.b64encode(message.message.payload).decode()
+    return row
+
+
+async def _read_message(store: Store, message_id: int) -> Message:
     try:
-        message = await source.store.outbox.show(message_id)
+        message = await store.outbox.show(message_id)
     except MessageDamaged:
         raise OperationRefused(410, f"message {message_id} is damaged") from None
     if message is None:
         raise OperationRefused(404, f"there is no message {message_id}")
-    (row,) = await _message_rows(source.store, [message])
-    if payload and message.message is not None:
-        row["payload"] = base64.b64encode(message.message.payload).decode()
-    return row
+    return message
 
 
 def redact_message(row: answers.OutboxMessage) -> None:
@@ -129,19 +134,38 @@ def redact_dead_letters(page: answers.DeadLetterPage) -> None:
         redact_message(row)
 
 
-async def outbox_reissue(source: OutboxSource, *, message_id: int, actor: str) -> answers.Reissued:
+async def outbox_reissue(
+    source: OutboxSource, *, message_id: int, actor: str, skip_outdated: bool = False
+) -> answers.Reissued:
     """Send a dead letter again, as a new message.
 
     actor: The audit records this name.
+    skip_outdated: Refuse an expired or superseded message, with status 412.
     """
+    actor_name = name_of(actor)[:ACTOR_BYTES_MAX]
+    message = await _read_message(source.store, message_id)
     now_ms = source.committer.clock.now_ms()
-    op = Reissue(message_id, now_ms, name_of(actor)[:ACTOR_BYTES_MAX])
+    outdated = _why_outdated(message, now_ms)
+    if outdated and skip_outdated:
+        raise OperationRefused(412, f"message {message_id} is skipped: it is {outdated}")
+    op = Reissue(message_id, now_ms, actor_name, replaces_older=True)
     try:
         reissued = await source.committer.apply(op)
     except ReissueRefused as error:
         raise OperationRefused(404 if error.found == "gone" else 409, str(error)) from None
     source.outbox_changed()
-    return {"message_id": message_id, "new_id": reissued.id, "queue": text_of(reissued.queue)}
+    result = answers.Reissued(
+        message_id=message_id, new_id=reissued.id, queue=text_of(reissued.queue)
+    )
+    if outdated:
+        result["outdated"] = outdated
+    return result
+
+
+def _why_outdated(message: Message, now_ms: int) -> str:
+    if message.message is not None and 0 < message.message.expires_ms <= now_ms:
+        return "expired"
+    return "superseded" if message.superseded_by else ""
 
 
 async def outbox_drop(source: OutboxSource, *, message_id: int, actor: str) -> answers.Dropped:
@@ -195,9 +219,12 @@ async def outbox_audit(
     return {"records": records, "next": page[-1].number if len(page) == limit else 0}
 
 
-async def _message_rows(store: Store, messages: Sequence[Message]) -> list[answers.OutboxMessage]:
+async def _message_rows(
+    source: OutboxSource, messages: Sequence[Message]
+) -> list[answers.OutboxMessage]:
     """Describe messages. Those of a group are stored under the random name of its record."""
-    rows = [_message_row(message) for message in messages]
+    store, now_ms = source.store, source.committer.clock.now_ms()
+    rows = [_message_row(message, now_ms) for message in messages]
     names: dict[bytes, str] = {}
     for message, row in zip(messages, rows, strict=True):
         if message.queue == SESSIONS and (group := message.destination).startswith(GROUP):
@@ -214,7 +241,7 @@ async def _group_name(store: Store, client_id: bytes) -> str:
     return text_of(DELETED_GROUP)
 
 
-def _message_row(message: Message) -> answers.OutboxMessage:
+def _message_row(message: Message, now_ms: int) -> answers.OutboxMessage:
     body = message.message
     row: answers.OutboxMessage = {
         "id": message.id,
@@ -232,6 +259,11 @@ def _message_row(message: Message) -> answers.OutboxMessage:
         "reissue_of": message.reissue_of,
         "reissued_as": message.reissued_as,
         "said": text_of(message.said),
+        "failed_attempts": [
+            {"at_ms": at_ms, "failure": failure.name.lower()}
+            for at_ms, failure in message.failed_attempts
+        ],
+        "outdated": _why_outdated(message, now_ms),
         "has_body": body is not None,
     }
     if body is not None:

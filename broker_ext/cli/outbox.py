@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
 from itertools import islice
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -114,12 +115,15 @@ def show(
     if as_json:
         print_json(found)
         return
+    failed_attempts = found.pop("failed_attempts", ())
     for name, value in found.items():
         text = str(value)
         if name.endswith("_ms"):
             text = date(value) if value else "-"
         title = name.removesuffix("_ms").replace("_", " ")
         typer.echo(f"{title:<14} {readable(text)}".rstrip())
+    for attempt in failed_attempts:
+        typer.echo(f"failed attempt {date(attempt['at_ms'])}  {attempt['failure']}")
 
 
 @app.command()
@@ -137,31 +141,53 @@ def reissue(
 ) -> None:
     """Send dead letters again, each as a new message.
 
+    --all skips and lists expired and superseded messages. Name such a message to send it anyway.
     The action is recorded in `outbox audit`. Exits with 1 if a message cannot be reissued.
     """
     if bool(ids) == (all_of is not None):
         raise typer.BadParameter("give the ids of the messages, or --all with the name of a sink")
-    if all_of is not None:
-        ids = [one["id"] for one in _letters(target, all_of)]  # all, before the first dies again
+    requests = [{"message_id": one} for one in ids or ()]
+    if all_of is not None:  # list all letters first, because a reissued letter may die again
+        requests = [_unless_outdated(one) for one in _letters(target, all_of)]
     actor = _actor()
     done: list[dict[str, Any]] = []
     refused: list[dict[str, Any]] = []
-    for message_id in ids or []:
+    skipped: list[dict[str, Any]] = []
+    for request in requests:
         try:
-            done.append(target.ask("outbox_reissue", message_id=message_id, actor=actor))
+            done.append(target.ask("outbox_reissue", actor=actor, **request))
         except OperationRefused as error:
-            refused.append({"message_id": message_id, "code": error.code, "error": str(error)})
+            left = skipped if error.code == HTTPStatus.PRECONDITION_FAILED else refused
+            left.append(
+                {"message_id": request["message_id"], "code": error.code, "error": str(error)}
+            )
     if as_json:
-        print_json({"reissued": done, "refused": refused})
+        print_json({"reissued": done, "refused": refused, "skipped": skipped})
     else:
         for one in done:
-            typer.echo(f"message {one['message_id']} is reissued as {one['new_id']}")
+            _print_reissued(one)
+        for one in skipped:
+            typer.echo(one["error"])
         for one in refused:
             typer.echo(f"amqtt-durable: {one['error']}", err=True)
-        if not ids:
+        if not requests:
             typer.echo("there is nothing to reissue")
     if refused:
         raise typer.Exit(1)
+
+
+def _unless_outdated(letter: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments that reissue a dead letter only if it is still valid."""
+    if "outdated" not in letter:  # a broker or shard that still runs 0.5.0 lacks the argument
+        return {"message_id": letter["id"]}
+    return {"message_id": letter["id"], "skip_outdated": True}
+
+
+def _print_reissued(reissued: dict[str, Any]) -> None:
+    name = f"message {reissued['message_id']}"
+    typer.echo(f"{name} is reissued as {reissued['new_id']}")
+    if outdated := reissued.get("outdated"):
+        typer.echo(f"amqtt-durable: warning: {name} is {outdated}, and is sent anyway", err=True)
 
 
 @app.command()

@@ -4,6 +4,7 @@
     sink          from the history into the outbox
     record        the position of a sink in the store
     dispatcher    from the outbox to the sender, and what becomes of a message
+    search        looks for a message that a failing webhook accepts
     webhook       the sender that makes HTTP requests
     bridge        the sender that publishes to another broker
 

@@ -4,8 +4,8 @@ settles them.
 Rule 1. A message that was certainly not taken is released, and no attempt counts: if the
         destination is unreachable or refuses the sink as a whole, and if a pause or the stop begins
         before its turn.
-Rule 2. A message that may have been sent is never released. The sink keeps its lease until the
-        broker stops. The next start ends all leases, and it is sent again.
+Rule 2. A message that may have been sent is released only by a search (``sinks.search``). The sink
+        keeps a lease until the broker stops. The next start ends all leases, and sends again.
 Rule 3. If a lease ended, the message may be what killed the broker. It is sent while no other
         message is claimed, so that it takes no others along.
 Rule 4. An exception of a sender is a bug of ours. It counts as a failed attempt, and its text is
@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, Protocol
 from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.metrics.counters import DropReason, SinkFigures
+from broker_ext.sinks.search import Search, SearchStep
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
@@ -90,6 +91,11 @@ class Sent(NamedTuple):
     retry_at_ms: int = 0
     said: bytes = b""
 
+    @property
+    def is_unclear(self) -> bool:
+        """Whether the send failed in a way that either the message or the destination may cause."""
+        return self.failure is Failure.INDETERMINATE and not self.retry_at_ms
+
     def __repr__(self) -> str:
         """Without the receiver's answer (P13)."""
         return f"Sent({self.failure.name}, {self.detail!r})"
@@ -148,6 +154,8 @@ class Pauses:
         self.until_ms = 0
         self.why = ""
         """The cause of the last pause."""
+        self.is_unclear = False
+        """Whether the pause may be the fault of some messages, and not of the destination."""
         self._count = 0
         self._errors = 0
         self._rejections = 0
@@ -170,7 +178,7 @@ class Pauses:
             self._errors = 0
             self._rejections = self._rejections + 1 if sent.failure else 0
             if not is_paused:
-                self._count = 0
+                self.end()
                 if self._rejections >= REJECTIONS_MAX:
                     self._begin(f"every message is rejected ({sent.detail})", now_ms, 0)
             return self.is_failing and not is_paused
@@ -178,13 +186,19 @@ class Pauses:
             return False  # it says nothing about the destination
         if is_paused:
             self.until_ms = max(self.until_ms, sent.retry_at_ms)
+            self.is_unclear &= sent.is_unclear
             return False
         self._errors += 1
-        is_unclear = sent.failure is Failure.INDETERMINATE and not sent.retry_at_ms
-        if is_unclear and not self.is_failing and self._errors < PATIENCE:
+        if sent.is_unclear and not self.is_failing and self._errors < PATIENCE:
             return False
         self._begin(sent.detail or sent.failure.name.lower(), now_ms, sent.retry_at_ms)
+        self.is_unclear = sent.is_unclear
         return True
+
+    def end(self) -> None:
+        """End the pause, because the destination works."""
+        self.until_ms = self._count = 0
+        self.is_unclear = False
 
     def _begin(self, why: str, now_ms: int, not_before_ms: int) -> None:
         self.why = why
@@ -199,6 +213,7 @@ class Dispatcher:
     """Sends the messages of one sink.
 
     generation: of the database, for event ids: after a restore, another message may get an offset.
+        A message keeps the generation of its first claim.
     retry_delays_ms: from a failed attempt to the next one.
     join: has ``collect`` called when the open batch is closed.
     on_ended: called for each message that will not be sent again, with the size of its payload,
@@ -242,6 +257,9 @@ class Dispatcher:
         self._settlements: list[tuple[Settle, Done]] = []
         self._suspect = 0
         """Id of a claimed message that may have killed the broker (rule 3), 0 = none."""
+        self._search = Search()
+        self._worked_ms = 0
+        """When a search last found that the destination accepts other messages than the first."""
         self._is_claiming = False
         self._is_stopping = False
 
@@ -252,9 +270,13 @@ class Dispatcher:
 
     # ------------------------------------------------------------------------ life cycle
 
+    def note_enqueued(self) -> None:
+        """Note that the outbox has new messages, or gets them with the open batch."""
+        self.is_due = self._search.has_new_messages = True
+
     def wake(self) -> None:
         """Look for messages that are due."""
-        self.is_due = True
+        self.note_enqueued()
         self._dispatch()
 
     def retry_now(self) -> None:
@@ -267,7 +289,10 @@ class Dispatcher:
 
         oldest_due_ms: 0 = no message is queued.
         """
-        self.is_due |= 0 < oldest_due_ms <= self._clock.now_ms()
+        if 0 < oldest_due_ms <= self._clock.now_ms():
+            self.is_due = True
+            if self.pauses.is_unclear and not self._sender.ordered:
+                self._search.begin()
         self._dispatch()
 
     async def stop(self, grace_s: float) -> None:
@@ -291,18 +316,26 @@ class Dispatcher:
         quota = self._quota()
         if self.is_due and quota > 0:
             self.is_due = False
-            self._is_claiming = True
-            now_ms = self._clock.now_ms()
-            limit = min(quota, CLAIM_MESSAGES_MAX)
-            op = ClaimNext(self.name.encode(), now_ms, FOREVER_MS, limit)
-            self._committer.submit(op, self._claimed, retry=False)
+            self._claim(min(quota, CLAIM_MESSAGES_MAX), SearchStep.NONE)
 
-    def _claimed(self, claimed: Outcome) -> None:
+    def _claim(self, limit: int, step: SearchStep) -> None:
+        self._is_claiming = True
+        queue, now_ms = self.name.encode(), self._clock.now_ms()
+        after = self._search.tried_through if step is SearchStep.UNTRIED else (0, 0)
+        op = ClaimNext(queue, now_ms, FOREVER_MS, limit, after=after, generation=self._generation)
+        self._committer.submit(op, partial(self._claimed, step), retry=False)
+
+    def _claimed(self, step: SearchStep, claimed: Outcome) -> None:
         self._is_claiming = False
         if not isinstance(claimed, Claimed):  # the committer logs it
             self.is_due = True
             return
-        self._waiting += claimed.messages
+        if step is SearchStep.NONE or self._is_stopping:
+            self._waiting += claimed.messages
+        elif claimed.messages:
+            self._start_send(claimed.messages[0], step)
+        elif not claimed.more:
+            self._search.finish()
         if claimed.messages and claimed.messages[0].failure is Failure.LAPSED:
             self._suspect = claimed.messages[0].id
         for number in claimed.unreadable:
@@ -313,13 +346,19 @@ class Dispatcher:
                 number,
             )
         self._metrics.dead += len(claimed.unreadable)
-        self._metrics.expired += len(claimed.expired)
         self._drop(DropReason.DAMAGED, len(claimed.unreadable))
-        self._drop(DropReason.EXPIRED, len(claimed.expired))
-        for _ in claimed.expired + claimed.unreadable:
+        for _ in claimed.unreadable:
             self._on_ended(None)
+        self.count_expired(len(claimed.expired))
         self.is_due |= claimed.more
         self._dispatch()
+
+    def count_expired(self, count: int) -> None:
+        """Count messages that expired while they waited in the outbox."""
+        self._metrics.expired += count
+        self._drop(DropReason.EXPIRED, count)
+        for _ in range(count):
+            self._on_ended(None)
 
     def _dispatch(self) -> None:
         """Send what waits, and claim more, if that is worth a commit."""
@@ -327,14 +366,14 @@ class Dispatcher:
         self._on_trouble(self._sender.problem or paused)
         if self._is_stopping or self.pauses.until_ms > self._clock.now_ms():
             self._release_waiting()
+            if self._search.step is not SearchStep.NONE and self._may_claim and not self._sends:
+                self._claim(1, self._search.step)
             return
         limit = self.pauses.limit(self._sender.window, self._clock.now_ms())
         while self._waiting and len(self._sends) < limit:
             if self._sends and self._waiting[0].id == self._suspect:
                 return
-            message = self._waiting.popleft()
-            self._sends.add(message.id)
-            self._tasks.spawn(self._deliver(message))
+            self._start_send(self._waiting.popleft(), SearchStep.NONE)
         if self.is_due and self._quota() >= max(self._window // 4, 1):
             self._join()
 
@@ -345,15 +384,22 @@ class Dispatcher:
         limit = self.pauses.limit(self._sender.window, self._clock.now_ms())
         return limit if self._sender.ordered or self.pauses.is_failing else 2 * limit
 
+    @property
+    def _may_claim(self) -> bool:
+        is_blocked = self._is_claiming or self._is_stopping or self._suspect
+        return self._sender.is_ready and not is_blocked
+
     def _quota(self) -> int:
         """How many messages may be claimed now."""
-        if self._is_claiming or self._is_stopping or self._suspect or not self._sender.is_ready:
-            return 0
-        return self._window - self.leased
+        return self._window - self.leased if self._may_claim else 0
 
     # --------------------------------------------------------------------------- sending
 
-    async def _deliver(self, message: Message) -> None:
+    def _start_send(self, message: Message, step: SearchStep) -> None:
+        self._sends.add(message.id)
+        self._tasks.spawn(self._deliver(message, step))
+
+    async def _deliver(self, message: Message, step: SearchStep) -> None:
         try:
             sent = await self._send(message)
         finally:
@@ -361,22 +407,40 @@ class Dispatcher:
         now_ms = self._clock.now_ms()
         if sent.failure:
             self._metrics.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"
-        if self.pauses.note(sent, now_ms):
-            pause_s = (self.pauses.until_ms - now_ms) / 1000
-            why = sent.failure.name.lower(), sent.detail
-            log.debug("sink %r: %s (%s); the next attempt is in %.0f s", self.name, *why, pause_s)
-        if sent.failure is Failure.UNAVAILABLE:
+        self._note_result(message, step, sent, now_ms)
+        if sent.failure is Failure.UNAVAILABLE or (sent.is_unclear and step is not SearchStep.NONE):
             self._release(message)
         else:
             self._settle(message, sent, now_ms)
         self._dispatch()
+
+    def _note_result(self, message: Message, step: SearchStep, sent: Sent, now_ms: int) -> None:
+        """Begin or end a pause, and move the search on."""
+        is_search = step is not SearchStep.NONE
+        if sent.is_unclear:
+            self._search.note_error(message)
+            # Without this exception, the same bad messages would pause the sink again at once.
+            is_bad_message = message.due_ms <= self._worked_ms and not self.pauses.is_failing
+            if is_search or is_bad_message:
+                return
+        else:
+            self._search.reset()
+            if is_search and sent.failure in {Failure.NONE, Failure.REJECTED}:
+                self.pauses.end()
+                if step is SearchStep.UNTRIED:
+                    self._worked_ms = now_ms
+        if self.pauses.note(sent, now_ms):
+            pause_s = (self.pauses.until_ms - now_ms) / 1000
+            why = sent.failure.name.lower(), sent.detail
+            log.debug("sink %r: %s (%s); the next attempt is in %.0f s", self.name, *why, pause_s)
 
     async def _send(self, message: Message) -> Sent:
         body = message.message
         assert body is not None, "a claimed message has a body"
         if 0 < body.expires_ms <= self._clock.now_ms():
             return Sent(Failure.EXPIRED, "its deadline has passed")
-        event_id = f"{self._generation}-{message.offset or f'm{message.id}'}"
+        number = message.offset or f"m{message.first_id or message.id}"
+        event_id = f"{message.generation}-{number}"
         created_ms = self._committer.timeline.date_of(message.created_ms)
         outgoing = Outgoing(message.id, event_id, message.attempts + 1, created_ms, body)
         try:

@@ -230,7 +230,7 @@ class Sink:
             self.metrics.expired += 1
             return True
         if not self.record.taken:
-            self.dispatcher.is_due = True
+            self.dispatcher.note_enqueued()
             self.committer.join(self, Wait.INTERVAL if self.cursor.live else Wait.NEVER)
         self.record.taken.append(entry)
         self._outstanding += 1

@@ -21,7 +21,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import Sink, sender_of
 from storage.api import SINK_PREFIX, LogState
-from storage.api.outbox import Backlog, Purge, Reap, Trim
+from storage.api.outbox import Backlog, ExpireWaiting, Purge, Reap, Trim
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -102,13 +102,15 @@ class Sinks:
             sink.checkpoint()
 
     async def look(self) -> None:
-        """Have each sink look at its queue; end leases; delete dead letters (each second)."""
+        """Have each sink look at its queue; end leases; delete old messages (each second)."""
         queues = {one.queue: one for one in await self.committer.store.outbox.backlog()}
         for sink in self.sinks:
             name = sink.name.encode()
             sink.look(queues.get(name) or Backlog(name))
         if self.committer.can_delete:
             await self._trim(list(queues.values()))
+            if any(one.waiting for one in queues.values()):
+                await self._expire()
         if self.committer.is_nearly_full:
             await self._purge_delivered(queues)
         sinks = {sink.name.encode() for sink in self.sinks}  # their leases do not end
@@ -126,6 +128,16 @@ class Sinks:
                 log.warning("outbox: the lease of message %d has ended", message_id)
             self.router.metrics.drop(DropReason.SINK_FAILED, len(reaped.dead))
             more = reaped.more
+
+    async def _expire(self) -> None:
+        """Erase the expired messages that no worker has claimed."""
+        committer = self.committer
+        more = await committer.store.outbox.first_expiry_ms() <= committer.clock.now_ms()
+        while more:
+            expired = await committer.delete(ExpireWaiting(committer.clock.now_ms(), STEP_MAX))
+            for sink in self.sinks:
+                sink.dispatcher.count_expired(expired.queues.count(sink.name.encode()))
+            more = expired.more
 
     async def _trim(self, queues: Sequence[Backlog]) -> None:
         """Delete the oldest dead letters if there are too many."""

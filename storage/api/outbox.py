@@ -49,6 +49,9 @@ RETRY_DELAYS_MS: Final = (5_000, 30_000, 120_000, 600_000, 1_800_000)
 ATTEMPTS_MAX: Final = len(RETRY_DELAYS_MS) + 1
 """The first attempt, and one after each delay."""
 
+FAILED_ATTEMPTS_KEPT: Final = 10
+"""A message remembers this many of its latest failed attempts."""
+
 FOREVER_MS: Final = (1 << 63) - 1
 """End of a lease that only a start of the broker ends (Reap.all_leases)."""
 
@@ -178,6 +181,13 @@ class Credential(NamedTuple):
     claim: int
 
 
+class FailedAttempt(NamedTuple):
+    """When and why one attempt to deliver a message failed."""
+
+    at_ms: int
+    failure: Failure
+
+
 class Message(NamedTuple):
     """A message in an outbox queue, with its delivery state. Times are in milliseconds.
 
@@ -199,6 +209,12 @@ class Message(NamedTuple):
     reissue_of: the id of the dead letter that this message replaces.
     reissued_as: the id of the message that replaces this dead letter.
     said: the receiver's answer, if the message is a dead letter.
+    failed_attempts: the latest failed attempts as ``(at_ms, failure)``, oldest first.
+    generation: the store's generation when a sink first claimed the message, or "".
+    first_id: the id that the message had before any reissue, or 0 if it is no reissue.
+    superseded_by: the id of a newer, delivered message with the same supersede key, or 0.
+
+    The last four fields are cleared when the message ends, unless it is a dead letter.
     """
 
     id: int
@@ -218,6 +234,10 @@ class Message(NamedTuple):
     reissue_of: int = 0
     reissued_as: int = 0
     said: bytes = b""
+    failed_attempts: tuple[FailedAttempt, ...] = ()
+    generation: str = ""
+    first_id: int = 0
+    superseded_by: int = 0
 
     def __repr__(self) -> str:
         """Without payload, topic and names (P13)."""
@@ -328,6 +348,8 @@ class ClaimNext(Operation["Claimed"]):
     until_ms: the end of the lease.
     limit: the most messages to claim, from 1 to CLAIM_MESSAGES_MAX.
     bytes_max: the most payload bytes to claim. One message is claimed in any case.
+    after: claim only messages behind this (due_ms, id).
+    generation: becomes ``Message.generation`` of the claimed messages that have none.
 
     Outcome: Claimed.
     """
@@ -337,6 +359,8 @@ class ClaimNext(Operation["Claimed"]):
     until_ms: int
     limit: int = CLAIM_MESSAGES_MAX
     bytes_max: int = CLAIM_BYTES_MAX
+    after: tuple[int, int] = (0, 0)
+    generation: str = ""
 
 
 class Claimed(NamedTuple):
@@ -389,8 +413,10 @@ class Settle(Operation[State]):
 
 @dataclass(frozen=True, slots=True)
 class Release(Operation[None]):
-    """Give a claimed message back that was certainly not sent: it keeps its place in the queue, and
-    no attempt counts. Outcome: None or ClaimNotHeld."""
+    """Give a claimed message back: it keeps its place in the queue, and no attempt counts.
+
+    Outcome: None or ClaimNotHeld.
+    """
 
     credential: Credential
     now_ms: int
@@ -422,9 +448,34 @@ class Reaped(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class ExpireWaiting(Operation["ExpiredWaiting"]):
+    """Expire up to ``limit`` waiting messages whose deadline has passed, even if they are not due.
+
+    Outcome: ExpiredWaiting.
+    """
+
+    now_ms: int
+    limit: int
+
+
+class ExpiredWaiting(NamedTuple):
+    """The outcome of ExpireWaiting.
+
+    queues: the queue of each message that has expired.
+    more: another ExpireWaiting may find more.
+    """
+
+    queues: tuple[bytes, ...]
+    more: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Reissue(Operation["ReissueOutcome"]):
     """Replace a dead letter by a new message with its body, due at once. The new message takes over
     the keys, and the deadline if that has not passed. The audit records it.
+
+    replaces_older: if the live message with the same supersede key is the reissue of an older
+        message, supersede that message instead of refusing.
 
     Outcome: ReissueOutcome; or ReissueRefused: it is no dead letter, has no body, or a live
     message has its supersede key.
@@ -433,6 +484,7 @@ class Reissue(Operation["ReissueOutcome"]):
     message_id: int
     now_ms: int
     actor: bytes
+    replaces_older: bool = False
 
 
 class ReissueOutcome(NamedTuple):
@@ -521,7 +573,19 @@ class Trimmed(NamedTuple):
     more: bool
 
 
-OutboxOp = Enqueue | ClaimNext | Extend | Settle | Release | Reap | Reissue | Drop | Purge | Trim
+OutboxOp = (
+    Enqueue
+    | ClaimNext
+    | Extend
+    | Settle
+    | Release
+    | Reap
+    | ExpireWaiting
+    | Reissue
+    | Drop
+    | Purge
+    | Trim
+)
 
 
 # ----------------------------------------------------------------------------------- reads
@@ -532,6 +596,10 @@ class OutboxReads(Protocol):
 
     async def backlog(self) -> list[Backlog]:
         """Return the counts of every queue, in the order of the names. A queue costs two reads."""
+        ...
+
+    async def first_expiry_ms(self) -> int:
+        """Return the earliest deadline of all waiting messages, or FOREVER_MS."""
         ...
 
     async def dead_letters(

@@ -102,6 +102,7 @@ NUMBERED: Final = (
     "CloseBacklog",
     "MoveCursors",
     "ChangeExpiry",
+    "ExpireWaiting",
 )
 """The place of an operation is its number in a record. One that is retired keeps its place."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)

@@ -32,6 +32,7 @@ _LEAD_TO_MESSAGES: Final = (
     Space.OUTBOX_LEASE,
     Space.OUTBOX_ENDED,
     Space.OUTBOX_KEY,
+    Space.OUTBOX_EXPIRY,
 )
 
 

@@ -16,6 +16,7 @@ from storage.api.entry import Entry
 from storage.api.errors import ClaimNotHeld, MessageDamaged, ReissueRefused
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
+    FAILED_ATTEMPTS_KEPT,
     MOVES,
     SAID_BYTES_MAX,
     SESSIONS,
@@ -28,7 +29,10 @@ from storage.api.outbox import (
     Drop,
     Enqueue,
     Enqueued,
+    ExpiredWaiting,
+    ExpireWaiting,
     Extend,
+    FailedAttempt,
     Failure,
     Message,
     MessageEvent,
@@ -44,7 +48,16 @@ from storage.api.outbox import (
     Trim,
     Trimmed,
 )
-from storage.outbox.rows import NO_KEY, MessageRow, Queue, decode_audit, encode_audit
+from storage.outbox.rows import (
+    NO_DETAILS,
+    NO_KEY,
+    MessageDetails,
+    MessageRow,
+    Queue,
+    dead_letters_prefix,
+    decode_audit,
+    encode_audit,
+)
 from storage.outbox.tables import Tables, body_of, row_of
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
 from storage.rows.names import filter_hash
@@ -64,20 +77,29 @@ def _move(row: MessageRow, event: MessageEvent, **changes: Any) -> MessageRow:
 def _end(row: MessageRow, event: MessageEvent, now_ms: int, **changes: Any) -> MessageRow:
     """Return the row after an event that ends the message. Only a dead letter keeps its body."""
     ended = _move(row, event, ended_ms=now_ms, until_ms=0, **changes)
-    return ended if ended.state is State.DEAD else ended._replace(has_body=0)
+    return ended if ended.state is State.DEAD else ended._replace(has_body=0, details=None)
 
 
-def _attempts(row: MessageRow) -> int:
-    """Count one more attempt."""
-    return min(row.attempts + 1, ATTEMPTS_COUNTED_MAX)
+def _details(row: MessageRow) -> MessageDetails:
+    return row.details or NO_DETAILS
+
+
+def _attempted(row: MessageRow, now_ms: int, failure: Failure) -> MessageRow:
+    """Count one more attempt. A delivered message keeps the failure of an earlier attempt."""
+    attempts = min(row.attempts + 1, ATTEMPTS_COUNTED_MAX)
+    if not failure:
+        return row._replace(attempts=attempts)
+    failed = (*_details(row).failed_attempts, FailedAttempt(now_ms, failure))
+    details = _details(row)._replace(failed_attempts=failed[-FAILED_ATTEMPTS_KEPT:])
+    return row._replace(attempts=attempts, failure=failure, details=details)
 
 
 def _fail(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> MessageRow:
     """Return the row after an attempt that failed: due again, or dead after the last attempt."""
-    changes = {"attempts": _attempts(row), "failure": failure}
-    if row.attempts_max and changes["attempts"] >= row.attempts_max:
-        return _end(row, MessageEvent.EXHAUST, now_ms, **changes)
-    return _move(row, MessageEvent.RETRY, due_ms=due_ms, until_ms=0, **changes)
+    row = _attempted(row, now_ms, failure)
+    if 0 < row.attempts_max <= row.attempts:
+        return _end(row, MessageEvent.EXHAUST, now_ms)
+    return _move(row, MessageEvent.RETRY, due_ms=due_ms, until_ms=0)
 
 
 def _rows(tables: Tables, space: Space, keys: Iterable[bytes]) -> Iterator[MessageRow]:
@@ -134,6 +156,7 @@ def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) 
         "due_ms": now_ms,
         "expires_ms": body.expires_ms,
         "body_bytes": body.size,
+        "details": NO_DETAILS,
     }
     row = MessageRow(tables.ends.take("message"), **(defaults | fields))
     if row.has_body:
@@ -184,8 +207,10 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
     queue = tables.find(op.queue)
     if queue is None:
         return Claimed(())
-    due = U64.pack(queue.number), U64_U64.pack(queue.number, op.now_ms + 1)
-    keys = _keys(tables.txn, Space.OUTBOX_DUE, *due, op.limit)
+    after_ms, after_id = op.after
+    start = U64.pack(queue.number) + U64_U64.pack(after_ms, after_id + 1)
+    stop = U64_U64.pack(queue.number, op.now_ms + 1)
+    keys = _keys(tables.txn, Space.OUTBOX_DUE, start, stop, op.limit)
     if not keys:
         return Claimed(())
     claim = tables.ends.take("claim")
@@ -207,7 +232,8 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
         if messages and (capacity < 0 or is_alone):
             more = True
             break
-        claimed = _move(row, MessageEvent.CLAIM, until_ms=op.until_ms, claim=claim)
+        details = _details(row)._replace(generation=_details(row).generation or op.generation)
+        claimed = _move(row, MessageEvent.CLAIM, until_ms=op.until_ms, claim=claim, details=details)
         tables.put(claimed, row)
         messages.append(claimed.message(queue.name, body))
     return Claimed(tuple(messages), tuple(expired), tuple(unreadable), more)
@@ -257,15 +283,26 @@ def settle(tables: Tables, op: Settle) -> State:
         after = _fail(row, op.now_ms, max(op.due_ms, op.now_ms), op.failure)
     elif event is MessageEvent.EXPIRE:
         after = _end(row, event, op.now_ms, failure=op.failure)
-    else:  # what is done keeps the failure of an earlier attempt
-        failure = op.failure or row.failure
-        after = _end(row, event, op.now_ms, attempts=_attempts(row), failure=failure)
+    else:
+        after = _end(_attempted(row, op.now_ms, op.failure), event, op.now_ms)
     if op.erase and after.state is State.DEAD:
         after = after._replace(has_body=0)
     tables.put(after, row)
     if op.said and after.has_body and after.state is State.DEAD:
         tables.put_said(row.id, op.said[:SAID_BYTES_MAX])
+    if after.state is State.DONE and row.supersede != NO_KEY:
+        _supersede_dead_letters(tables, row)
     return after.state
+
+
+def _supersede_dead_letters(tables: Tables, delivered: MessageRow) -> None:
+    """Mark the older dead letters with the same key. The mark outlasts the delivered message."""
+    prefix = dead_letters_prefix(delivered)
+    keys = [key for key, _ in tables.txn.scan(Space.OUTBOX_KEY, prefix, prefix + b"\xff")]
+    for row in _rows(tables, Space.OUTBOX_KEY, keys):
+        if row.first_id < delivered.first_id:
+            details = _details(row)._replace(superseded_by=delivered.id)
+            tables.put(row._replace(details=details), row)
 
 
 # ------------------------------------------------------------------------------- by the clock
@@ -280,6 +317,15 @@ def reap(tables: Tables, op: Reap) -> Reaped:
         tables.put(after, row)
         ids[after.state].append(row.id)
     return Reaped(tuple(ids[State.WAITING]), tuple(ids[State.DEAD]), len(keys) == op.limit)
+
+
+def expire_waiting(tables: Tables, op: ExpireWaiting) -> ExpiredWaiting:
+    keys = _keys(tables.txn, Space.OUTBOX_EXPIRY, b"", U64.pack(op.now_ms + 1), op.limit)
+    queues: list[bytes] = []
+    for row in _rows(tables, Space.OUTBOX_EXPIRY, keys):
+        tables.put(_end(row, MessageEvent.EXPIRE, op.now_ms, failure=Failure.EXPIRED), row)
+        queues.append(tables.queue(row.queue).name)
+    return ExpiredWaiting(tuple(queues), len(keys) == op.limit)
 
 
 def purge(tables: Tables, op: Purge) -> PurgeOutcome:
@@ -338,13 +384,15 @@ def _oldest_dead(txn: ReadTxn, queue: Queue) -> list[bytes]:
 def reissue(tables: Tables, op: Reissue) -> ReissueOutcome:
     old = _dead_letter(tables.txn, op.message_id)
     live = _row_with_key(tables.txn, old.queue, b"s", old.supersede)
-    if live is not None:
+    if live is not None and not (op.replaces_older and live.first_id < old.first_id):
         raise ReissueRefused(op.message_id, "live", live.id)
     body = body_of(tables.txn, old)
     if body is None:
         raise ReissueRefused(op.message_id, "erased")
     if 0 < body.expires_ms <= op.now_ms:
         body = body._replace(expires_ms=0)
+    if live is not None:
+        tables.put(_end(live, MessageEvent.SUPERSEDE, op.now_ms), live)
     # the idempotency key goes to the new message, so the old one gives it up first
     new_id = tables.ends.next_message
     tables.put(_end(old, MessageEvent.REISSUE, op.now_ms, reissued_as=new_id, key=NO_KEY), old)
@@ -360,6 +408,7 @@ def reissue(tables: Tables, op: Reissue) -> ReissueOutcome:
         supersede=old.supersede,
         destination=old.destination,
         reissue_of=old.id,
+        details=_details(old)._replace(failed_attempts=(), first_id=old.first_id),
     )
     _audit(tables, op, old, new_id)
     return ReissueOutcome(new_id, queue.name)

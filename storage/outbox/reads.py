@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
-from storage.api.outbox import AuditRecord, Backlog, Message
+from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
@@ -26,6 +26,12 @@ def backlog(txn: ReadTxn) -> list[Backlog]:
         oldest_due_ms = 0 if first is None else int.from_bytes(first[0][8:16], "big")
         found.append(read_queue(txn, number).backlog(oldest_due_ms))
     return found
+
+
+def first_expiry_ms(txn: ReadTxn) -> int:
+    """See OutboxReads."""
+    deadlines = (int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.OUTBOX_EXPIRY))
+    return next(deadlines, FOREVER_MS)
 
 
 def dead_letters(txn: ReadTxn, queue: bytes, after: tuple[int, int], limit: int) -> list[Message]:
@@ -84,6 +90,9 @@ class Reads:
 
     async def backlog(self) -> list[Backlog]:
         return await self._read(backlog)
+
+    async def first_expiry_ms(self) -> int:
+        return await self._read(first_expiry_ms)
 
     async def dead_letters(
         self, queue: bytes, after: tuple[int, int] = (0, 0), limit: int = 100

@@ -1,8 +1,10 @@
 """The layout of messages, queues and audit records in the store. All numbers are big-endian.
 
-    OUTBOX        u8 state, failure, has_body; u16 attempts, attempts_max;
+    OUTBOX        u8 state, failure, flags; u16 attempts, attempts_max;
                   u64 queue, created_ms, due_ms, until_ms, ended_ms, expires_ms, offset, claim,
-                  reissue_of, reissued_as, body_bytes; 16s key, supersede key; destination; u32 crc
+                  reissue_of, reissued_as, body_bytes; 16s key, supersede key; tail; u32 crc
+                  flags: 1 = the body is stored, 2 = the row has details (since format 17)
+                  tail: the destination; with details, [destination, details] in MessagePack
     OUTBOX_BODY   a message (storage.rows.blocks), with what its receiver answered
     OUTBOX_QUEUE  at b"q", number: u64 messages in each of the seven states, dead_bytes; name;
                   u32 crc
@@ -20,9 +22,11 @@ from operator import attrgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
+import msgspec
+
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
-from storage.api.outbox import LIVE, AuditRecord, Backlog, Failure, Message, State
+from storage.api.outbox import LIVE, AuditRecord, Backlog, FailedAttempt, Failure, Message, State
 from storage.rows.checksum import checked, with_crc
 from storage.rows.kv import U64, Rows, Space
 from storage.rows.meta import MetaDamaged
@@ -32,6 +36,8 @@ _QUEUE: Final = Struct(">8Q")
 _AUDIT: Final = Struct(">QQQB")
 _DUE: Final = Struct(">QQQ")
 _ENDED: Final = Struct(">QBQQ")
+_HAS_BODY: Final = 1
+_HAS_DETAILS: Final = 2
 
 NO_KEY: Final = bytes(16)
 """Stands for a key that is not there."""
@@ -39,6 +45,19 @@ NO_KEY: Final = bytes(16)
 NAME_PREFIX: Final = b"n"
 COUNTS_PREFIX: Final = b"q"
 """Of Space.OUTBOX_QUEUE."""
+
+
+class MessageDetails(NamedTuple):
+    """The last fields of ``Message``, which only live messages and dead letters store."""
+
+    failed_attempts: tuple[FailedAttempt, ...] = ()
+    generation: str = ""
+    first_id: int = 0
+    superseded_by: int = 0
+
+
+NO_DETAILS: Final = MessageDetails()
+_decode_tail: Final = msgspec.msgpack.Decoder(tuple[bytes, MessageDetails]).decode
 
 
 class MessageRow(NamedTuple):
@@ -49,6 +68,7 @@ class MessageRow(NamedTuple):
     body_bytes: the size that the body had when the message was new.
     key: the hash of the idempotency key, or NO_KEY.
     supersede: the hash of the supersede key, or NO_KEY.
+    details: None if the message has ended for good, or has not changed since format 16.
     """
 
     id: int
@@ -71,10 +91,14 @@ class MessageRow(NamedTuple):
     key: bytes = NO_KEY
     supersede: bytes = NO_KEY
     destination: bytes = b""
+    details: MessageDetails | None = None
 
     def pack(self) -> bytes:
         """Return the row."""
-        return with_crc(_ROW.pack(*self[1:-1]) + self.destination, self.id)
+        flags, tail = self.has_body, self.destination
+        if self.details is not None:
+            flags, tail = flags | _HAS_DETAILS, msgspec.msgpack.encode((tail, self.details))
+        return with_crc(_ROW.pack(self.state, self.failure, flags, *self[4:-2]) + tail, self.id)
 
     @classmethod
     def unpack(cls, message_id: int, raw: bytes) -> MessageRow:
@@ -82,9 +106,19 @@ class MessageRow(NamedTuple):
         packed = checked(raw, message_id, _ROW)
         if packed is None:
             raise MessageDamaged(message_id)
-        state, failure, *rest = _ROW.unpack_from(packed)
+        state, failure, flags, *rest = _ROW.unpack_from(packed)
         enums = State(state), Failure(failure)
-        return cls._make((message_id, *enums, *rest, packed[_ROW.size :]))
+        tail = packed[_ROW.size :]
+        try:
+            destination, details = _decode_tail(tail) if flags & _HAS_DETAILS else (tail, None)
+        except msgspec.DecodeError:
+            raise MessageDamaged(message_id) from None
+        return cls._make((message_id, *enums, flags & _HAS_BODY, *rest, destination, details))
+
+    @property
+    def first_id(self) -> int:
+        """The id before any reissue, which tells the older of two messages."""
+        return (self.details or NO_DETAILS).first_id or self.id
 
     @property
     def dead_bytes(self) -> int:
@@ -93,10 +127,11 @@ class MessageRow(NamedTuple):
 
     def message(self, queue: bytes, body: Entry | None, said: bytes = b"") -> Message:
         """Return the message as callers see it."""
-        return Message._make((self.id, queue, self.state, body, *_SEEN(self), said))
+        details = self.details or NO_DETAILS
+        return Message._make((self.id, queue, self.state, body, *_SEEN(self), said, *details))
 
 
-_SEEN: Final = attrgetter(*Message._fields[4:-1])
+_SEEN: Final = attrgetter(*Message._fields[4 : Message._fields.index("said")])
 """Fields that a Message has under the same names."""
 
 
@@ -115,7 +150,18 @@ def indexes(row: MessageRow) -> Rows:
         found[Space.OUTBOX_KEY, packed_queue + b"i" + row.key] = packed_id
     if row.supersede != NO_KEY and row.state in LIVE:
         found[Space.OUTBOX_KEY, packed_queue + b"s" + row.supersede] = packed_id
+    if row.details is None:  # format 16 did not have the indexes below
+        return found
+    if row.state is State.WAITING and row.expires_ms:
+        found[Space.OUTBOX_EXPIRY, U64.pack(row.expires_ms) + packed_id] = b""
+    if row.state is State.DEAD and row.supersede != NO_KEY and not row.details.superseded_by:
+        found[Space.OUTBOX_KEY, dead_letters_prefix(row) + packed_id] = packed_id
     return found
+
+
+def dead_letters_prefix(row: MessageRow) -> bytes:
+    """Return where OUTBOX_KEY lists the dead letters that have the supersede key of a message."""
+    return U64.pack(row.queue) + b"d" + row.supersede
 
 
 @dataclass(slots=True)

@@ -41,9 +41,12 @@ class Schedule:
 
         attempts: how many attempts failed before this one.
         chance: a number from 0 to 1 for the jitter; None means a random one.
-        retry_at_ms: the time that the destination has asked for, if any.
+        retry_at_ms: the time that the destination has asked for. A past time is ignored, because
+            all attempts would be used up at once.
         """
+        if retry_at_ms and retry_at_ms >= now_ms:
+            return retry_at_ms
         if chance is None:
             chance = random.random()  # noqa: S311 - no secret
         delay_ms = self.delays_ms[min(attempts, len(self.delays_ms) - 1)]
-        return retry_at_ms or now_ms + round(delay_ms * (1 + self.jitter * (2 * chance - 1)))
+        return now_ms + round(delay_ms * (1 + self.jitter * (2 * chance - 1)))

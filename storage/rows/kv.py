@@ -89,7 +89,8 @@ class Space(IntEnum):
     """queue u64, u8 1 = dead, ended_ms u64, message id u64 -> nothing"""
     OUTBOX_KEY = 25
     """queue u64, b"i" or b"s", hash of the key -> message id u64: who has the idempotency key; the
-    live one of a supersede key"""
+    live one of a supersede key. With b"d", and the id also at the end of the key: the dead letters
+    of a supersede key that are not superseded yet"""
     AUDIT = 26
     """number u64 -> audit record (storage.outbox.rows)"""
     LENT = 27
@@ -106,6 +107,8 @@ class Space(IntEnum):
     """key -> a value that a part of the broker keeps (storage.engine.states)"""
     QOS0_INDEX = 33
     """key in FILTER_INDEX -> nothing: the rows that have QoS 0 entries (storage.engine.index)"""
+    OUTBOX_EXPIRY = 34
+    """expires_ms u64, message id u64 -> nothing: waiting, with a deadline"""
 
 
 MESSAGE_SPACES: Final = frozenset(

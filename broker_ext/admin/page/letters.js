@@ -27,7 +27,7 @@ function Queue({ queue, destination, dead, now }) {
           <td class="short">${duration(now - one.ended_ms)}</td>
           <td class="actions">
             ${one.has_body && html`<${Payload} operation="outbox_show" requests=${[{ message_id: one.id, payload: true }]} />`}
-            <${Action} run=${act("outbox_reissue", one)}>Send again<//>
+            <${Action} run=${act("outbox_reissue", one)} sure=${one.outdated ? `Send although ${one.outdated}` : undefined}>Send again<//>
             <${Action} run=${act("outbox_drop", one)} sure="Confirm delete">Delete<//>
           </td>
         </tr>`)}</tbody>

@@ -98,6 +98,7 @@ from storage.api.outbox import (
     ClaimNext,
     Drop,
     Enqueue,
+    ExpireWaiting,
     Extend,
     Message,
     OutboxReads,
@@ -776,6 +777,10 @@ class MemoryStore:
         return self._outbox.reap(op)
 
     @_apply.register
+    def _expire_waiting(self, op: ExpireWaiting) -> Outcome:
+        return self._outbox.expire_waiting(op)
+
+    @_apply.register
     def _reissue(self, op: Reissue) -> Outcome:
         return self._outbox.reissue(op)
 
@@ -1108,6 +1113,9 @@ class _OutboxReads:
 
     async def backlog(self) -> list[Backlog]:
         return self._model().backlog()
+
+    async def first_expiry_ms(self) -> int:
+        return self._model().first_expiry_ms()
 
     async def dead_letters(
         self, queue: bytes, after: tuple[int, int] = (0, 0), limit: int = 100

@@ -13,6 +13,8 @@ from typing import Any, TypeAlias
 
 from storage.api.errors import ClaimNotHeld, ReissueRefused
 from storage.api.outbox import (
+    FAILED_ATTEMPTS_KEPT,
+    FOREVER_MS,
     SAID_BYTES_MAX,
     SESSIONS,
     AuditRecord,
@@ -24,7 +26,10 @@ from storage.api.outbox import (
     Drop,
     Enqueue,
     Enqueued,
+    ExpiredWaiting,
+    ExpireWaiting,
     Extend,
+    FailedAttempt,
     Failure,
     Message,
     Purge,
@@ -87,7 +92,9 @@ class OutboxModel:
         kept = self._of().messages[old.id]
         after = old._replace(**changes)
         if after.state not in {State.WAITING, State.CLAIMED, State.DEAD}:
-            after = after._replace(message=None)
+            after = after._replace(
+                message=None, failed_attempts=(), generation="", first_id=0, superseded_by=0
+            )
         key = b"" if after.state is State.REISSUED else kept.key
         self._put(self._of().messages, after.id, Kept(after, key, kept.supersede_key))
 
@@ -112,9 +119,8 @@ class OutboxModel:
     def _fail(
         self, message: Message, now_ms: int, due_ms: int, failure: Failure, said: bytes = b""
     ) -> State:
-        attempts = message.attempts + 1
-        changes = {"attempts": attempts, "failure": failure}
-        if 0 < message.attempts_max <= attempts:
+        changes = _failed(message, now_ms, failure)
+        if 0 < message.attempts_max <= changes["attempts"]:
             self._end(message, State.DEAD, now_ms, said=said[:SAID_BYTES_MAX], **changes)
             return State.DEAD
         self._change(message, state=State.WAITING, due_ms=due_ms, until_ms=0, **changes)
@@ -177,6 +183,7 @@ class OutboxModel:
             (message.due_ms, message.id, message)
             for message in self._messages(op.queue)
             if message.state is State.WAITING and message.due_ms <= op.now_ms
+            if (message.due_ms, message.id) > op.after
         )[: op.limit]
         if not due:
             return Claimed(())
@@ -199,7 +206,13 @@ class OutboxModel:
             if taken and (taken_bytes > op.bytes_max or is_alone):
                 is_full = True
                 break
-            self._change(message, state=State.CLAIMED, claim=claim, until_ms=op.until_ms)
+            self._change(
+                message,
+                state=State.CLAIMED,
+                claim=claim,
+                until_ms=op.until_ms,
+                generation=message.generation or op.generation,
+            )
             taken.append(self._of().messages[message.id].message)
         more = is_full or len(due) == op.limit
         return Claimed(tuple(taken), tuple(expired), (), more)
@@ -220,16 +233,17 @@ class OutboxModel:
         attempts = message.attempts + 1
         if op.failure is Failure.NONE:
             self._end(message, State.DONE, op.now_ms, attempts=attempts)
+            key = self._of().messages[message.id].supersede_key
+            for dead in self._dead(message.queue) if key else ():
+                is_same = self._of().messages[dead.id].supersede_key == key
+                if is_same and _is_older(dead, message) and not dead.superseded_by:
+                    self._change(dead, superseded_by=message.id)
             return State.DONE
         if op.failure is Failure.EXPIRED:
             self._end(message, State.EXPIRED, op.now_ms, failure=op.failure)
             return State.EXPIRED
         if op.failure in {Failure.REJECTED, Failure.UNREADABLE}:
-            changes = {
-                "attempts": attempts,
-                "failure": op.failure,
-                "said": op.said[:SAID_BYTES_MAX],
-            }
+            changes = _failed(message, op.now_ms, op.failure) | {"said": op.said[:SAID_BYTES_MAX]}
             self._end(message, State.DEAD, op.now_ms, **changes)
             return State.DEAD
         return self._fail(message, op.now_ms, max(op.now_ms, op.due_ms), op.failure, op.said)
@@ -247,6 +261,20 @@ class OutboxModel:
             state = self._fail(message, op.now_ms, message.due_ms, Failure.LAPSED)
             ids[state].append(message.id)
         return Reaped(tuple(ids[State.WAITING]), tuple(ids[State.DEAD]), len(lapsed) == op.limit)
+
+    def _deadlines(self) -> list[tuple[int, Message]]:
+        """The waiting messages that expire, the earliest first."""
+        waiting = (m for m in self._messages() if m.state is State.WAITING)
+        return sorted(
+            (m.message.expires_ms, m) for m in waiting if m.message and m.message.expires_ms
+        )
+
+    def expire_waiting(self, op: ExpireWaiting) -> ExpiredWaiting:
+        """See storage.api.outbox.ExpireWaiting."""
+        over = [message for at_ms, message in self._deadlines() if at_ms <= op.now_ms][: op.limit]
+        for message in over:
+            self._end(message, State.EXPIRED, op.now_ms, failure=Failure.EXPIRED)
+        return ExpiredWaiting(tuple(message.queue for message in over), len(over) == op.limit)
 
     def purge(self, op: Purge) -> PurgeOutcome:
         """See storage.outbox.Purge."""
@@ -312,13 +340,18 @@ class OutboxModel:
         old = kept.message
         if old.state is not State.DEAD:
             raise ReissueRefused(op.message_id, old.state.name.lower())
+        replaced = None
         for other in self._of().messages.values():
             is_live = other.message.state in {State.WAITING, State.CLAIMED}
             is_same = (other.message.queue, other.supersede_key) == (old.queue, kept.supersede_key)
             if kept.supersede_key and is_live and is_same:
-                raise ReissueRefused(op.message_id, "live", other.message.id)
+                replaced = other.message
+                if not (op.replaces_older and _is_older(replaced, old)):
+                    raise ReissueRefused(op.message_id, "live", replaced.id)
         if old.message is None:
             raise ReissueRefused(op.message_id, "erased")
+        if replaced is not None:
+            self._end(replaced, State.SUPERSEDED, op.now_ms)
         body = old.message
         if _is_over(old, op.now_ms):
             body = body._replace(expires_ms=0)
@@ -333,6 +366,9 @@ class OutboxModel:
             created_ms=op.now_ms,
             due_ms=op.now_ms,
             reissue_of=old.id,
+            generation=old.generation,
+            first_id=old.first_id or old.id,
+            superseded_by=old.superseded_by,
         )
         self._end(old, State.REISSUED, op.now_ms, reissued_as=fresh.id)
         self._put(self._of().messages, fresh.id, Kept(fresh, kept.key, kept.supersede_key))
@@ -353,6 +389,10 @@ class OutboxModel:
             dead_bytes = sum(map(_body_bytes, self._dead(queue)))
             found.append(Backlog._make((queue, *counts, min(due, default=0), dead_bytes)))
         return found
+
+    def first_expiry_ms(self) -> int:
+        """See storage.outbox.OutboxReads."""
+        return min((at_ms for at_ms, _ in self._deadlines()), default=FOREVER_MS)
 
     def dead_letters(self, queue: bytes, after: tuple[int, int], limit: int) -> list[Message]:
         """See storage.outbox.OutboxReads."""
@@ -386,6 +426,16 @@ class OutboxModel:
                 yield f"message {message_id} ended at {message.ended_ms}"
             if (message.state is State.CLAIMED) != (message.until_ms > 0):
                 yield f"message {message_id} is leased until {message.until_ms}"
+
+
+def _failed(message: Message, now_ms: int, failure: Failure) -> dict[str, Any]:
+    """What a failed attempt changes in a message."""
+    failed = (*message.failed_attempts, FailedAttempt(now_ms, failure))[-FAILED_ATTEMPTS_KEPT:]
+    return {"attempts": message.attempts + 1, "failure": failure, "failed_attempts": failed}
+
+
+def _is_older(one: Message, other: Message) -> bool:
+    return (one.first_id or one.id) < (other.first_id or other.id)
 
 
 def _body_bytes(message: Message) -> int:

@@ -30,6 +30,7 @@ from storage.api.outbox import (
     DeadLetter,
     Drop,
     Enqueue,
+    ExpireWaiting,
     Extend,
     Failure,
     Message,
@@ -156,7 +157,11 @@ class Walk:
     def claim(self, pick: Pick) -> None:
         until_ms = self.now_ms + pick([1, 1000, 60_000])
         limit, bytes_max = pick([1, 2, 3, 256]), pick([1, 2500, 1 << 20])
-        self.add(ClaimNext(pick(QUEUES), self.now_ms, until_ms, limit, bytes_max))
+        after = pick([*[(0, 0)] * 8, *((one.due_ms, one.id) for one in self.messages[-3:])])
+        generation = pick(["", "first", "second"])
+        self.add(
+            ClaimNext(pick(QUEUES), self.now_ms, until_ms, limit, bytes_max, after, generation)
+        )
 
     def settle_all(self, pick: Pick) -> None:
         """All that is claimed, in time or not, each in its way; some in more ways than one."""
@@ -195,6 +200,7 @@ class Walk:
         queue = pick([b"", b"", b"never", *QUEUES])
         ops: list[Op] = [
             *[Reap(self.now_ms, limit, all_leases=pick([False, False, True]))] * 2,
+            ExpireWaiting(self.now_ms, limit),
             Purge(done_ms, dead_ms, limit, queue, audit_ms),
             Trim(pick([0, 1, 3]), pick([0, 20, 999]), pick([1, 5]), pick([20, 999]), limit),
         ]
@@ -204,7 +210,7 @@ class Walk:
         dead = [one.id for one in self.messages if one.state is State.DEAD]
         ended = [one.id for one in self.messages if one.ended_ms]
         message_id = pick([*dead * 3, *ended, 1, 999])
-        fresh = Reissue(message_id, self.now_ms, b"ann")
+        fresh = Reissue(message_id, self.now_ms, b"ann", replaces_older=pick([False, True]))
         self.add(pick([fresh] * 5 + [Drop(message_id, self.now_ms, b"bob")]))
 
     def wait(self, pick: Pick) -> None:
@@ -258,14 +264,14 @@ class Walk:
                 self.given.append(shown.credential)
 
 
-async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any]:
+async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, int]:
     """Everything that can be read."""
     outbox = database.store.outbox
     counts = await outbox.backlog()
     shown = await database.messages()
     dead = [await dead_letters(database, one.queue) for one in counts]
     cursor = (await database.snapshot()).consumer.cursor
-    return counts, shown, dead, await outbox.audit(), cursor
+    return counts, shown, dead, await outbox.audit(), cursor, await outbox.first_expiry_ms()
 
 
 async def dead_letters(database: Database, queue: bytes) -> list[Message]:
@@ -302,6 +308,7 @@ EXPECTED: Final = {
     *(("ClaimNext", f) for f in ("0000", "1000", "1001", "1100")),
     *(("Enqueue", f) for f in ("110", "111", "100")),
     *(("Reap", f) for f in ("000", "100")),
+    *(("ExpireWaiting", f) for f in ("00", "10", "11")),
     *(("Purge", f) for f in ("000", "100", "010")),
     *(("Trim", f) for f in ("00", "10", "11")),
     ("Drop", "NoneType"),

@@ -1,0 +1,113 @@
+"""Healthy messages pass failing messages, and an outage keeps its order and its attempts."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker_ext.config.sinks import WebhookSettings
+from broker_ext.sinks.dispatcher import PATIENCE
+from tests.broker_ext.mqtt import running
+from tests.broker_ext.sinks.receiver import Answer, answering
+from tests.broker_ext.sinks.steps import advance, backlog, drained, message, publish, sink, until
+
+BAD = [b"bad %d" % number for number in range(30)]
+
+
+@asynccontextmanager
+async def webhook(**options):
+    """Run a broker whose endpoint answers the bad messages with HTTP 500."""
+    async with answering() as receiver:
+        receiver.decide = lambda request: Answer(500 if request.body in BAD else 204)
+        hook = WebhookSettings(
+            name="alerts", filters=("alerts/#",), url=receiver.url, body="raw", **options
+        )
+        async with running(sinks=(hook,)) as broker:
+            yield broker, receiver
+
+
+async def run_for(broker, seconds):
+    """Let the sink finish what it can do in each second."""
+    dispatcher = sink(broker).dispatcher
+
+    async def is_idle():
+        dispatcher._submit_settlements()
+        await drained(broker)
+        return not (dispatcher.leased or dispatcher._is_claiming or dispatcher._settlements)
+
+    await until(is_idle)
+    for _ in range(seconds):
+        await advance(broker, ms=1000)
+        await until(is_idle)
+
+
+def healthy(receiver):
+    return [request.body for request in receiver.requests if request.body not in BAD]
+
+
+@pytest.mark.promise("P17")
+@pytest.mark.parametrize("workers", [1, 4])
+async def test_healthy_messages_pass_failing_messages_in_order(workers):
+    async with webhook(workers=workers) as (broker, receiver):
+        await publish(broker, *BAD, b"on", *BAD, b"off", *BAD)
+        await run_for(broker, 2)
+        assert healthy(receiver) == [b"on", b"off"]
+
+
+async def test_a_healthy_message_does_not_wait_for_the_end_of_a_long_pause():
+    async with webhook() as (broker, receiver):
+        await publish(broker, *BAD)
+        await run_for(broker, 70)
+        assert sink(broker).trouble
+        await publish(broker, b"fire")
+        await run_for(broker, 1)
+        assert healthy(receiver) == [b"fire"]
+        assert not sink(broker).trouble
+
+
+async def test_healthy_messages_pass_failing_messages_in_the_backlog_of_an_outage():
+    async with webhook(workers=1, retry=(3600,)) as (broker, receiver):
+        decide, receiver.decide = receiver.decide, lambda _: Answer(503)
+        await publish(broker, *[b"reading"] * 10, *BAD, b"fire")
+        await run_for(broker, 2)
+        receiver.decide = decide
+        receiver.requests.clear()
+        await run_for(broker, 3)
+        assert b"fire" in healthy(receiver)
+
+
+async def test_retries_of_failing_messages_end_as_dead_letters_and_delay_no_others():
+    async with webhook(retry=(3, 3)) as (broker, receiver):
+        await publish(broker, *BAD)
+        for second in range(20):
+            await publish(broker, b"reading")
+            await run_for(broker, 1)
+            assert len(healthy(receiver)) >= second - 1
+        assert (await backlog(broker)).dead == len(BAD)
+
+
+@pytest.mark.promise("P17")
+async def test_a_search_during_an_outage_costs_no_attempts_and_keeps_the_order():
+    async with webhook(workers=1, retry=(3600,)) as (broker, receiver):
+        await publish(broker, *BAD)
+        await run_for(broker, 20)
+        counted = PATIENCE + 4  # pauses end after 1, 3, 7 and 15 seconds
+        assert sum([(await message(broker, n + 1)).attempts for n in range(len(BAD))]) == counted
+        assert len(receiver.requests) <= len(BAD) + 4
+
+        receiver.decide = None
+        receiver.requests.clear()
+        await publish(broker, b"newest")
+        await run_for(broker, 1)
+        assert [request.body for request in receiver.requests] == [*BAD[counted:], b"newest"]
+
+
+@pytest.mark.parametrize("answer", [Answer(429), Answer(401), Answer(503, {"retry-after": "60"})])
+async def test_a_search_stops_at_an_answer_about_the_endpoint(answer):
+    async with webhook() as (broker, receiver):
+        await publish(broker, *BAD)
+        await run_for(broker, 16)
+        receiver.decide = lambda _: answer
+        receiver.requests.clear()
+        await publish(broker, b"1", b"2")
+        await run_for(broker, 5)
+        assert len(receiver.requests) == 1
