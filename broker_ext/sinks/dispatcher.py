@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, Protocol
 from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.metrics.counters import DropReason, SinkFigures
-from broker_ext.sinks.search import Search, SearchStep
+from broker_ext.sinks.search import QueueSearch, SearchStep
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
@@ -257,7 +257,7 @@ class Dispatcher:
         self._settlements: list[tuple[Settle, Done]] = []
         self._suspect = 0
         """Id of a claimed message that may have killed the broker (rule 3), 0 = none."""
-        self._search = Search()
+        self._search = QueueSearch()
         self._worked_ms = 0
         """When a search last found that the destination accepts other messages than the first."""
         self._is_claiming = False

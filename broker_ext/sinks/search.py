@@ -27,7 +27,7 @@ class SearchStep(Enum):
     UNTRIED = auto()
 
 
-class Search:
+class QueueSearch:
     """The progress of one sink's search.
 
     step: the message to send next.

@@ -53,7 +53,7 @@ async def test_reissue_of_all_skips_outdated_letters_and_naming_one_warns(tmp_pa
         broker.clock.advance(ms=2000)
 
     async def outbox(*words):
-        arguments = [*map(str, words), "--data", str(backend.path)]
+        arguments = [*map(str, words), "--data", str(tmp_path / "sqlite")]
         result = await asyncio.to_thread(CliRunner().invoke, app, arguments)
         assert result.exit_code == 0, result.output
         return result.output
