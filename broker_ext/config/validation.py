@@ -91,8 +91,8 @@ _PLAIN: Final[dict[object, ValueFormat]] = {
     float: ValueFormat((int, float), "a number", "numbers"),
     bool: ValueFormat((bool,), "true or false", "true or false"),
 }
-_FACTORS: Final = {
-    Unit.SECONDS: {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400},
+_FACTORS: Final[dict[Unit, Mapping[str, int | Decimal]]] = {
+    Unit.SECONDS: {"ms": Decimal("0.001"), "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400},
     Unit.BYTES: {f"{letter}b": 1000**n for n, letter in enumerate("kmgt", start=1)}
     | {f"{letter}ib": 1024**n for n, letter in enumerate("kmgt", start=1)},
 }

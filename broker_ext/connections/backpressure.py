@@ -22,7 +22,7 @@ from broker_ext.connections.spool import FREE_BYTES
 from broker_ext.connections.upload import Upload
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Packet, Publish
-from storage.commit.committer import Priority
+from storage.commit.paused import Priority
 
 if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection

@@ -126,6 +126,7 @@ class Channel:
         """
         if not self._parts:
             self._connection_set.flush_soon(self.flush)
+        self._reaction.previous_s = 0.0
         self._parts += parts
         self._parts_bytes += size
         if self._parts_bytes <= SLICE_BYTES:

@@ -59,7 +59,7 @@ from storage.api import (
     WillHeader,
 )
 from storage.api.errors import StoreError, StoreUnavailable
-from storage.commit.committer import Priority
+from storage.commit.paused import Priority
 from storage.system.tasks import spawn
 
 log = logging.getLogger("amqtt_durable.wills")

@@ -8,8 +8,7 @@ Each write says how long it can wait, and ``storage.commit.policy`` decides when
 Participants add their operations only then, so that a consumer writes once per batch.
 
 The bytes that wait for the disk are bounded (P12). Above ``bytes_max``, or while retention is
-behind (``pace``), a connection stops reading until the committer calls it back. Publishers are
-called back in turn, only as many as the store has room for.
+behind (``pace``), a connection stops reading until the committer calls it back.
 
 Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
 caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
@@ -25,7 +24,6 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from enum import IntEnum, auto
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -44,13 +42,12 @@ from storage.api import (
 from storage.api.errors import StoreError, StoreFull, StoreUnavailable
 from storage.api.reports import Reported
 from storage.commit.deletions import Deletions
-from storage.commit.fair_queue import FairQueue
 from storage.commit.fetches import Fetches
+from storage.commit.paused import PausedPublishers, Priority
 from storage.commit.pending import Done, Participant, PendingBatch, call_done
 from storage.commit.policy import CommitPolicy, Wait
 from storage.commit.recent import Recent
 from storage.commit.shedding import Shedding
-from storage.commit.stall import StallWatch
 from storage.commit.timer import BatchTimer
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
@@ -73,21 +70,10 @@ WILLS_ROOM_BYTES: Final = 1 << 20
 QOS0_EXCESS_BYTES_MAX: Final = 32 << 20
 """So far above ``bytes_max``, QoS 0 is no longer stored. This limits the publishers that cannot be
 paused, such as plugins."""
-WAKE_PART: Final = 4
-"""One turn of the loop wakes publishers for this part of the free capacity. Their data takes a few
-turns to arrive."""
 
 T = TypeVar("T")
 
 log = logging.getLogger("amqtt_durable.store")
-
-
-class Priority(IntEnum):
-    """What a publisher has to write, in the order in which publishers are woken."""
-
-    WILL = auto()
-    SMALL = auto()
-    BULK = auto()
 
 
 class Pace(NamedTuple):
@@ -125,7 +111,7 @@ class Committer:
     is_replicated = False
     """The store is that of a cluster."""
 
-    def __init__(  # noqa: PLR0915 - only fields
+    def __init__(
         self,
         store: Store,
         clock: Clock,
@@ -176,10 +162,7 @@ class Committer:
         self._recent = Recent()
         self.deletions = Deletions()
         """``since`` also returns messages that are deleted."""
-        self._waiting: dict[tuple[Priority, bool], FairQueue[Callable[[], None]]] = {}
-        """The publishers that wait for capacity, by priority and ``owes_acks``."""
-        self._is_waking = False
-        self._stall = StallWatch()
+        self._paused = PausedPublishers(self._free_bytes)
         self._shedding = Shedding(clock)
         self._room_until: dict[Priority, int] = {}
         """Up to which ``appended_bytes`` a priority need not wait for retention."""
@@ -344,6 +327,8 @@ class Committer:
     def _close_batch(self) -> None:
         batch = self.open_batch
         batch.collect()
+        is_lone = len(batch.entries) <= 1 and len(batch.after) == 1
+        lone_arrival_s = self._timer.arrival_s if is_lone else None
         self.open_batch = PendingBatch()
         self._timer.reset()
         is_empty = not (batch.entries or batch.ops or batch.confirms_ownership)
@@ -360,7 +345,7 @@ class Committer:
         self._bytes += batch.appended_bytes
         self._shedding.note_began()
         if batch.appended_bytes:
-            self._policy.note_began(self.clock.monotonic())
+            self._policy.note_began(self.clock.monotonic(), lone_arrival_s)
         if batch.entries:
             self._recent.add(batch.entries, batch.appended_bytes, self.clock.now_ms())
         self._send(batch)
@@ -431,7 +416,7 @@ class Committer:
             for watcher in watchers:
                 if not watcher.done():
                     watcher.set_result(None)
-        if self.is_crowded or self._waiting:
+        if self.is_crowded or self._paused:
             self._free_capacity()
 
     def _failed(self, batch: PendingBatch, error: BaseException) -> None:
@@ -525,7 +510,7 @@ class Committer:
         )
         return self.is_crowded and self._free_bytes(priority, owes_acks=owes_acks) < 0
 
-    def _free_bytes(self, priority: Priority, *, owes_acks: bool) -> float:
+    def _free_bytes(self, priority: Priority, owes_acks: bool) -> float:
         """Return how much such a publisher may still write. Negative = it has to wait."""
         limit: float = self.bytes_max
         if not (owes_acks and self._pace.hears_subscribers):
@@ -542,7 +527,7 @@ class Committer:
         """Undo ``reserve``."""
         self._bytes -= size
         self.reserved_bytes -= size
-        if self.is_crowded or self._waiting:
+        if self.is_crowded or self._paused:
             self._free_capacity()
 
     @property
@@ -557,7 +542,7 @@ class Committer:
         """Whether QoS 0 messages are stored now. If not, their publishers need not wait (P11)."""
         return (
             self.failing_since is None
-            and not (self.is_nearly_full or self._stall.is_stalled)
+            and not (self.is_nearly_full or self._paused.stall.is_stalled)
             and self._pace.pause_at > 0  # else the history exceeds a limit
             and self.waiting_bytes < self.bytes_max + QOS0_EXCESS_BYTES_MAX
         )
@@ -594,11 +579,8 @@ class Committer:
         or_stalls: also run ``call`` if the store stalls before then (``storage.commit.stall``).
         """
         if or_stalls:
-            self._stall.add(call)
-        key = priority, owes_acks
-        if key not in self._waiting:
-            self._waiting[key] = FairQueue()
-        self._waiting[key].add(call, size)
+            self._paused.stall.add(call)
+        self._paused.add(call, priority, size, owes_acks=owes_acks)
         if self.open_batch.appended_bytes:
             self.request_commit()
 
@@ -607,27 +589,7 @@ class Committer:
             return
         if not self._is_ahead:
             self.is_crowded = False
-        if not self._is_waking:
-            self._wake_some()
-
-    def _wake_some(self) -> None:
-        """Wake the next publishers, and look again when they have had a turn of the loop."""
-        due: list[Callable[[], None]] = []
-        for (priority, owes_acks), queue in sorted(self._waiting.items()):
-            share = self._free_bytes(priority, owes_acks=owes_acks) / WAKE_PART
-            while queue and share >= 0:
-                call, size = queue.pop()
-                due.append(call)
-                share -= size
-            if not queue:
-                del self._waiting[priority, owes_acks]
-        self._is_waking = bool(due)
-        if due:
-            self._stall.note_turns(due)
-        for call in due:
-            call()
-        if due:
-            self._loop.call_soon(self._wake_some)
+        self._paused.wake()
 
     # ------------------------------------------------------------------------ retention
 
@@ -695,7 +657,7 @@ class Committer:
         """Take no more writes. Operations that wait in the open batch fail; the store finishes the
         batch that it has."""
         self._closed = True
-        self._stall.stop()
+        self._paused.stall.stop()
         self.open_batch.fail_impatient(StoreUnavailable("the store is closed"))
         self.open_batch = PendingBatch()
         self._timer.reset()

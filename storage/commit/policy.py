@@ -5,7 +5,9 @@ every message would pay for a commit of its own. So each write says how long it 
 and the batch closes at the earliest of these deadlines.
 
 Waiting must not slow down a client that sends its next message only after an answer. Such a client
-is recognized by how quickly it reacts (``ReactionTime``).
+is recognized by how quickly it reacts (``ReactionTime``). A program that waits in turn on many
+connections shows up as a *chain*: commits of one message each, where every message arrives right
+after the previous commit.
 
 This module has no timer and reads no clock. All times are seconds of a monotonic clock.
 """
@@ -23,6 +25,9 @@ UNAWAITED_S: Final = 1.0
 NEXT_MESSAGE_S_MIN: Final = 0.001
 BURST_COMMITS: Final = 4
 """How many commits a quiet broker makes without delay, for example for a request and its reply."""
+CHAIN_COMMITS_MIN: Final = 3
+"""Fewer than BURST_COMMITS, so that a chain on a quiet broker is never delayed."""
+CHAIN_GAP_S: Final = 0.003
 PROMPT_S: Final = 0.02
 """A client that reacts within this time is probably waiting for each answer."""
 INDEPENDENT_S: Final = 0.12
@@ -70,6 +75,7 @@ class CommitPolicy:
         """The time between the last two commits of messages."""
         self._took_s = 0.0
         """How long the last commit of messages took."""
+        self._chain_commits = 0
 
     def delay_s(self, wait: Wait, now_s: float, patience: float = 1.0) -> float:
         """Return how long a write that arrives now may stay in the open batch.
@@ -77,6 +83,8 @@ class CommitPolicy:
         patience: the part of the interval that the write can wait at most, from 0 to 1.
         """
         if wait is Wait.INTERVAL:
+            if self._chain_commits >= CHAIN_COMMITS_MIN:
+                return 0.0
             return max(min(self._next_slot_s - now_s, patience * self._interval_s), 0.0)
         if wait is Wait.NEXT_MESSAGE:
             delay_s = max(self._took_s, NEXT_MESSAGE_S_MIN)
@@ -84,12 +92,17 @@ class CommitPolicy:
             return delay_s if is_expected else 0.0
         return self._fixed_delays_s[wait]
 
-    def note_began(self, now_s: float) -> None:
+    def note_began(self, now_s: float, lone_arrival_s: float | None = None) -> None:
         """Note that a commit of messages begins.
 
         Slots work like a token bucket. A quiet broker saves up to BURST_COMMITS slots, and commits
         that could not wait for their slot leave no debt.
+
+        lone_arrival_s: when the commit's message arrived. None = the commit has several messages.
         """
+        ended_s = self._began_s + self._took_s
+        is_chained = lone_arrival_s is not None and 0 <= lone_arrival_s - ended_s <= CHAIN_GAP_S
+        self._chain_commits = self._chain_commits + 1 if is_chained else 0
         self._gap_s, self._began_s = now_s - self._began_s, now_s
         oldest_slot_s = now_s - (BURST_COMMITS - 1) * self._interval_s
         used_slot_s = min(max(self._next_slot_s, oldest_slot_s), now_s)
@@ -105,23 +118,24 @@ class ReactionTime:
 
     A publish loop reacts to its PUBACK, a responder to a request, and a waking device to its
     CONNACK. An independent publisher sometimes looks prompt by chance, so the slower of the last
-    two reactions counts. A publisher that is merely fast cannot be told from a publish loop, and is
-    not delayed either.
+    two reactions counts, except after a delivery. A publisher that is merely fast cannot be told
+    from a publish loop, and is not delayed either.
 
     sent_s: when the broker last sent the client a packet. The connection sets this field.
+    previous_s: the previous reaction. The connection sets this field to 0 at each delivery.
     """
 
-    __slots__ = ("_previous_s", "sent_s")
+    __slots__ = ("previous_s", "sent_s")
 
     def __init__(self) -> None:
         self.sent_s = math.inf
-        self._previous_s = 0.0
+        self.previous_s = 0.0
 
     def note_publish(self, now_s: float) -> float:
         """Note the client's first message in a batch, and return its patience, from 0 to 1."""
         reaction_s = now_s - self.sent_s
-        slower_s = max(reaction_s, self._previous_s)
-        self._previous_s = reaction_s
+        slower_s = max(reaction_s, self.previous_s)
+        self.previous_s = reaction_s
         if slower_s <= PROMPT_S:
             return 0.0
         return min((slower_s - PROMPT_S) / (INDEPENDENT_S - PROMPT_S), 1.0)

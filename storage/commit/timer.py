@@ -31,10 +31,12 @@ class BatchTimer:
 
     close: closes the open batch, and calls ``reset``.
     is_due: the deadline has passed, so further requests change nothing.
+    arrival_s: when the first write with ``Wait.INTERVAL`` entered the open batch, if known.
     """
 
     def __init__(self, policy: CommitPolicy, clock: Clock, close: Callable[[], None]) -> None:
         self.is_due = False
+        self.arrival_s: float | None = None
         self._policy = policy
         self._clock = clock
         self._close = close
@@ -56,6 +58,8 @@ class BatchTimer:
             return  # an earlier write of the same kind has the earlier deadline
         self._requested.add(wait)
         now_s = self._clock.monotonic()
+        if wait is Wait.INTERVAL and self.arrival_s is None:
+            self.arrival_s = now_s
         delay_s = self._policy.delay_s(wait, now_s, patience)
         if not delay_s:
             self._cancel()
@@ -71,6 +75,7 @@ class BatchTimer:
         """Forget the deadline, because a new batch is open."""
         self._cancel()
         self.is_due = False
+        self.arrival_s = None
         self._deadline_s = math.inf
         self._requested.clear()
 
