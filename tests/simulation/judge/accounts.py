@@ -158,7 +158,7 @@ class _Counters:
         arrivals = message.arrivals_at(client)
         if message.copies > 1 or message.retain or len(arrivals) != 1 or arrivals[0].is_rejected:
             return False
-        if any(one.group and one.client == client for one in self._fates.takers[message]):
+        if self._evidence.shared(client, message):  # the arrival may be from a group's backlog
             return False
         until = self._evidence.settled(arrivals[0]) if arrivals[0].packet.qos else arrivals[0].at
         return until < self._answer.since and (

@@ -153,6 +153,10 @@ class Fates:
         def is_denied(who):
             return any(self.time.denials(who, message.topic, message.sent, until))
 
+        def may_not_want(one):
+            has_left = min(one.removed, one.lowered) < until
+            return has_left or is_denied(one.client) or self.causes(one.client, one.asked, until)
+
         if not group:
             return is_denied(client)
         if not (is_denied(client) or any(self.time.exclusions(client, group, message.sent, until))):
@@ -162,7 +166,7 @@ class Fates:
             one.group == group
             and self.is_certain(one, message)
             and all(link.expiry_s for link in evidence.links[one.client])
-            and not (is_member and is_denied(one.client))
+            and not (is_member and may_not_want(one))
             for one in self.owed(message)
         )
         may_be_in_flight = message.qos == 2 and any(
