@@ -482,6 +482,10 @@ class Connection(asyncio.Protocol):
                 return now_s
             self.finish(TOKEN_EXPIRED)
             return self.timer.deadline_s
+        if self.has_hung_up and self.upload and self.upload.has_file and not self._is_throttled:
+            # on a slow disk a burst of files takes minutes, so the limit starts after loading
+            self.timer.limit(DRAIN_S)
+            return now_s
         due_s = min(self._due_s(), token_due_s)
         if now_s < due_s:
             return due_s

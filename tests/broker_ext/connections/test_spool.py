@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.config.rate_limit import PublishRate, RateLimitSettings
+from broker_ext.connections.connection import DRAIN_S
 from broker_ext.connections.connection_set import Traffic
 from broker_ext.connections.spool_file import SpoolFile
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, encode
@@ -72,6 +73,20 @@ async def test_an_interrupted_upload_ends_with_its_keep_alive(spooling):
             broker.core.connection_set.check_deadlines(broker.clock.monotonic())
         assert await monitor.payloads(1) == [b"gone"]
         assert spool.files == 0
+
+
+async def test_the_file_of_a_client_that_has_left_outlasts_a_long_burst(spooling):
+    async with spooling() as (broker, spool):
+        camera = await broker.connect(b"camera")
+        peer = broker.session(b"camera").peer
+        async with spool.load_slot(len(PACKET)):
+            camera.publish(b"up", PICTURE, 0)
+            await camera.close()
+            await broker.turns(lambda: peer.has_hung_up)
+            broker.clock.advance(ms=int(2000 * DRAIN_S))
+            broker.core.connection_set.check_deadlines(broker.clock.monotonic())
+        await camera.gone()
+        assert await broker.history() == [PICTURE]
 
 
 @pytest.mark.promise("P5")
