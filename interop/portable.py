@@ -55,9 +55,7 @@ on_windows = pytest.mark.skipif(sys.platform != "win32", reason="only Windows di
 
 @pytest.fixture(autouse=True)
 def _in_a_folder():
-    # the usual temporary directory of macOS is too long for the address of the control socket
-    parent = "/tmp" if sys.platform == "darwin" else None  # noqa: S108
-    folder = TemporaryDirectory(prefix="Zoë's ", dir=parent, ignore_cleanup_errors=True)
+    folder = TemporaryDirectory(prefix="Zoë's ", ignore_cleanup_errors=True)
     with folder, chdir(folder.name):
         yield
 

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -22,6 +23,7 @@ from hypothesis import HealthCheck, settings
 from storage.disk.store import DurableStore
 from tests import workers
 from tests.commands import commands_of
+from tests.platforms import IS_LINUX, SHARDS
 
 EXAMPLES, EXAMPLES_LONG = 50, 1000
 """For each test of Hypothesis that names no number."""
@@ -57,6 +59,9 @@ os.register_at_fork(after_in_child=faulthandler.disable)
 
 COLLECT_AFTER = 20_000
 """New objects that start the garbage collector. With the default of 700 it runs all the time."""
+
+SHORT_PATH_BYTES = 80
+"""The address of a Unix socket has at most 103 bytes."""
 
 SLOW_S = 0.005
 SLOWED = {"reads": "_read_encrypted", "writes": "_commit"}
@@ -100,13 +105,18 @@ def pytest_collection_modifyitems(config, items):
         is_repeated = on_sqlite != item.name and (item.parent, on_sqlite) in collected
         if "chromium" in item.fixturenames or (is_repeated and item.path.parent != DATABASES):
             item.add_marker(pytest.mark.campaign)
+    if not IS_LINUX:
+        _adapt_to_other_systems(items)
 
 
-def pytest_runtest_setup(item):
-    """Skip a test with the marker ``linux`` on other systems, and in a sandbox without /proc."""
-    marker = item.get_closest_marker("linux")
-    if marker is not None and not (sys.platform == "linux" and Path("/proc/self").is_dir()):
-        pytest.skip(f"needs Linux: {marker.args[0]}")
+def _adapt_to_other_systems(items):
+    for item in items:
+        if item.path.parent.name in ("shards", "all_shards") or item.path.stem == "test_shards":
+            item.add_marker(pytest.mark.linux(SHARDS))
+        if item.path.parent.name in ("cluster", "releases"):  # their helpers use the control socket
+            item.add_marker(pytest.mark.unix_socket)
+        if marker := item.get_closest_marker("linux"):
+            item.add_marker(pytest.mark.skip(f"needs Linux: {marker.args[0]}"))
 
 
 def pytest_collection_finish():
@@ -155,6 +165,16 @@ def _commands_built_once() -> Iterator[None]:
 def long(request: pytest.FixtureRequest) -> bool:
     """Whether the random tests may take minutes."""
     return bool(request.config.getoption("--long"))
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
+    """With the marker ``unix_socket``, a path that leaves room for a socket's name."""
+    if request.node.get_closest_marker("unix_socket") and len(bytes(tmp_path)) > SHORT_PATH_BYTES:
+        with TemporaryDirectory(dir="/tmp") as short:
+            yield Path(short).resolve()
+    else:
+        yield tmp_path
 
 
 @pytest.fixture(autouse=True)

@@ -18,6 +18,7 @@ from storage.api import Entry
 from storage.commit.queues import Producer, Worker
 from storage.disk.space import DiskSpace
 from tests.broker_ext.mqtt import running, will
+from tests.platforms import require_linux
 from tests.programs import free_port
 from tests.remote import Remote
 from tests.storage.engine.test_crash_and_disk import ALONE
@@ -154,6 +155,7 @@ async def test_records_of_delivered_messages_give_way(disk, usage):
 @asynccontextmanager
 async def on_24_mb(folder, **options):
     """Yields a broker process, and its data directory as this process can reach it."""
+    require_linux("a mount namespace")
     data, port = folder / "data", free_port()
     data.mkdir()
     mount = f"mount -t tmpfs -o size=24m,mode=700 tmpfs {data} && exec "

@@ -273,7 +273,7 @@ async def test_an_outage_of_the_key_server_is_never_a_bad_password(outage):
 
 
 async def health_of_tokens():
-    (socket,) = await asyncio.to_thread(lambda: list(Path().rglob("control.sock")))
+    (socket,) = await asyncio.to_thread(lambda: list(Path().rglob("control.*")))
     health = await asyncio.to_thread(readiness, socket.parent)
     assert health["ready"]
     (check,) = (one for one in health["checks"] if one["name"] == "tokens")

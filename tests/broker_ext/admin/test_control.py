@@ -58,6 +58,8 @@ async def fails(core: Core, *, kind: str) -> None:
     }[kind]
 
 
+pytestmark = pytest.mark.unix_socket
+
 TABLE = {run.__name__: Declaration(run, merge=None) for run in (echo, maybe, fails)}
 
 
@@ -229,6 +231,7 @@ async def test_a_file_of_its_name_is_left_alone(
     assert "no control socket" in caplog.text
 
 
+@pytest.mark.linux("a long address goes through /proc")
 async def test_a_path_longer_than_an_address_will_do(broker: Broker, tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 100) / ("e" * 100)
     deep.mkdir(parents=True)

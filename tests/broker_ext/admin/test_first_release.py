@@ -3,12 +3,14 @@
 import json
 
 import aiohttp
+import pytest
 
 from tests.broker_ext.admin.test_control import ask, command, controlled
 from tests.broker_ext.admin.test_listener import admin_listener_of
 from tests.broker_ext.admin.test_page import dead_letter
 
 
+@pytest.mark.unix_socket
 async def test_the_control_socket_answers_without_the_api_prefix(broker, tmp_path):
     async with controlled(broker, tmp_path) as control:
         connector = aiohttp.UnixConnector(str(control.path))

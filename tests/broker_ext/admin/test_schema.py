@@ -1,6 +1,7 @@
 """Real responses against the OpenAPI document."""
 
 import jsonschema
+import pytest
 
 from broker_ext.admin.catalog import OPERATIONS
 from tests.broker_ext.admin.all_shards.fleet import FakeShard, states_of
@@ -66,6 +67,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
             validate(answer, operation["responses"]["default"])
 
 
+@pytest.mark.unix_socket
 async def test_a_body_is_read_as_windows_tools_send_it(broker, tmp_path):
     async with controlled(broker, tmp_path):
         for encoding in ("utf-8-sig", "utf-16"):

@@ -19,6 +19,8 @@ def news(systemd: socket.socket) -> str:
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
+@pytest.mark.unix_socket
+@pytest.mark.linux("systemd")
 def test_systemd_is_told_of_start_life_and_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_abstract: bool
 ) -> None:

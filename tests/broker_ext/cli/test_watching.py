@@ -85,6 +85,7 @@ def test_groups_are_listed(tmp_path: Path) -> None:
         assert ([g["name"] for g in told["groups"]], told["more"]) == (["$share/g/t"], False)
 
 
+@pytest.mark.unix_socket
 def test_no_broker_a_dead_one_and_one_that_hangs_are_told_apart(tmp_path: Path) -> None:
     data = ("--data", str(tmp_path / "data"))
     ended = run("sessions", *data)

@@ -173,6 +173,7 @@ async def test_a_websocket_client_that_vanishes_leaves_its_session(tmp_path: Pat
         await websocket.close()
 
 
+@pytest.mark.unix_socket
 async def test_external_listener(tmp_path: Path) -> None:
     """Connections that somebody else accepts: here a Unix socket."""
     listeners = {"default": TCP, "unix": {"type": "external", "bind": "unix"}}

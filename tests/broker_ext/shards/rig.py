@@ -18,6 +18,7 @@ from broker_ext.config.shards import ShardSettings
 from broker_ext.shards.shard import Shard
 from broker_ext.wire.home import home_of
 from tests.broker_ext.mqtt import Broker
+from tests.platforms import SHARDS, require_linux
 from tests.programs import HOST, free_port
 from tests.storage.harness import OnDisk
 
@@ -177,6 +178,7 @@ class Shards(list):
 @asynccontextmanager
 async def sharded(folder, count=2, **options):
     """Shards that run. At the end their stores are sound."""
+    require_linux(SHARDS)
     shards = Shards(folder, count, **options)
     await shards.nats.start()
     try:

@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 
 from broker_ext.wire.home import home_of
 from tests.broker_ext.cli.processes import COMMAND
+from tests.platforms import SHARDS, require_linux
 from tests.programs import HOST, free_port
 
 T = TypeVar("T")
@@ -128,6 +129,7 @@ def served(
 
     Without --bind or --config it takes a free port, and without --admin it has no dashboard.
     """
+    require_linux(SHARDS)
     broker = Served(data, count, *arguments, environment=environment)
     try:
         broker.wait_for(lambda: broker.line)

@@ -80,7 +80,7 @@ database.write(lambda txn: txn.put(Space.RETAINED, b"more", bytes(8 << 20)))
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.linux("it reads /proc")
 @pytest.mark.parametrize(("how", "told"), [("foreseen", "address space"), ("unforeseen", "memory")])
 def test_lmdb_without_address_space_reads_deletes_and_recovers(tmp_path, how, told):
     command = [sys.executable, "-c", SHORT_OF_ADDRESSES, tmp_path / "history.mdb", how]

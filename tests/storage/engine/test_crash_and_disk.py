@@ -26,8 +26,8 @@ from tests.storage.harness import message
 
 pytestmark = pytest.mark.campaign
 
-ALONE = ["unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
-"""Run something that may mount what nobody else sees."""
+ALONE = ["env", "unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
+"""Run something that may mount what nobody else sees. Without unshare, env exits with an error."""
 
 
 def writer(files: Files, what: str) -> subprocess.Popen[bytes]:
