@@ -386,11 +386,12 @@ async def test_asyncio_awaits_many_outcomes_and_goes_on_after_a_timeout(port):
 
 
 def test_the_programs_of_the_manual_are_as_printed(port):
-    excerpt, program = blocks("commands", "python")
+    excerpt, retry, with_asyncio = blocks("commands", "python")
     assert excerpt in (Path(__file__).parent / "examples" / "commands.py").read_text()
     with broker(port):
-        run = [sys.executable, "-c", program.replace("1883", str(port))]
-        assert subprocess.check_output(run, timeout=PATIENCE_S) == b"dropped (no_subscriber)\n"
+        for program in (retry, retry, with_asyncio):
+            run = [sys.executable, "-c", program.replace("1883", str(port))]
+            assert subprocess.check_output(run, timeout=PATIENCE_S) == b"dropped (no_subscriber)\n"
 
 
 @pytest.mark.parametrize("shard", range(3))

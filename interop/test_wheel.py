@@ -23,7 +23,7 @@ RUN_BY = {
     "README": (7, [TUTORIAL, CLI, INLINE]),
     "backup": (5, [CLI]),
     "commands": (
-        4,
+        5,
         [
             "interop/test_commander.py::test_the_programs_of_the_manual_are_as_printed",
             "interop/test_web_commands.py::test_the_example_runs_as_the_manual_prints_it",

@@ -26,6 +26,8 @@ async def test_jobs_from_memory_have_receipts_from_a_persistent_member(broker, t
     await broker.turns(lambda: broker.session(b"two").subscriber.window.sent)
     await settled(broker)
     await broker.crash_and_restart()
+    (gap,) = [event for event in await heard(broker) if event["event"] == "gap"]
+    assert "one" in gap["clients"]
     if then == "acknowledges":
         second = await broker.connect(b"two")
         await second.publishes(1)
