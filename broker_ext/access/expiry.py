@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
-from cryptography import x509
+if TYPE_CHECKING:
+    from cryptography import x509
 
 WARN_AHEAD: Final = timedelta(weeks=2)
 LAST_SHARE: Final = 0.25
@@ -46,6 +47,8 @@ Validities: TypeAlias = Callable[[], list[tuple[str, Validity]]]
 
 def of_certificate(file: Path) -> Iterator[Validity]:
     """Yield the validity of the server's own certificate, which is the first in its file."""
+    from cryptography import x509  # noqa: PLC0415 - slow, and needed only for TLS
+
     try:
         certificate = x509.load_pem_x509_certificate(file.read_bytes())
     except (OSError, ValueError, x509.InvalidVersion):

@@ -15,14 +15,15 @@ import re
 import ssl
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
-
-from cryptography import x509
+from typing import TYPE_CHECKING, Any, Final
 
 from broker_ext.access.expiry import Validity, of_crls
 from broker_ext.access.subjects import subject_of
 from broker_ext.config.access import ListenerAccess
 from broker_ext.config.text_files import read_text
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 _CRL: Final = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 _SAN_KINDS: Final = {"san_dns": "DNS", "san_email": "email", "san_uri": "URI"}
@@ -87,6 +88,8 @@ class Tls:
             ) from None
 
     def _load_crls(self, file: Path) -> None:
+        from cryptography import x509  # noqa: PLC0415 - slow, and needed only for CRLs
+
         trusted = self.context.cert_store_stats()["x509"]
         try:
             self.context.load_verify_locations(file)
@@ -111,6 +114,8 @@ class Tls:
         der = peer.getpeercert(binary_form=True) if self._revoked else None
         if der is None:
             return False
+        from cryptography import x509  # noqa: PLC0415 - slow, and needed only for CRLs
+
         try:
             certificate = x509.load_der_x509_certificate(der)
             issued = certificate.issuer, certificate.serial_number

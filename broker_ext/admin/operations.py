@@ -83,13 +83,12 @@ class Signatures:
 
     def __init__(self, by_name: Mapping[str, Declaration]) -> None:
         self._by_name = by_name
-        self._arguments = {name: arguments_type(one.run) for name, one in by_name.items()}
 
     def admit(self, name: str, body: bytes, caller: Caller) -> dict[str, Any]:
         """Return the arguments of a call that may be carried out. Raises OperationRefused."""
-        if name not in self._arguments:
+        if name not in self._by_name:
             raise OperationRefused(404, f"there is no operation {name[:100]!r}")
-        given = read_arguments(self._arguments[name], body)
+        given = read_arguments(arguments_type(self._by_name[name].run), body)
         if not caller.may_write and (self._by_name[name].needs_token or given.get("payload")):
             raise OperationRefused(401, "the admin token is required")
         return given

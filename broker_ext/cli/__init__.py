@@ -16,6 +16,7 @@ interrupted.
 
 from __future__ import annotations
 
+import gc
 import sys
 from pathlib import Path
 from typing import Annotated, Literal, TypeAlias
@@ -179,9 +180,12 @@ def serve(  # noqa: PLR0913 - each is an option
 
     Without --config, the broker accepts every client, and therefore listens only on loopback.
     """
+    gc.disable()  # modules are never garbage, and searching them takes a tenth of the start
     from broker_ext.cli import configuration, running  # noqa: PLC0415 - not for `--help`
     from broker_ext.config.validation import parse_bind  # noqa: PLC0415
 
+    gc.freeze()
+    gc.enable()
     running.set_up_logging(log_level, as_json=log_format == "json")
     try:
         where = parse_bind(bind) if bind is not None else None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, MutableMapping
@@ -24,7 +25,6 @@ from amqtt.session import Session as AmqttSession
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import DropReason
 from broker_ext.plugin.amqtt_plugins import Plugins
-from broker_ext.plugin.sys_topics import supply_sys_plugins
 from broker_ext.plugin.views import HandlerView, RetainedView, SessionView
 from broker_ext.sessions.on_behalf import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.sessions.peer import REFUSED, Grant
@@ -70,7 +70,10 @@ class Context:
         if plugins.listens(BrokerEvents.RETAINED_MESSAGE):
             broker.retained.on_change = self._fire_retained
         broker.connection_set.is_for_plugin = plugins.take_topic
-        supply_sys_plugins(broker, plugins)
+        if "amqtt.plugins.sys.broker" in sys.modules:  # avoids the import of psutil otherwise
+            from broker_ext.plugin.sys_topics import supply_sys_plugins  # noqa: PLC0415
+
+            supply_sys_plugins(broker, plugins)
 
     async def adopt_early_changes(self) -> None:
         """Store what other plugins have retained or subscribed in ``on_broker_pre_start``."""

@@ -3,12 +3,13 @@
 What cannot be read raises MalformedPacket, and what does not fit raises UnencodablePacket.
 """
 
+from struct import Struct
 from typing import Final
 
 from broker_ext.wire.errors import MalformedPacket, ProtocolError, UnencodablePacket
 from broker_ext.wire.names import check_text
 
-PACKET_ID: Final[tuple[bytes, ...]] = tuple(number.to_bytes(2, "big") for number in range(65_536))
+PACKET_ID: Final[tuple[bytes, ...]] = tuple(map(Struct(">H").pack, range(65_536)))
 """Every two byte number, big-endian: an acknowledgement is `PUBACK_HEAD + PACKET_ID[id]`."""
 
 BYTE: Final[tuple[bytes, ...]] = tuple(bytes((number,)) for number in range(256))

@@ -411,6 +411,12 @@ def test_a_reader_does_not_depend_on_the_current_layouts(number):
         assert not re.search(r"^\s*(from|import) storage\.(rows|engine)", source, re.MULTILINE)
 
 
+def test_the_broker_imports_no_slow_library_that_it_may_not_need():
+    program = "import sys, broker_ext.cli.running; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert not {"aiohttp", "cryptography.x509", "jwt", "paho", "psutil"} & set(imported)
+
+
 def test_the_broker_does_not_import_old_layouts():
     modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.cluster.node"
     program = f"import sys, {modules}; sys.exit('storage.upgrade' in sys.modules)"
