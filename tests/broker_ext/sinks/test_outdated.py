@@ -46,11 +46,11 @@ async def test_reissue_of_all_skips_outdated_letters_and_naming_one_warns(tmp_pa
         now_ms = broker.clock.now_ms()
         expired = await dead_letter(broker, expires_ms=now_ms + 1000)
         superseded = await dead_letter(broker, supersede_key=b"front")
-        valid = await dead_letter(broker, supersede_key=b"back")
         await enqueue(broker, supersede_key=b"front")
         await attempt(broker, Failure.NONE)
         assert (await broker.core.committer.apply(Purge(now_ms + 1, 0, 10))).messages == 1
         broker.clock.advance(ms=2000)
+        valid = await dead_letter(broker, supersede_key=b"back")  # also stores the new time
 
     async def outbox(*words):
         arguments = [*map(str, words), "--data", str(tmp_path / "sqlite")]
