@@ -35,6 +35,7 @@ from broker_ext.routing.rules import Rules
 from broker_ext.routing.shared_log import SharedLog
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.fingerprints import Fingerprints
 from broker_ext.sessions.groups import Groups
 from broker_ext.sessions.home_shard import HomeShard
 from broker_ext.sessions.reissued import ReissuedLetters
@@ -176,6 +177,7 @@ class Broker:
             self.events.problems,
             QueueLimit(settings),
             CursorMoves(self.committer),
+            Fingerprints(self.committer),
             announcer.presence,
             self.shard,
         )
@@ -246,6 +248,7 @@ class Broker:
         if self.shard is not None:
             await self.shard.load()
         await self.losses.load(self.committer, self.history.generation, self.opened.states)
+        await self.registry.parts.fingerprints.load()
         await self.retained.load(self.store)
         await self.announcer.reports.load()
         await self._load_history()

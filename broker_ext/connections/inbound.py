@@ -194,6 +194,8 @@ class Inbound:
         """Hand a message to the session, or answer why it is not taken."""
         connection = self._connection
         flags, topic, packet_id, payload, properties = packet
+        if self._session.publisher.earlier:
+            self._session.publisher.release_if_reused(packet)
         if topic[0] == _DOLLAR and not connection.connection_set.is_bridged(topic):
             # applications must not use it [MQTT-4.7.2-1], but it is no reason to disconnect
             self._answer(packet, Reason.TOPIC_NAME_INVALID)
@@ -229,6 +231,7 @@ class Inbound:
 
     async def _publish_through_plugins(self, packet: Publish) -> None:
         connection = self._connection
+        self._session.publisher.release_if_reused(packet)
         is_retransmitted = packet.qos == 2 and packet.packet_id in self._session.publisher.inbound
         if connection.throttle is not None and not is_retransmitted:
             await connection.throttle.admit(packet)

@@ -137,7 +137,7 @@ class Record(Ledger):
         self.cursor: Cursor | None = None
         self.window: Window | None = None
         self.retained: RetainedBacklog | None = None
-        self._received: list[int] = []
+        self._received: dict[int, int] = {}
         self._released: list[int] = []
         self._unread: dict[InFlightMessage, None] = {}
         self._reading: asyncio.Task[None] | None = None
@@ -164,11 +164,11 @@ class Record(Ledger):
 
     # ------------------------------------------------- QoS 2 messages of a publisher
 
-    def receive_inbound(self, packet_id: int) -> None:
+    def receive_inbound(self, packet_id: int, fingerprint: int = 0) -> None:
         """Store the packet id of a message, so that a repetition is recognised (P5)."""
         if packet_id in self._released:  # it is used again before this was written
             self._released.remove(packet_id)
-        self._received.append(packet_id)
+        self._received[packet_id] = fingerprint
         self._join_at_once()
 
     def release_inbound(self, packet_id: int) -> None:
@@ -210,7 +210,8 @@ class Record(Ledger):
         if self.retained is not None and self.retained.changed:
             op.retained = self.retained.collect()
         if self._received or self._released:
-            op.received, self._received = self._received, []
+            op.received, op.fingerprints = list(self._received), list(self._received.values())
+            self._received = {}
             op.released, self._released = self._released, []
         elif not (op.claims or op.settled or op.checkpoint or op.retained or changes):
             return

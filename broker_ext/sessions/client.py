@@ -17,6 +17,7 @@ from broker_ext.history.resume import Finding, Verdict
 from broker_ext.history.subscription import History
 from broker_ext.metrics.problems import ClientProblems
 from broker_ext.routing.router import Router
+from broker_ext.sessions.fingerprints import Fingerprints
 from broker_ext.sessions.peer import FENCED, ConnectRequest, End, reset_by
 from storage.api import is_client
 from storage.api.errors import ResumeHistoryUnavailable
@@ -59,6 +60,7 @@ class BrokerParts(NamedTuple):
     problems: ClientProblems
     queue_limit: QueueLimit
     cursor_moves: CursorMoves
+    fingerprints: Fingerprints
     presence: Presence | None = None
     shard: HomeShard | None = None
 

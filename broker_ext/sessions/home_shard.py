@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from broker_ext.sessions.peer import Peer
 from broker_ext.wire import Connect
-from storage.api import Entry, Will
+from storage.api import Entry, Snapshot, Will
 
 if TYPE_CHECKING:
     from broker_ext.sessions.client import Client
@@ -30,7 +30,7 @@ class HomeShard(Protocol):
         """Check a CONNECT in its turn. Raises StoreUnavailable if it must not be served."""
         ...
 
-    def publisher(self, client: Client, inbound: Iterable[int]) -> Publisher:
+    def publisher(self, client: Client, snapshot: Snapshot) -> Publisher:
         """Make the part of a session that takes its client's messages."""
         ...
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from broker_ext.sessions.client import Client
 from broker_ext.wire import (
     PACKET_ID,
@@ -16,6 +14,7 @@ from broker_ext.wire import (
     Reason,
     encode,
 )
+from storage.api import Snapshot
 
 
 def encode_answer(qos: int, packet_id: int, reason: int) -> bytes:
@@ -27,16 +26,36 @@ class Publisher:
     """A client that publishes.
 
     inbound: the packet ids of its QoS 2 messages that are not completed.
+    earlier: the fingerprints of those packet ids that this connection has not used yet.
     """
 
-    __slots__ = ("client_id", "inbound", "peer", "record", "router")
+    __slots__ = ("client_id", "earlier", "fingerprints", "inbound", "peer", "record", "router")
 
-    def __init__(self, client: Client, inbound: Iterable[int]) -> None:
+    def __init__(self, client: Client, snapshot: Snapshot) -> None:
         self.router = client.router
         self.peer = client.peer
         self.client_id = client.id
         self.record = client.record
-        self.inbound = set(inbound)
+        self.inbound = set(snapshot.inbound)
+        self.earlier = dict(snapshot.fingerprints)
+        self.fingerprints = client.parts.fingerprints
+
+    def release_if_reused(self, packet: Publish) -> None:
+        """Release the packet id of an earlier connection, if this PUBLISH is a new message.
+
+        A new message has no DUP, and another topic or payload. Call this method before ``inbound``
+        is consulted, and after a topic alias is resolved.
+        """
+        packet_id = packet.packet_id
+        if packet.qos != 2 or packet_id not in self.earlier:
+            return
+        stored = self.earlier.pop(packet_id)
+        if packet.dup or packet_id not in self.inbound:
+            return
+        if self.fingerprints.differs(stored, packet_id, packet.topic, packet.payload):
+            assert self.record is not None
+            self.inbound.remove(packet_id)
+            self.record.release_inbound(packet_id)
 
     def receive(
         self,
@@ -83,7 +102,8 @@ class Publisher:
         if packet_id not in self.inbound:
             self.inbound.add(packet_id)
             if self.record is not None:
-                self.record.receive_inbound(packet_id)
+                fingerprint = self.fingerprints.of(packet_id, topic, payload)
+                self.record.receive_inbound(packet_id, fingerprint)
                 stored = True
         data = encode_answer(2, packet_id, reason) if reason else PUBREC_HEAD + PACKET_ID[packet_id]
         self.peer.acknowledge(data, stored=stored)

@@ -85,7 +85,7 @@ class Session:
 
         client = self.client = Client(parts, request, durable=self.durable)
         make_publisher = Publisher if parts.shard is None else parts.shard.publisher
-        self.publisher = make_publisher(client, snapshot.inbound)
+        self.publisher = make_publisher(client, snapshot)
         make_subscriber = DatedSubscriber if self.client_id.startswith(INLINE) else Subscriber
         subscriber = self.subscriber = make_subscriber(client, snapshot)
         self.subscriptions = Subscriptions(subscriber)

@@ -158,14 +158,17 @@ class RecordEffects:
             self.writer.superseded(number)
 
     def _store_packet_ids(self, contents: Contents) -> None:
-        offline: dict[tuple[int, bytes], list[int]] = {}
+        offline: dict[tuple[int, bytes], dict[int, int]] = {}
+        fingerprints = iter(contents.fingerprints)
         for client_id, consumer_id, incarnation, packet_id in contents.packet_ids:
+            fingerprint = next(fingerprints, 0)
             session = self.broker.online(client_id)
             if session is None or session.record is None or session.incarnation != incarnation:
-                offline.setdefault((consumer_id, incarnation), []).append(packet_id)
+                offline.setdefault((consumer_id, incarnation), {})[packet_id] = fingerprint
             elif packet_id in session.publisher.inbound:  # else its PUBREL has come before PUBREC
-                session.record.receive_inbound(packet_id)
+                session.record.receive_inbound(packet_id, fingerprint)
         # each operation rewrites all that the store has of an offline session
         for (consumer_id, incarnation), received in offline.items():
-            op = Advance(consumer_id, incarnation, received=received)
+            op = Advance(consumer_id, incarnation, received=list(received))
+            op.fingerprints = list(received.values())
             self.broker.committer.submit(op, _ignore)

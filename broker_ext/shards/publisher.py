@@ -9,7 +9,7 @@ Rule 2. The packet id of a persistent session's QoS 2 message is in the message'
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import Client
@@ -18,7 +18,7 @@ from broker_ext.shards.dates import shift_ms
 from broker_ext.shards.records import LoggedMessage
 from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Publish, Reason
-from storage.api import RETAINED
+from storage.api import RETAINED, Snapshot
 
 
 class ShardPublisher(Publisher):
@@ -32,11 +32,11 @@ class ShardPublisher(Publisher):
     def __init__(
         self,
         client: Client,
-        inbound: Iterable[int],
+        snapshot: Snapshot,
         writer: SharedLogWriter,
         bypass: Callable[[LoggedMessage], bool],
     ) -> None:
-        super().__init__(client, inbound)
+        super().__init__(client, snapshot)
         self._writer = writer
         self._bypass = bypass
         self._takes = client.parts.settings.allows_name
@@ -80,6 +80,7 @@ class ShardPublisher(Publisher):
         if (record := self.record) is not None:
             owner = self.client_id, record.consumer_id, record.incarnation
             unwritten.contents.packet_ids.append((*owner, packet_id))
+            unwritten.contents.fingerprints.append(self.fingerprints.of(packet_id, topic, payload))
         unwritten.answers.append((self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id]))
 
     def _is_refused(self, topic: bytes, payload: bytes, properties: bytes) -> bool:

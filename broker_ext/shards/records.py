@@ -104,6 +104,7 @@ class Contents(msgspec.Struct, array_like=True, gc=False):
     Only the shard that wrote them applies the other fields:
 
     packet_ids: (client id, consumer id, incarnation, packet id) of QoS 2 messages.
+    fingerprints: one for each of ``packet_ids``. Release 0.5.0 writes none, and ignores the field.
     wills: (client id, incarnation) of the wills among the messages.
     outgoing: the keys of the stored rows that these contents have (``outgoing``).
     settled: (group, offset in the shard's history) of what is handed back.
@@ -125,6 +126,7 @@ class Contents(msgspec.Struct, array_like=True, gc=False):
     polled: list[int] = []
     answers: list[PollAnswer] = []
     retained_limits: RetainedLimits | None = None
+    fingerprints: list[int] = []
 
 
 class RecordHeader(NamedTuple):

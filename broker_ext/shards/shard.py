@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
@@ -29,7 +29,7 @@ from broker_ext.shards.seats import SeatTable
 from broker_ext.shards.writer import SharedLogWriter, Unwritten
 from broker_ext.wire import Connect
 from broker_ext.wire.home import FOLLOWER, home_of
-from storage.api import RETAINED, Entry, Will, is_client
+from storage.api import RETAINED, Entry, Snapshot, Will, is_client
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.encryption.keys import Keyring
 
@@ -147,8 +147,8 @@ class Shard:
         # another id may be at home on shard 0 too, but only by chance, and not after a split
         return client_id.startswith(FOLLOWER)
 
-    def publisher(self, client: Client, inbound: Iterable[int]) -> Publisher:
-        return ShardPublisher(client, inbound, self._writer, self._bypass.takes)
+    def publisher(self, client: Client, snapshot: Snapshot) -> Publisher:
+        return ShardPublisher(client, snapshot, self._writer, self._bypass.takes)
 
     async def admit(self, connection: Peer, connect: Connect, user: bytes) -> None:
         reached_s = connection.reached_s if isinstance(connection, Connection) else 0  # a bridge

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from storage.api.entry import Entry
@@ -85,6 +85,7 @@ class Snapshot:
     loss: None means that the history has every matching entry after the cursor, and those in
         flight.
     gone: the members (``Claim.member``) whose record was deleted.
+    fingerprints: packet id -> fingerprint, for those of ``inbound`` that have a fingerprint.
     """
 
     consumer: Consumer
@@ -94,6 +95,7 @@ class Snapshot:
     inbound: frozenset[int]
     loss: Loss | None = None
     gone: frozenset[int] = frozenset()
+    fingerprints: dict[int, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -134,6 +136,7 @@ class Advance(Operation[None]):
     retained: (filter, the retained messages that are due now). Filters without a subscription are
         passed over.
     received: the inbound QoS 2 packet ids to add.
+    fingerprints: empty, or for each of ``received`` a u64 that identifies its message (0 = none).
     released: the inbound QoS 2 packet ids to delete.
     next_packet_id: the new value; None keeps it.
     checkpoint: has no effect. It stays because log records of store format 12 have it.
@@ -160,6 +163,7 @@ class Advance(Operation[None]):
     enqueue: Sequence[Enqueue] = ()
     dead: Sequence[DeadLetter] = ()
     unsent_after: int | None = None
+    fingerprints: Sequence[int] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,8 +27,8 @@ def _offline_rows(
     rows = history.filter_states.waiting_rows(progress, subs)
     for number, claim in progress.claims.items():
         rows[Space.CLAIM, U64_U64.pack(progress.id, number)] = encode_claim(progress.id, claim)
-    for packet_id in progress.inbound:
-        rows[Space.INBOUND, U64_U16.pack(progress.id, packet_id)] = b""
+    for packet_id, fingerprint in progress.inbound.items():
+        rows[Space.INBOUND, U64_U16.pack(progress.id, packet_id)] = fingerprint.to_bytes(8, "big")
     return rows
 
 

@@ -294,8 +294,10 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     if claims or settled or received or released or unsent_after is not None:
         if history.pins.offsets:
             history.pins.loosen(map(claims_stored.get, (*settled, *(one.number for one in claims))))
-        progress.change(claims, settled, received, released)
+        progress.change(claims, settled, received, released, op.fingerprints)
         step += claims, settled, received, released, unsent_after
+        if op.fingerprints:
+            step += b"", 0, op.fingerprints
     history.journal.steps.append(step)
     if progress.id in history.awaited:
         DeletionReports(txn, history).follow(progress.id)

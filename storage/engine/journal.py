@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import zip_longest
 from typing import Final, NamedTuple
 
 import msgspec
@@ -56,6 +57,7 @@ class Step(NamedTuple):
     unsent_after: int | None = None
     incarnation: bytes = b""
     next_claim: int = 0
+    fingerprints: Sequence[int] = ()
 
 
 _encode: Final = partial(msgspec.msgpack.encode, enc_hook=list)
@@ -66,7 +68,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[Step]).decode
 class ConsumerProgress:
     """The part of a consumer that changes with every delivery.
 
-    inbound: the inbound QoS 2 packet ids, as an ordered set.
+    inbound: the inbound QoS 2 packet ids, each with its fingerprint or 0.
     """
 
     id: int
@@ -75,7 +77,7 @@ class ConsumerProgress:
     next_claim: int
     next_packet_id: int
     claims: dict[int, Claim] = field(default_factory=dict)
-    inbound: dict[int, None] = field(default_factory=dict)
+    inbound: dict[int, int] = field(default_factory=dict)
     unsent_after: int | None = None
 
     @classmethod
@@ -111,6 +113,7 @@ class ConsumerProgress:
         settled: Sequence[int],
         received: Sequence[int],
         released: Sequence[int],
+        fingerprints: Sequence[int],
     ) -> None:
         """Apply these fields of a step."""
         for number in settled:
@@ -120,8 +123,8 @@ class ConsumerProgress:
             self.claims[number] = claim
             if number >= self.next_claim:
                 self.next_claim = number + 1
-        for packet_id in received:
-            self.inbound[packet_id] = None
+        if received:
+            self.inbound.update(zip_longest(received, fingerprints, fillvalue=0))
         for packet_id in released:
             self.inbound.pop(packet_id, None)
 
@@ -138,6 +141,7 @@ class ConsumerProgress:
             self.unsent_after,
             self.incarnation,
             self.next_claim,
+            list(self.inbound.values()),
         )
 
 
@@ -178,7 +182,7 @@ class Journal:
         progress = self.online[number]
         progress.cursor, progress.next_packet_id = step.cursor, step.next_packet_id
         progress.unsent_after = step.unsent_after
-        progress.change(step.claims, step.settled, step.received, step.released)
+        progress.change(step.claims, step.settled, step.received, step.released, step.fingerprints)
 
     def begin(self, progress: ConsumerProgress) -> None:
         """Bring a consumer online, or note its new incarnation."""

@@ -114,8 +114,8 @@ def progress_of(txn: ReadTxn, journal: Journal, record: ConsumerRow) -> Consumer
     for key, raw in txn.scan(Space.CLAIM, start, stop):
         number = int.from_bytes(key[8:], "big")
         progress.claims[number] = decode_claim(record.id, number, raw)
-    for key, _ in txn.scan(Space.INBOUND, start, stop):
-        progress.inbound[int.from_bytes(key[8:], "big")] = None
+    for key, raw in txn.scan(Space.INBOUND, start, stop):
+        progress.inbound[int.from_bytes(key[8:], "big")] = int.from_bytes(raw[:8], "big")
     return progress
 
 
@@ -175,6 +175,7 @@ def read_snapshot(
         frozenset(progress.inbound),
         highest_loss(lost) if lost else None,
         _gone(txn, claims) if claims else frozenset(),
+        {packet_id: one for packet_id, one in progress.inbound.items() if one},
     )
 
 

@@ -83,12 +83,12 @@ class Builder:
         subs: Sequence[Subscription],
         claims: Sequence[Claim],
         copies: Mapping[int, Entry],
-        inbound: Iterable[int],
+        inbound: Mapping[int, int],
     ) -> None:
-        """Add a consumer under its id."""
+        """Add a consumer under its id. ``inbound`` is as in ``ConsumerProgress``."""
         record = ConsumerRow(**asdict(consumer))
         progress = ConsumerProgress.of(record)
-        progress.change(claims, (), list(inbound), ())
+        progress.change(claims, (), list(inbound), (), list(inbound.values()))
         self.ends.next_consumer = max(self.ends.next_consumer, record.id + 1)
         for number, message in copies.items():
             self.row(Space.HELD, U64_U64.pack(record.id, number), encode_message(message))

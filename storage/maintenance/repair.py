@@ -203,7 +203,11 @@ class _Rebuild:
                 continue
             self.head = max(self.head, found.consumer.cursor)
             self.builder.consumer(
-                found.consumer, found.subscriptions, found.claims, found.copies, found.inbound
+                found.consumer,
+                found.subscriptions,
+                found.claims,
+                found.copies,
+                dict.fromkeys(found.inbound, 0) | found.fingerprints,
             )
 
     def _incomplete(self) -> set[int]:

@@ -64,7 +64,7 @@ class Space(IntEnum):
     HELD = 12
     """consumer id u64, number u64 -> message"""
     INBOUND = 13
-    """consumer id u64, packet id u16 -> nothing"""
+    """consumer id u64, packet id u16 -> fingerprint u64, or nothing in format 16"""
     POSITION = 14
     """filter id u64, position u64, consumer id u64 -> nothing: offline subscribers"""
     EXPIRY = 15

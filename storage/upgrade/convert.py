@@ -144,7 +144,8 @@ def _copy_sessions(old: OldStore, builder: Builder) -> None:
     for consumer in old.consumers():
         owner = consumer.id
         claims = list(old.claims(owner))
-        builder.consumer(consumer, old.subscriptions(owner), claims, {}, old.inbound(owner))
+        inbound = dict.fromkeys(old.inbound(owner), 0)
+        builder.consumer(consumer, old.subscriptions(owner), claims, {}, inbound)
     # as rows, so that a large payload that is in flight to many sessions stays stored once
     for owner, number, copy in old.copies():
         builder.row(Space.HELD, U64_U64.pack(owner, number), encode_message(copy, copy.offset))

@@ -371,6 +371,7 @@ class Machine(RuleBasedStateMachine):
                 snapshot.consumer.id,
                 incarnation,
                 received=sorted(received),
+                fingerprints=[data.draw(st.sampled_from([0, 1, 2**64 - 1])) for _ in received],
                 released=sorted(released - received),
                 checkpoint=checkpoint,
             )

@@ -22,6 +22,7 @@ from broker_ext.events.presence import JOURNAL
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
 from broker_ext.routing.private import private_filter
+from broker_ext.sessions.fingerprints import FINGERPRINT_KEY
 from broker_ext.sessions.on_behalf import SESSION_DB_IMPORTED
 from broker_ext.shards.rows import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
@@ -230,7 +231,8 @@ class Portion:
     def _takes_state(self, key: bytes) -> bool:
         if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED, MISSING)):
             return False
-        if any(kind.has(key) for kind in (SESSION_DB_IMPORTED, EXPIRED_NOTICES, RESTORED_THROUGH)):
+        for_all = SESSION_DB_IMPORTED, EXPIRED_NOTICES, RESTORED_THROUGH, FINGERPRINT_KEY
+        if any(kind.has(key) for kind in for_all):
             return True
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):

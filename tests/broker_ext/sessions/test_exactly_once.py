@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
+from broker_ext.sessions.fingerprints import FINGERPRINT_KEY
+from broker_ext.wire import Properties, Property, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from storage.api import RECEIVED
 from tests.broker_ext.mqtt import Broker, Client, running
 from tests.broker_ext.receiver import Receiver
@@ -98,6 +99,43 @@ async def test_a_qos_2_message_of_a_publisher_is_taken_once(
     snapshot = await broker.snapshot(b"p")
     assert snapshot is not None
     assert snapshot.inbound == frozenset()
+
+
+async def send_unreleased(client, packet_id, topic, payload, **more):
+    client.publish(topic, payload, 2, packet_id=packet_id, **more)
+    assert (await client.next(Pubrec)).packet_id == packet_id
+
+
+@pytest.mark.promise("P5")
+@pytest.mark.parametrize("how", ENDS)
+async def test_a_restarted_publisher_reuses_its_unreleased_packet_ids(broker, how):
+    await broker.sleeper(b"s", (b"#", 2))
+    client = await broker.connect(b"p")
+    for packet_id in range(1, 6):
+        await send_unreleased(client, packet_id, b"a", b"%d" % packet_id)
+    await send_unreleased(client, 1, b"a", b"on the same connection")
+    alias = Properties(((Property.TOPIC_ALIAS, 1),))
+    for _ in range(2):  # the second time, all are retransmissions
+        await end(broker, client, how)
+        client = await broker.connect(b"p", version=5, expiry=60)
+        await send_unreleased(client, 1, b"a", b"new")
+        await send_unreleased(client, 2, b"other topic", b"2")
+        await send_unreleased(client, 3, b"a", b"3", properties=alias)
+        await send_unreleased(client, 4, b"", b"4", properties=alias)
+        await send_unreleased(client, 5, b"a", b"with a new timestamp", dup=True)
+    assert await broker.history() == [b"1", b"2", b"3", b"4", b"5", b"new", b"2"]
+
+
+async def test_a_fingerprint_whose_key_is_lost_causes_no_duplicate(broker):
+    await broker.sleeper(b"s", (b"#", 2))
+    stored = set()
+    for key in b"a" * 32, b"b" * 32:
+        await broker.core.committer.apply(FINGERPRINT_KEY.put(key))
+        await broker.restart()
+        await send_unreleased(await broker.connect(b"p"), 1, b"a", b"1")
+        stored.add(broker.core.registry.parts.fingerprints.of(1, b"a", b"1") & 0xFFFF_FFFF)
+    assert await broker.history() == [b"1"]
+    assert len(stored) == 2, "a fingerprint reveals its payload to somebody without the key"
 
 
 async def finish_publishing_another(client: Client) -> None:

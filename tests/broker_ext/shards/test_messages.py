@@ -119,6 +119,26 @@ async def test_a_takeover_waits_for_the_packet_ids_in_the_log(shards):
     assert await watcher.payloads(2) == [b"once", b"next"]
 
 
+@pytest.mark.promise("P5")
+@pytest.mark.parametrize("only_in_log", [False, True])
+async def test_a_restarted_publisher_reuses_an_unreleased_packet_id(shards, only_in_log):
+    watcher = await shards.subscriber(1, (b"t", 2))
+    publisher = await shards.connect(0)
+    publisher.publish(b"t", b"same", 2, packet_id=1)
+    await publisher.next(Pubrec)
+    await shards.settle()
+    if only_in_log:
+        shards[0].stop_committing()
+    publisher.publish(b"t", b"old", 2, packet_id=2)
+    assert await watcher.payloads(2) == [b"same", b"old"]
+    if only_in_log:
+        await shards[0].crash_and_restart()
+    publisher = await shards.connect(publisher.client_id)
+    publisher.publish(b"t", b"same", 2, packet_id=1)
+    publisher.publish(b"t", b"new", 2, packet_id=2)
+    assert await watcher.payloads(1) == [b"new"]
+
+
 async def test_a_refusal_waits_for_the_acknowledgements_before_it(shards):
     publisher = await shards.connect(0, version=5)
     ids = [publisher.publish(topic) for topic in (b"t", b"$reserved", b"a/" * 200, b"t")]

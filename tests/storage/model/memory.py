@@ -500,6 +500,8 @@ class MemoryStore:
             next_copy=max(consumer.next_copy, *(number + 1 for number, _ in op.held), 0),
             next_packet_id=op.next_packet_id or consumer.next_packet_id,
         )
+        fingerprints = snapshot.fingerprints | dict.fromkeys(op.received, 0)
+        fingerprints.update(zip(op.received, op.fingerprints, strict=False))
         self._save(
             replace(
                 snapshot,
@@ -511,6 +513,11 @@ class MemoryStore:
                 claims=tuple(claims[number] for number in sorted(claims)),
                 copies=copies,
                 inbound=(snapshot.inbound | set(op.received)) - set(op.released),
+                fingerprints={
+                    packet_id: one
+                    for packet_id, one in fingerprints.items()
+                    if one and packet_id not in op.released
+                },
             )
         )
         self._put(self._tables.unsent_after, op.incarnation, op.unsent_after)
