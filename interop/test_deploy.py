@@ -58,7 +58,7 @@ def test_the_broker_takes_its_arguments(
     config.write_text("listeners: {default: {bind: '127.0.0.1:0'}}")
     (command,) = commands((DEPLOY / file).read_text())
     arguments = re.sub(r"/\S+\.yaml", str(config), command).split()
-    ended = run(*arguments, "--check-config")
+    ended = run(*arguments, "--data", str(tmp_path / "data"), "--check-config")
     assert (ended.code, ended.err) == (0, "")
 
 
