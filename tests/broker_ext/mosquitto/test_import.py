@@ -143,6 +143,7 @@ def test_what_has_expired_is_counted_and_the_rest_keeps_its_deadline():
     assert +plan.left_out == {"expired sessions": 1, "expired messages": 1}
     assert [entry.expires_ms for entry in entries] == [(NOW_S + 5) * 1000]
     assert plan.sessions[b"a"].detached_ms == (NOW_S - 50) * 1000
+    assert plan.sessions[b"a"].version == 5, "or session_expiry_interval would replace its interval"
 
 
 @pytest.mark.parametrize("padding", [0, 4])

@@ -17,6 +17,7 @@ from broker_ext.wire.home import home_of
 from storage.api import GROUP, Position, Prune
 from storage.api.errors import StoreUnusable
 from storage.api.expired_notices import EXPIRED_NOTICES
+from storage.api.expiry import APPLIED_EXPIRY
 from storage.api.outbox import SESSIONS, Trim
 from storage.disk.space import HISTORY_BYTES_MIN, DiskSpace
 from storage.engine import stale
@@ -364,10 +365,10 @@ async def test_new_shards_have_no_place_in_the_old_log_and_unsent_events_once(ol
     await two_shards(old, 7, 7)
     await command("check", "--data", old)
     await split(old, 4, new)
-    rows = []
+    rows, unrelated = [], {MISSING.prefix, APPLIED_EXPIRY.prefix}
     for index in range(4):
         async with opened(new / f"shard-{index}") as (_, found):
-            rows.append(tuple(key for key in found.states if not MISSING.has(key)))
+            rows.append(tuple(key for key in found.states if key not in unrelated))
     assert rows == [(OUTGOING.prefix + b"1",)] * 2 + [()] * 2
 
 

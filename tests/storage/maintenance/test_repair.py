@@ -559,7 +559,7 @@ async def test_a_check_counts_what_there_is(files: Files) -> None:
     rows = {name: count for name, (count, _) in found.rows.items()}
     assert (rows["history"], rows["consumer"], rows["subscription"]) == (ENTRIES, 5, 8)
     assert (rows["retained"], rows["will"], rows["outbox"], rows["audit"]) == (2, 1, 6, 1)
-    assert found.rows["inbound"] == (2, 2 * 10)  # the key is all there is
+    assert found.rows["inbound"] == (2, 2 * (10 + 8))  # the key and the fingerprint
 
 
 async def test_a_retained_copy_whose_payload_is_elsewhere_is_whole_after_a_repair(
