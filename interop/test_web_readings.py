@@ -34,9 +34,9 @@ def wait_for(condition):
 
 
 @contextmanager
-def application(folder, port):
+def application(folder, port, stdout=None):
     command = [sys.executable, "-m", "uvicorn", "web_readings:app", "--port", str(port)]
-    with subprocess.Popen(command, cwd=folder) as process:
+    with subprocess.Popen(command, cwd=folder, stdout=stdout) as process:
         try:
             yield process
         finally:
@@ -86,3 +86,21 @@ def test_no_acknowledged_reading_is_missing_after_kills(tmp_path):
                 assert json.load(response)["sensors/reading"] >= total
             process.terminate()
             process.wait(PATIENCE_S)
+
+
+def test_a_reading_is_stored_after_a_database_error(tmp_path):
+    port, output = free_port(), tmp_path / "output"
+    (tmp_path / EXAMPLE.name).write_text(EXAMPLE.read_text().replace("1883", str(port)))
+    with (
+        output.open("w") as stdout,
+        application(tmp_path, free_port(), stdout),
+        device(0, port, []) as sensor,
+        closing(sqlite3.connect(tmp_path / "readings.db")) as db,
+    ):
+        sensor.publish("sensors/first", 0, qos=1, retain=True)
+        wait_for(lambda: stored(tmp_path))
+        db.execute("ALTER TABLE readings RENAME TO hidden")
+        sensor.publish("sensors/reading", 1, qos=1)
+        wait_for(lambda: "trying again" in output.read_text())
+        db.execute("ALTER TABLE hidden RENAME TO readings")
+        wait_for(lambda: stored(tmp_path) == {0, 1})

@@ -10,7 +10,7 @@ import aiosqlite
 from amqtt.broker import Broker
 from fastapi import FastAPI, Request
 
-from broker_ext import DurableSessionPlugin, MessagesLost
+from broker_ext import DurableSessionPlugin, MessagesLost, StoreUnavailable
 
 OPTIONS = {"data": "data", "access": {"allow_anonymous": True}}
 CONFIG = {
@@ -31,6 +31,11 @@ async def store_readings(plugin, db):
                 return  # the broker has shut down
         except MessagesLost as loss:
             print("readings are missing:", loss)
+        except (aiosqlite.OperationalError, StoreUnavailable) as error:
+            # An uncaught exception would stop the broker, but leave the web server running.
+            print("cannot store readings, trying again:", error, flush=True)
+            await db.rollback()
+            await asyncio.sleep(1)
 
 
 @asynccontextmanager
@@ -39,10 +44,11 @@ async def lifespan(_app):
         await db.execute("CREATE TABLE IF NOT EXISTS readings (topic, payload, time)")
         broker = Broker(CONFIG)
         await broker.start()
-        tasks.create_task(store_readings(DurableSessionPlugin.of(broker), db))
+        storing = tasks.create_task(store_readings(DurableSessionPlugin.of(broker), db))
         try:
             yield {"db": db}
         finally:
+            storing.cancel()
             await broker.shutdown()
 
 
