@@ -33,6 +33,7 @@ from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
 from broker_ext.routing.rules import Rules
 from broker_ext.routing.shared_log import SharedLog
+from broker_ext.routing.waiting_calls import WaitingCalls
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.fingerprints import Fingerprints
@@ -117,6 +118,7 @@ class Broker:
         self.hour = HourOfSamples()
         self.events = Events(clock)
         self.losses = Losses(self.metrics, self.events)
+        self.waiting_calls = WaitingCalls()
         self._timers = Tasks()
 
     async def start(self) -> None:
@@ -315,6 +317,7 @@ class Broker:
                 save_time(self.committer)
             await self._drain()
             self.committer.close()
+            self.waiting_calls.interrupt()
             await self.store.close()
         if closing:
             await asyncio.wait(closing, timeout=CLOSE_S)

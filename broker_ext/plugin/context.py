@@ -12,7 +12,7 @@ import logging
 import sys
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -26,6 +26,7 @@ from broker_ext.broker import Broker
 from broker_ext.metrics.counters import DropReason
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.views import HandlerView, RetainedView, SessionView
+from broker_ext.routing.waiting_calls import StoppedBeforeCommit
 from broker_ext.sessions.on_behalf import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.wire import MalformedPacket, check_topic
@@ -104,7 +105,16 @@ class Context:
             return
         if qos is None:
             qos = 0 if topic.startswith("$SYS/") else 2
-        await self._broker.router.publish_and_wait(topic.encode(), bytes(data), qos)
+        storing = self._broker.router.publish_and_wait(topic.encode(), bytes(data), qos)
+        await self._wait_until_stored(storing, force_qos)
+
+    async def _wait_until_stored(self, storing: Awaitable[object], qos: int | None) -> None:
+        """If the broker stops first, raise only for QoS 1 and 2, as ``_not_serving`` does."""
+        try:
+            await self._broker.waiting_calls.wait(storing)
+        except StoppedBeforeCommit:
+            if qos:
+                raise
 
     async def _broadcast_queued(self, _running_tasks: object) -> None:
         """Publish the next message in amqtt's own queue, which takes broadcasts before a start."""
@@ -130,7 +140,8 @@ class Context:
             _not_serving(self._broker, topic_name, qos)
         else:
             router = self._broker.router
-            await router.retain_and_wait(topic_name.encode(), bytes(data or b""), qos or 0)
+            storing = router.retain_and_wait(topic_name.encode(), bytes(data or b""), qos or 0)
+            await self._wait_until_stored(storing, qos)
 
     async def _add_subscription(self, subscription: tuple[str, int], session: SessionView) -> int:
         """Implement ``context.add_subscription``. Returns the SUBACK return code.

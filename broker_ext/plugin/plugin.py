@@ -189,7 +189,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         Raises:
             ValueError: the message is invalid, exceeds a limit, or its topic begins with ``$``.
             StoreUnavailable: the store cannot write, and nothing was published.
-            RuntimeError: the broker is not running, or is a standby.
+            RuntimeError: the broker is not running, or is a standby. If the broker stopped during
+                the call, the message may have been published.
         """
         await publish(
             self._running_in_this_loop(),

@@ -42,9 +42,10 @@ async def publish(
         properties = encode_message_properties(
             content_type or "", response_topic or "", correlation, pairs
         )
-        await publish_message(
+        storing = publish_message(
             broker, topic, content, qos, retain=retain, expiry_s=expiry or 0, properties=properties
         )
+        await broker.waiting_calls.wait(storing)
     except OperationRefused as refusal:
         if refusal.code == StoreUnavailable.code:
             raise StoreUnavailable(str(refusal)) from None

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from broker_ext.wire import Property
-from tests.broker_ext.plugin.amqtt_broker import running
+from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
 
 
 @pytest.mark.promise("P1")
@@ -54,3 +54,27 @@ async def test_the_broker_must_run_in_the_callers_event_loop(tmp_path):
             await asyncio.to_thread(asyncio.run, plugin.publish("a"))
     with pytest.raises(RuntimeError, match="not running"):
         plugin.subscribe("app", "a")
+
+
+async def test_waiting_calls_end_when_the_broker_stops_without_their_commit(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker_ext.broker.DRAIN_S", 0.05)
+    async with running(tmp_path) as broker:
+        plugin = broker.plugin
+        async with plugin.subscribe("app", "a"):
+            pass
+        await broker.core.committer.drain()
+        submitted = asyncio.Event()
+        monkeypatch.setattr(broker.core.store, "submit", lambda *_: submitted.set())
+        calls = asyncio.gather(
+            plugin.publish("a", "1"),
+            plugin.context.broadcast_message("a", b"2", 1),
+            plugin.context.retain_message("a", b"3", 1),
+            plugin.context.broadcast_message("a", b"4"),
+            return_exceptions=True,
+        )
+        await submitted.wait()
+    *errors, without_qos = await asyncio.wait_for(calls, PATIENCE_S)
+    for error in errors:
+        assert isinstance(error, RuntimeError)
+        assert "may not have stored" in str(error)
+    assert without_qos is None
