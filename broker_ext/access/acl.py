@@ -6,6 +6,7 @@ Rule 2. ``topic`` lines above the first ``user`` line are for anonymous clients.
 Rule 3. Patterns grant nothing to a client with a wildcard in its user name or client id.
 Rule 4. Every ordinary subscription is granted; each message is checked when it is sent. Unlike in
         Mosquitto, a shared subscription needs read access to some topic of its filter.
+        ``Permissions.claimed`` describes the only other exception.
 Rule 5. No line lets a client publish under $SYS, except the state of a bridge.
 """
 
@@ -74,20 +75,28 @@ class Permissions:
 
     own: the rules of the client's user, None = the user has no rules.
     patterns: the patterns, with the client's names filled in.
+    claimed: the permissions of a user name that the client sends, but does not get. A subscription
+        that only that name could read is refused. A stored subscription is thereby paused, and
+        keeps its backlog while the operator corrects the file.
     """
 
-    __slots__ = ("_own", "_patterns", "_readable", "_writable")
+    __slots__ = ("_own", "_patterns", "_readable", "_writable", "claimed")
 
     def __init__(self, own: Filters[int] | None, patterns: Iterable[tuple[bytes, int]]) -> None:
+        self.claimed: Permissions | None = None
         self._own = own
         self._patterns = tuple(patterns)
         self._readable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
         self._writable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
 
     def may_subscribe(self, topic_filter: bytes) -> bool:
-        return not is_shared(topic_filter) or self._reads_some(unshared(topic_filter))
+        if is_shared(topic_filter):
+            return self.reads_some(unshared(topic_filter))
+        if self.claimed is not None and self.claimed.reads_some(topic_filter):
+            return self.reads_some(topic_filter)
+        return True
 
-    def _reads_some(self, topic_filter: bytes) -> bool:
+    def reads_some(self, topic_filter: bytes) -> bool:
         """Whether a rule grants read access to a part of a filter that no rule denies entirely."""
         denied: list[bytes] = []
         for rules in (self._own.items() if self._own else (), self._patterns):

@@ -540,7 +540,7 @@ def _ignored_name_text(logins: _Recurrence[IgnoredName]) -> str:
             "the user instead: grant the client's rights to that user, or with %c."
         )
     return (
-        f"{ignored}, because the name could belong to a verified user. The client has only "
+        f"{ignored}, because nothing has verified the name. The client has only "
         "anonymous rights: let the client log in with a password, token or certificate."
     )
 

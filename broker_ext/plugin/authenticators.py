@@ -1,6 +1,7 @@
 """What the approval of each authentication plugin of amqtt proves.
 
 AnonymousAuthPlugin    Nothing.
+BaseAuthPlugin         Nothing, so the approval cannot replace a login of the access options.
 UserAuthCertPlugin     The client id. The plugin never looks at the user name.
 UserAuthLdapPlugin     The user name, except for the logins that ``misleads_ldap`` describes.
 UserAuthJwtPlugin      The user name. The plugin has no opinion on a client without a password.
@@ -19,6 +20,7 @@ from amqtt.plugins.authentication import AnonymousAuthPlugin
 
 from broker_ext.plugin.views import SessionView
 
+BASE_PLUGIN: Final = "amqtt.plugins.base"
 CERTIFICATE_PLUGIN: Final = "amqtt.contrib.cert"
 JWT_PLUGIN: Final = "amqtt.contrib.jwt"
 LDAP_PLUGIN: Final = "amqtt.contrib.ldap"

@@ -78,4 +78,7 @@ def permissions_of(file: AclFile, view: SessionView) -> Permissions:
     if file.trusts_names:
         return file.acl.of((view.username or "").encode(), client_id)
     is_unverified = bool(view.claimed_name) and not view.has_certified_id
-    return file.acl.of(view.user, client_id, is_unverified=is_unverified)
+    permissions = file.acl.of(view.user, client_id, is_unverified=is_unverified)
+    if view.has_certified_id and view.claimed_name not in ("", view.client_id):
+        permissions.claimed = file.acl.of(view.claimed_name.encode(), client_id)
+    return permissions

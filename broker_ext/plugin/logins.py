@@ -30,6 +30,7 @@ from broker_ext.config.access import ListenerAccess
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
 from broker_ext.plugin.access_server import AccessServer
 from broker_ext.plugin.authenticators import (
+    BASE_PLUGIN,
     CERTIFICATE_PLUGIN,
     JWT_PLUGIN,
     Authenticator,
@@ -158,6 +159,8 @@ class Logins:
             is_admitted = self._amqtt_admits_unverified(listener)
         if not is_admitted:
             return Unverified.REFUSE
+        if self.verifies_users and self._options[listener].admits_anonymous:
+            return Unverified.ADMIT_ANONYMOUSLY  # open to guests, whatever plugin is left over
         if self._needs_name and not (self._has_unlisted_users or self._verifies(listener)):
             return Unverified.TRUST_NAME
         return Unverified.ADMIT_ANONYMOUSLY
@@ -219,7 +222,7 @@ class Logins:
         if user == ANONYMOUS:
             if options.admits_anonymous is False:
                 return None
-            if self._is_reserved(view.username or ""):
+            if self._guards_names:
                 view.username = None  # topic plugins would grant the rights of the real user
         elif view.claimed_name and view.has_certified_id:
             view.username = view.client_id
@@ -265,10 +268,13 @@ class Logins:
         """Ask every plugin and password file, as amqtt does, but without a task for each."""
         rule = self._unverified[view.listener]
         is_accepted = rule is not Unverified.REFUSE
+        has_login = self._options[view.listener].verifies_users
         is_verified = is_refused = is_marked_anonymous = False
         for authenticator in self._mechanisms.authenticators:
             if misleads_ldap(authenticator, view):
                 return None
+            if has_login and decides_as(authenticator, BASE_PLUGIN):
+                continue
             view.is_anonymous = False  # a plugin sets this if it has not checked the name
             answer = await authenticator.authenticate(session=view)
             is_marked_anonymous |= view.is_anonymous
@@ -303,7 +309,10 @@ class Logins:
         if view.has_certified_id:
             return str(view.client_id).encode()
         is_trusted = self._unverified[view.listener] is Unverified.TRUST_NAME
-        return name.encode() if is_trusted and not self._is_reserved(name) else ANONYMOUS
+        if not is_trusted or self._is_reserved(name):
+            return ANONYMOUS
+        view.has_anonymous_rights = self._guards_names
+        return name.encode()
 
     async def _ask_host(self, host: HostLogin, view: SessionView) -> bytes | None:
         """Let the host program's ``_authenticate`` decide.
@@ -352,6 +361,12 @@ class Logins:
                     f"listener {listener!r} ignores user names, because any name could belong to "
                     "a verified user of another listener: its clients have only anonymous rights "
                     "until you give the listener a password_file"
+                )
+        for plugin in self._mechanisms.authenticators:
+            if decides_as(plugin, BASE_PLUGIN):
+                yield (
+                    f"{_name_of(plugin)} does not define authenticate(), so it approves any user "
+                    "name on a listener without password_file, jwt or user_from"
                 )
         for plugin in filter(overrides_certificate_plugin, self._mechanisms.authenticators):
             yield (

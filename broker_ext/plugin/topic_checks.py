@@ -60,6 +60,7 @@ class _StaticAnswers:
     def __init__(self, plugin: BaseTopicPlugin, action: Action) -> None:
         self._plugin = plugin
         self._action = action
+        self._anonymous = SessionView()
         self._allowed: NameCache[tuple[str | None, bytes], None] = NameCache(
             ANSWERS_MAX, ANSWERS_BYTES_MAX
         )
@@ -70,7 +71,7 @@ class _StaticAnswers:
             return True
         ask = self._plugin.topic_filtering(session=view, topic=topic.decode(), action=self._action)
         if not run_now(ask):
-            return False
+            return view.has_anonymous_rights and self.allows(self._anonymous, topic)
         if not self._allowed:
             asyncio.get_running_loop().call_later(ANSWERS_S, self._allowed.clear)
         self._allowed.keep(key, None, len(topic) + len(view.username or ""))
@@ -113,7 +114,9 @@ class _ShardPermissions:
         return self._permissions.may_publish(topic)
 
     def may_subscribe(self, topic_filter: bytes) -> bool:
-        return not is_shared(topic_filter) or self._permissions.reads_all(unshared(topic_filter))
+        if is_shared(topic_filter):
+            return self._permissions.reads_all(unshared(topic_filter))
+        return self._permissions.may_subscribe(topic_filter)
 
     def may_receive(self, topic: bytes) -> bool:
         return self._permissions.may_receive(topic)

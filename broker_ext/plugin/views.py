@@ -80,6 +80,8 @@ class SessionView(AmqttSession):
     """The verified user name; b"" = anonymous."""
     claimed_name = ""
     """The user name in CONNECT, if nothing has verified that name."""
+    has_anonymous_rights = False
+    """The client's name is trusted, and a reserved name would have made the client anonymous."""
     has_certified_id = False
     """amqtt's certificate plugin has verified the client id."""
     token: Token | None = None

@@ -5,10 +5,12 @@ from unittest.mock import MagicMock
 
 import pytest
 from amqtt.contrib.cert import UserAuthCertPlugin
+from amqtt.plugins.base import BaseAuthPlugin
 from cryptography import x509
 
 from broker_ext.cli.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
+from tests.broker_ext.access.test_tokens import FROM_FILE, pem
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -17,7 +19,7 @@ NEEDS_NAME = {ANONYMOUS: {"allow_anonymous": False}}
 PASSWORDS = {"password_file": "passwd"}
 TOPIC_PLUGIN = {
     "amqtt.plugins.topic_checking.TopicAccessControlListPlugin": {
-        "acl": {"backend": ["secret"], "sensor": ["secret"]}
+        "acl": {"backend": ["secret"], "sensor": ["secret"], "anonymous": ["public"]}
     }
 }
 
@@ -112,6 +114,37 @@ async def test_a_certified_device_is_denied_by_either_name(ca, denied, name):
         assert (await device(broker, ca, "lamp", name)).connack.reason
 
 
+async def test_a_backlog_that_only_the_claimed_name_may_read_waits_for_a_corrected_acl(ca):
+    write("acl", "pattern cmd/%c\nuser sensor\ntopic news\n")
+    async with fleet(NEEDS_NAME) as broker:
+        lamp = await device(broker, ca, "lamp", b"sensor")
+        await lamp.subscribe(b"news")
+        await lamp.subscribe(b"cmd/lamp")
+    async with fleet(NEEDS_NAME) as broker:
+        await (await device(broker, ca, "door", b"sensor")).deliver(b"news", b"queued")
+    async with fleet() as broker:
+        lamp = await device(broker, ca, "lamp", b"sensor")
+        assert await lamp.subscribe(b"news") == b"\x80"
+        assert await lamp.subscribe(b"cmd/lamp") == b"\x01"
+        write("acl", "user lamp\ntopic news\n")
+        await broker.reload()
+        assert await lamp.payloads(1) == [b"queued"]
+
+
+class WithoutCheck(BaseAuthPlugin):
+    pass
+
+
+async def test_a_plugin_without_a_check_does_not_replace_a_token(caplog):
+    write("keys", pem("ES256"))
+    plugins = {f"{__name__}.WithoutCheck": {}}
+    async with deployed(access={"jwt": FROM_FILE}, plugins=plugins) as broker:
+        assert not await broker.admits(b"backend")
+    async with deployed(plugins=plugins) as broker:
+        assert await broker.admits(b"backend")
+    assert "WithoutCheck does not define authenticate()" in caplog.text
+
+
 class WithRoles(UserAuthCertPlugin):
     async def authenticate(self, *, session):
         session.username = "lights"
@@ -154,9 +187,17 @@ async def test_a_trusted_name_has_its_own_rules_or_else_the_anonymous_rules(name
 
 
 @pytest.mark.usefixtures("ca")
-@pytest.mark.parametrize("anonymous", [NEEDS_NAME, {ANONYMOUS: {}}])
-async def test_topic_plugins_see_a_claimed_name_that_no_password_file_lists(anonymous):
-    async with beside(PASSWORDS, anonymous | TOPIC_PLUGIN) as broker:
+async def test_topic_plugins_do_not_see_the_name_of_an_anonymous_client():
+    async with beside(PASSWORDS, {ANONYMOUS: {}} | TOPIC_PLUGIN) as broker:
+        guest = await broker.login(b"backend")
+        assert await guest.subscribe(b"secret") == b"\x80"
+        assert await guest.subscribe(b"public") == b"\x01"
+
+
+@pytest.mark.usefixtures("ca")
+async def test_topic_plugins_see_a_trusted_name_that_no_password_file_lists():
+    async with beside(PASSWORDS, NEEDS_NAME | TOPIC_PLUGIN) as broker:
+        assert await (await broker.login(b"script")).subscribe(b"public") == b"\x01"
         assert await (await broker.login(b"backend")).subscribe(b"secret") == b"\x01"
         assert await (await broker.login(b"sensor")).subscribe(b"secret") == b"\x80"
 

@@ -166,7 +166,7 @@ async def test_who_is_admitted_if_no_listener_verifies_users(leftover):
 
 @pytest.mark.parametrize(
     ("listed", "expected"),
-    [("alice", ["-----", "aaaaa", "-aaaa"]), ("bob", ["-----", "aUUUU", "-UUUU"])],
+    [("alice", ["-----", "aaaaa", "-aaaa"]), ("bob", ["-----", "aaaaa", "-UUUU"])],
 )
 async def test_who_is_admitted_beside_a_listener_with_passwords(listed, expected):
     write("passwd", users(listed))
