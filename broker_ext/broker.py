@@ -14,7 +14,7 @@ from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.ends import SHUTDOWN
 from broker_ext.delivery.queue_limit import QueueLimit
-from broker_ext.events.announcer import Announcer
+from broker_ext.events.announcer import EventService
 from broker_ext.events.publisher import PREFIX
 from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
@@ -39,7 +39,7 @@ from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.fingerprints import Fingerprints
 from broker_ext.sessions.groups import Groups
 from broker_ext.sessions.home_shard import HomeShard
-from broker_ext.sessions.reissued import ReissuedLetters
+from broker_ext.sessions.reissued import ReissuedDeadLetters
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.wills import Wills
 from broker_ext.sinks.sinks import Sinks
@@ -167,20 +167,22 @@ class Broker:
         self.groups = Groups(router, settings, losses)
         self.history = History(router, settings, log_state, self.events.problems)
         self.wills = Wills(router, settings, self.events)
-        announcer = self.announcer = Announcer(router, settings, losses, self.groups, opened.states)
-        self.groups.fates = announcer.fates
+        event_service = self.event_service = EventService(
+            router, settings, losses, self.groups, opened.states
+        )
+        self.groups.outcomes = event_service.outcomes
         parts = BrokerParts(
             router,
             self.groups,
             settings,
             self.history,
             losses,
-            announcer.fates,
+            event_service.outcomes,
             self.events.problems,
             QueueLimit(settings),
             CursorMoves(self.committer),
             Fingerprints(self.committer),
-            announcer.presence,
+            event_service.presence,
             self.shard,
         )
         self.registry = Registry(parts, self.wills)
@@ -188,7 +190,7 @@ class Broker:
         self.inline = InlineSessions(self.registry)
         self.sinks = Sinks(self.connection_set, settings, losses, log_state)
         self.bridges = Bridges(self.connection_set, log_state.db_id)
-        self.reissued = ReissuedLetters(self.committer, self.groups, self.online)
+        self.reissued = ReissuedDeadLetters(self.committer, self.groups, self.online)
         router.load(opened.filters)
         self.wills.load(opened.wills)
         # without filters and wills, which may be as many as the sessions
@@ -199,7 +201,7 @@ class Broker:
             self.registry,
             self._other_records,
             self.bridges.lend_record,
-            announcer.reports,
+            event_service.reports,
             router.publishers,
         )
         self._expiry_option = ExpiryOption(self.committer, settings.session_expiry_interval_s)
@@ -252,7 +254,7 @@ class Broker:
         await self.losses.load(self.committer, self.history.generation, self.opened.states)
         await self.registry.parts.fingerprints.load()
         await self.retained.load(self.store)
-        await self.announcer.reports.load()
+        await self.event_service.reports.load()
         await self._load_history()
         await self.groups.load()
         await self.sinks.start()
@@ -261,7 +263,7 @@ class Broker:
             # before any session is acquired: the log may have QoS 2 packet ids for its record
             await self.shard.catch_up()
         await self.bridges.start()
-        await self.announcer.start()
+        await self.event_service.start()
         settings = self.settings
         self._every(TICK_S, self._look_for_silence)
         self._every(TICK_S, self._follow_wall_clock)
@@ -291,7 +293,7 @@ class Broker:
         self.registry.stopping = self.groups.stopping = True
         await self._timers.cancel()
         await self.retention.close()
-        await self.announcer.close()
+        await self.event_service.close()
         # Store and acknowledge everything that was received. Packets that arrive now are not read,
         # so clients send them again.
         self.bridges.stop_reading()

@@ -406,6 +406,6 @@ def test_the_gap_of_a_shard_leaves_the_commands_for_the_others_pending(shard):
         for packet_id, device in enumerate([*devices, "$share/g/cmd/jobs"], 1):
             journal.add(OutgoingCommand(device, device, "cmd", b"", None))
             journal.mark_sent(device, packet_id)
-        commanding.Commanding(client, journal)._take_message(gap)
+        commanding.CommandProtocol(client, journal)._take_message(gap)
     at_home = {device for device in devices if home_of(device.encode(), 3) == shard}
     assert {status.device for status in ended} == at_home | {"$share/g/cmd/jobs"}

@@ -32,16 +32,16 @@ class CachedAnswer:
         self._due_s = 0.0
         self._is_outdated = False
 
-    async def get(self, patience_s: float) -> Any:
+    async def get(self, timeout_s: float) -> Any:
         """Repeat the query if it is due, and return the last result.
 
-        patience_s: How long to wait for the query. After that it continues in the background.
+        timeout_s: How long to wait for the query. After that it continues in the background.
         """
         if self._asking is None and (self._is_outdated or self._clock.monotonic() >= self._due_s):
             self._is_outdated = False
             self._asking = spawn(self._renew())
         if self._asking is not None:
-            await asyncio.wait({self._asking}, timeout=patience_s)
+            await asyncio.wait({self._asking}, timeout=timeout_s)
         return self.value
 
     def outdate(self) -> None:

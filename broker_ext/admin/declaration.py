@@ -19,7 +19,7 @@ Merge: TypeAlias = Callable[[ShardSet, Result], Awaitable[Any]]
 OperationRefused."""
 
 
-class Parts(NamedTuple):
+class OperationContext(NamedTuple):
     """What operations work on.
 
     started_s: When the broker began to answer operators, on the monotonic clock.
@@ -70,7 +70,7 @@ class Declaration:
     is_private: bool = False
     redact: Callable[[Any], None] | None = None
     answered_by: AnsweredBy = AnsweredBy.OWNER
-    works_on: Callable[[Parts], object] = lambda parts: parts.broker
+    works_on: Callable[[OperationContext], object] = lambda parts: parts.broker
     shard: str = ""
 
     @property

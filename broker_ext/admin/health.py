@@ -23,7 +23,7 @@ from broker_ext.retention.urgency import NEAR
 if TYPE_CHECKING:
     from broker_ext.access.signing_keys import SigningKeys
 
-COUNT_PATIENCE_S: Final = 0.25
+COUNT_TIMEOUT_S: Final = 0.25
 """How long a health check waits for a count of the backlogs, before it uses the previous count."""
 FREE_SHARE_MIN: Final = 0.05
 """Of the disk; below it, it is about to be full."""
@@ -132,7 +132,7 @@ class Health:
         usage = history_usage(self._broker, await self._broker.store.log())
         reason = f"the history takes {usage.share:.0%} of {usage.limit}"
         if usage.share >= NEAR and self._broker.settings.retain_for_s:
-            usage = await self._owed.get(COUNT_PATIENCE_S) or usage
+            usage = await self._owed.get(COUNT_TIMEOUT_S) or usage
         if usage.share >= NEAR:
             return Check("sessions", "warning", f"{reason}: the largest backlogs are at risk")
         return Check(

@@ -30,7 +30,7 @@ from storage.api import LogState
 
 BACKLOG_OWNERS_MAX: Final = 10
 """How many sessions have a series of their own."""
-PATIENCE_S: Final = 1.0
+SCAN_TIMEOUT_S: Final = 1.0
 """How long a scrape waits for the backlog scan. A later result goes into the next scrape."""
 
 COUNTERS: Final = {
@@ -133,7 +133,7 @@ class BrokerScrapes:
         self._urgent = CachedAnswer(broker.clock, self._most_urgent)
 
     async def answer(self, accept: str) -> tuple[bytes, str]:
-        urgent = (self._broker.is_loaded and await self._urgent.get(PATIENCE_S)) or {}
+        urgent = (self._broker.is_loaded and await self._urgent.get(SCAN_TIMEOUT_S)) or {}
         return await exposition(self._broker, accept, urgent, self._validities)
 
     async def stop(self) -> None:

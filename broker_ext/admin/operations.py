@@ -20,7 +20,7 @@ import msgspec
 from broker_ext.admin.arguments import arguments_type, read_arguments
 from broker_ext.admin.catalog import ON_NODE, ON_SHARD, OPERATIONS
 from broker_ext.admin.dates import with_dates
-from broker_ext.admin.declaration import AnsweredBy, Declaration, Parts
+from broker_ext.admin.declaration import AnsweredBy, Declaration, OperationContext
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.forwarding import ForwardedCall, Response, answer_forwarded, forward
 from broker_ext.broker import Broker
@@ -110,7 +110,7 @@ class Signatures:
 class Operations:
     """The ``AdminApi`` of one broker.
 
-    parts: The other fields of ``Parts``.
+    parts: The other fields of ``OperationContext``.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class Operations:
         if broker.cluster is not None:
             self.by_name = {**ON_NODE, **self.by_name}
         self.broker = broker
-        self._parts = Parts(broker, broker.clock.monotonic(), **parts)
+        self._parts = OperationContext(broker, broker.clock.monotonic(), **parts)
         self.clock = broker.clock
         self._signatures = Signatures(self.by_name)
         self._nodes_of_shard = None if broker.settings.shards is None else broker.cluster

@@ -53,7 +53,7 @@ def followers(broker: Broker) -> list[answers.FollowerRow]:
     positions: dict[bytes, tuple[int, int]] = dict(known.offline)
     for client_id in known.online:
         session = broker.registry.owners.get(client_id)
-        if session is not None and session.subscriber.feeds:
+        if session is not None and session.subscriber.followers:
             positions[client_id] = follower_position(session.subscriber), 0
     slowest = heapq.nsmallest(FOLLOWERS_MAX, positions.items(), key=lambda item: item[1])
     head = broker.committer.head

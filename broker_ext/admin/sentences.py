@@ -14,7 +14,7 @@ SESSIONS: Final = {
     "new": "began a new persistent session",
     "transient": "began a clean session",
 }
-ENDS: Final = {
+CLOSE_REASONS: Final = {
     "disconnect": "disconnected",
     "disconnect with will": "disconnected and asked for its will to be published",
     "disconnect with an error": "disconnected with an error",
@@ -103,7 +103,7 @@ def _connected(event: Event) -> str:
 
 def _disconnected(event: Event) -> str:
     about = event.about
-    end = ENDS.get(about["reason"], f"was disconnected ({about['reason']})")
+    end = CLOSE_REASONS.get(about["reason"], f"was disconnected ({about['reason']})")
     why = f" ({about['why']})" if "why" in about else ""
     return (
         f"{event.client_id} {end} after {_duration(about['seconds'])}{why}. "

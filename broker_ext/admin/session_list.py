@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from broker_ext.admin.arguments import name_of, number_of
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.session_scan import SNAPSHOT_COST, Scan
+from broker_ext.admin.session_scan import SNAPSHOT_COST, SessionScan
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from storage.api import UNCLAIMED, Consumer
@@ -81,7 +81,7 @@ class _Page:
         self._query = query
         self._urgent = dict.fromkeys(urgent)
         self._limit = limit
-        self._scan = Scan(broker)
+        self._scan = SessionScan(broker)
 
     @property
     def missing(self) -> int:

@@ -31,7 +31,7 @@ ABANDONED_MS: Final = 300_000
 
 
 @dataclass(slots=True)
-class Scan:
+class SessionScan:
     """One request's way through the stored sessions, in the order of their client ids.
 
     after: The client id of the last record that was looked at, or None before the first.
@@ -85,12 +85,12 @@ async def is_session(broker: Broker, record: Consumer) -> bool:
 
 
 @dataclass(slots=True)
-class _Pass:
+class _RunningCount:
     """A count of the persistent sessions that is in progress.
 
     begun_ms: When the count began.
     continued_ms: When a request last continued the count.
-    after: See ``Scan.after``.
+    after: See ``SessionScan.after``.
     sessions: The number of sessions so far.
     work_s: The time that the count has taken so far.
     """
@@ -111,8 +111,8 @@ class _SessionCounter:
     due_s: When the next count may begin, by the monotonic clock.
     """
 
-    running: _Pass | None = None
-    complete: _Pass | None = None
+    running: _RunningCount | None = None
+    complete: _RunningCount | None = None
     due_s: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -123,9 +123,9 @@ class _SessionCounter:
         if begun_s < self.due_s:
             return
         if self.running is None or now_ms - self.running.continued_ms > ABANDONED_MS:
-            self.running = _Pass(now_ms, now_ms)
+            self.running = _RunningCount(now_ms, now_ms)
         running = self.running
-        scan = Scan(broker, running.after)
+        scan = SessionScan(broker, running.after)
         found = len([None async for _ in scan.sessions(lambda _: True)])
         running.sessions += found
         running.after, running.continued_ms = scan.after, now_ms

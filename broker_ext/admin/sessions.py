@@ -23,8 +23,8 @@ from broker_ext.connections.connection import Connection
 from broker_ext.history.resume import DELETION_TEXTS, Verdict, is_blank, verdict
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private import plain_topic
-from broker_ext.sessions.line import GaveUpError
-from broker_ext.sessions.peer import End, EndKind
+from broker_ext.sessions.line import LockTimeoutError
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import (
@@ -49,7 +49,7 @@ LISTED_MAX: Final = 100
 OFFSETS_MAX: Final = 20
 """Offsets that are listed for each of those topics."""
 
-KICKED: Final = End(EndKind.KICKED, reason=Reason.ADMINISTRATIVE_ACTION)
+KICKED: Final = CloseReason(CloseKind.KICKED, reason=Reason.ADMINISTRATIVE_ACTION)
 """An operator closed the connection; its will is published, as for every other close by the
 server [MQTT-3.1.2-8]."""
 
@@ -61,7 +61,7 @@ LOST: Final = {
     409: "the database generation changed",
     410: "queued messages were deleted",
 }
-OUTLOOK: Final = {
+RESUME_FORECASTS: Final = {
     Verdict.RESUME: "resumes",
     Verdict.REBIND: "resumes unchecked",
     Verdict.SKIP: "resumes after a gap",
@@ -97,7 +97,7 @@ class SessionSource(Protocol):
     async def forget(self, client_id: bytes) -> bool:
         """Delete a session, online or offline. Returns whether there was one.
 
-        Raises StoreError, GaveUpError.
+        Raises StoreError, LockTimeoutError.
         """
         ...
 
@@ -272,7 +272,7 @@ async def _count(changes: Iterable[Awaitable[bool]]) -> int:
     """Change sessions concurrently, so that they share commits. Returns how many there were."""
     try:
         return sum(await asyncio.gather(*changes))
-    except GaveUpError:
+    except LockTimeoutError:
         raise OperationRefused(409, "a session is busy connecting; try again") from None
 
 
@@ -307,7 +307,7 @@ async def _stored(
         "expires_ms": (consumer.deadline_ms or 0) if owner is None else 0,
         "loses_ms": ahead.deadlines.get(consumer.client_id, 0),
         "near_limit": "" if near is None else near.limit,
-        "now": await _outlook(broker, snapshot),
+        "now": await _forecast(broker, snapshot),
     }
     position = consumer.cursor if owner is None else owner.subscriber.cursor.at
     compat.add_record_keys(row, consumer, broker.committer.head - position)
@@ -358,7 +358,7 @@ def _address(broker: Broker, client_id: bytes) -> str:
     return broker.events.last_address(text_of(client_id))
 
 
-async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
+async def _forecast(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     """Return what the client would get if it reconnected now without Clean Start."""
     notice = snapshot.consumer.notice
     finding = verdict(
@@ -369,7 +369,7 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     )
     if notice.is_reset:
         # Without a code, the store cannot know whether there was an earlier session.
-        outlook = _outlook_of(notice if notice.code else SESSION_GONE, Verdict.RESET)
+        outlook = _forecast_of(notice if notice.code else SESSION_GONE, Verdict.RESET)
         if finding.verdict is not Verdict.RESET and not is_blank(snapshot):
             cause = f"an earlier reset ({notice.reason})" if notice.code else "a possible reset"
             outlook["text"] = (
@@ -379,8 +379,8 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
         return outlook
     if finding.verdict is Verdict.RESUME and notice.code:
         is_gap = notice.pending is Pending.GAP
-        return _outlook_of(notice, Verdict.SKIP if is_gap else Verdict.REBIND)
-    error, text = finding.error, OUTLOOK[finding.verdict]
+        return _forecast_of(notice, Verdict.SKIP if is_gap else Verdict.REBIND)
+    error, text = finding.error, RESUME_FORECASTS[finding.verdict]
     return {
         "code": 200 if error is None else error.code,
         "session_present": finding.verdict is not Verdict.RESET,
@@ -389,14 +389,14 @@ async def _outlook(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     }
 
 
-def _outlook_of(notice: Notice, reported: Verdict) -> answers.Outlook:
+def _forecast_of(notice: Notice, reported: Verdict) -> answers.Outlook:
     """Return the outlook of a client that has not read the report of an earlier verdict."""
     why = DELETION_TEXTS.get(notice.reason, f"{LOST[notice.code]} ({notice.reason})")
     return {
         "code": notice.code,
         "session_present": not notice.is_reset,
         "reason": notice.reason,
-        "text": f"{OUTLOOK[reported]}: {why}",
+        "text": f"{RESUME_FORECASTS[reported]}: {why}",
     }
 
 

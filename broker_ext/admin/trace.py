@@ -46,22 +46,22 @@ SEARCH_OFFSETS: Final = 1000
 """How many offsets the search for a topic goes back at first. Each step goes eight times as far."""
 
 
-class _Fate(NamedTuple):
+class _TracedOutcome(NamedTuple):
     """What became of a message for one consumer, and what proves it."""
 
     outcome: answers.Outcome
     why: str
 
 
-DEAD_LETTER: Final = _Fate("dead letter", "see `outbox dead-letters`")
+DEAD_LETTER: Final = _TracedOutcome("dead letter", "see `outbox dead-letters`")
 _STALE: Final[dict[str, answers.Outcome]] = {"expired": "expired", "superseded": "superseded"}
 
 
-def _dropped_as(reason: str, position: str) -> _Fate:
-    return _Fate(_STALE.get(reason, "lost"), f"{position}, and it was dropped: {reason}")
+def _dropped_as(reason: str, position: str) -> _TracedOutcome:
+    return _TracedOutcome(_STALE.get(reason, "lost"), f"{position}, and it was dropped: {reason}")
 
 
-class _Traced(NamedTuple):
+class _TracedEntry(NamedTuple):
     """The message that is traced, and the evidence about it.
 
     message: This is None if the history no longer has the message.
@@ -92,26 +92,26 @@ class _Traced(NamedTuple):
     dropped: dict[bytes, str]
     is_unreported: bool
 
-    def ahead(self, client_id: bytes, position: str) -> _Fate:
-        """Return the fate for a consumer that has not reached the message."""
+    def ahead(self, client_id: bytes, position: str) -> _TracedOutcome:
+        """Return the outcome for a consumer that has not reached the message."""
         if reason := self.dropped.get(client_id) or self.dropped.get(b""):
             return _dropped_as(reason, position)
         if self.message is None:
-            return _Fate("lost", f"{position}, and the message was deleted")
+            return _TracedOutcome("lost", f"{position}, and the message was deleted")
         if self.given_up:
-            return _Fate(self.given_up, f"{position}, and it is not delivered any more")
-        return _Fate("waits", position)
+            return _TracedOutcome(self.given_up, f"{position}, and it is not delivered any more")
+        return _TracedOutcome("waits", position)
 
-    def passed(self, client_id: bytes, position: str) -> _Fate:
-        """Return the fate for a consumer that is past the message."""
+    def passed(self, client_id: bytes, position: str) -> _TracedOutcome:
+        """Return the outcome for a consumer that is past the message."""
         if (reason := self.dropped.get(client_id)) is not None:
             return _dropped_as(reason, position)
         if doubt := self._doubt(client_id):
-            return _Fate("delivered or given up", f"{position}, but {doubt}")
+            return _TracedOutcome("delivered or given up", f"{position}, but {doubt}")
         why = f"{position}, and no drop is recorded for it"
         if self.counted:
             why += f" (counted without a client: {', '.join(self.counted)})"
-        return _Fate("delivered", why)
+        return _TracedOutcome("delivered", why)
 
     def _doubt(self, client_id: bytes) -> str:
         """Return why a consumer that is past the message may not have got it, if at all."""
@@ -199,8 +199,8 @@ async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answer
     given_up = None if message is None else await _given_up(broker, message)
     name = name if message is None else message.topic
     counted = _counted(broker, name, message, given_up)
-    forgotten = broker.announcer.fates.forgotten
-    traced = _Traced(
+    forgotten = broker.event_service.outcomes.forgotten
+    traced = _TracedEntry(
         offset,
         name,
         message,
@@ -212,7 +212,7 @@ async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answer
         _gaps(broker, offset) if message is None else {},
         await _denied(broker, name),
         _dropped(broker, offset),
-        broker.announcer.reports.may_be_unreported(offset),
+        broker.event_service.reports.may_be_unreported(offset),
     )
     counts, rows = await _subscribers(broker, traced, limit)
     return {
@@ -329,7 +329,7 @@ async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
     return frozenset(found)
 
 
-async def _described(store: Store, traced: _Traced) -> answers.TracedMessage:
+async def _described(store: Store, traced: _TracedEntry) -> answers.TracedMessage:
     offset, topic, message, *_ = traced
     described: answers.TracedMessage = {"offset": offset, "topic": text_of(plain_topic(topic))}
     if message is not None:
@@ -358,7 +358,7 @@ def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
 def _dropped(broker: Broker, offset: int) -> dict[bytes, str]:
     """The known drops of a message, by client id."""
     groups = {name: client_id for client_id, name in group_names(broker).items()}
-    drops = broker.announcer.fates.drops.items()
+    drops = broker.event_service.outcomes.drops.items()
     return {groups.get(name, name): reason for (name, at), reason in drops if at == offset}
 
 
@@ -383,7 +383,7 @@ async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
 
 
 async def _subscribers(
-    broker: Broker, traced: _Traced, limit: int
+    broker: Broker, traced: _TracedEntry, limit: int
 ) -> tuple[Counter[str], list[answers.TracedSubscriber]]:
     """Return the number of subscribers by outcome, and the first ``limit`` of them."""
     counts: Counter[str] = Counter()
@@ -391,11 +391,11 @@ async def _subscribers(
         outcome: [] for outcome in get_args(answers.Outcome)
     }
     settled: set[bytes] = set()
-    async for loss, fate in _recorded(broker, traced):
+    async for loss, result in _recorded(broker, traced):
         if loss.client_id not in settled:
             settled.add(loss.client_id)
-            counts[fate.outcome] += 1
-            listed[fate.outcome].append(_row(broker, loss.client_id, fate))
+            counts[result.outcome] += 1
+            listed[result.outcome].append(_row(broker, loss.client_id, result))
     after = (0, -1)
     while page := await broker.store.backlog_owners(after, PAGE):
         after = page[-1][:2]
@@ -407,21 +407,23 @@ async def _subscribers(
                 or backlog_owner.client_id in settled
             ):
                 continue
-            fate = await _fate(
+            result = await _outcome_for(
                 broker.store, traced, _current(broker, traced, backlog_owner), max(since)
             )
-            counts[fate.outcome] += 1
-            if len(listed[fate.outcome]) < limit:
+            counts[result.outcome] += 1
+            if len(listed[result.outcome]) < limit:
                 by_ms = (
                     await _left_ms(broker.store, backlog_owner)
-                    if fate.outcome == "delivered"
+                    if result.outcome == "delivered"
                     else 0
                 )
-                listed[fate.outcome].append(_row(broker, backlog_owner.client_id, fate, by_ms))
+                listed[result.outcome].append(_row(broker, backlog_owner.client_id, result, by_ms))
     return counts, [row for rows in listed.values() for row in rows][:limit]
 
 
-async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[LostBacklog, _Fate]]:
+async def _recorded(
+    broker: Broker, traced: _TracedEntry
+) -> AsyncIterator[tuple[LostBacklog, _TracedOutcome]]:
     """Yield the outcomes that recorded losses prove.
 
     The subscriber's position cannot prove them, because it is gone or has moved past the loss.
@@ -445,12 +447,14 @@ async def _recorded(broker: Broker, traced: _Traced) -> AsyncIterator[tuple[Lost
             yield loss, _by_position(traced, loss.client_id, loss.after)
 
 
-def _row(broker: Broker, client_id: bytes, fate: _Fate, by_ms: int = 0) -> answers.TracedSubscriber:
+def _row(
+    broker: Broker, client_id: bytes, result: _TracedOutcome, by_ms: int = 0
+) -> answers.TracedSubscriber:
     name = display_name(broker, client_id)
-    return {"client_id": name, "outcome": fate.outcome, "why": fate.why, "by_ms": by_ms}
+    return {"client_id": name, "outcome": result.outcome, "why": result.why, "by_ms": by_ms}
 
 
-def _current(broker: Broker, traced: _Traced, backlog_owner: BacklogOwner) -> BacklogOwner:
+def _current(broker: Broker, traced: _TracedEntry, backlog_owner: BacklogOwner) -> BacklogOwner:
     """Correct the position of a connected session: a live QoS 0 delivery does not store it."""
     owner = broker.registry.owners.get(backlog_owner.client_id)
     may_be_qos0 = traced.message is None or not traced.message.qos
@@ -465,7 +469,9 @@ async def _left_ms(store: Store, backlog_owner: BacklogOwner) -> int:
     return 0 if snapshot is None else snapshot.consumer.detached_ms
 
 
-async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, since: int) -> _Fate:
+async def _outcome_for(
+    store: Store, traced: _TracedEntry, backlog_owner: BacklogOwner, since: int
+) -> _TracedOutcome:
     """Decide what became of the message for one consumer.
 
     since: The highest offset after which a matching filter of the consumer needs messages.
@@ -474,7 +480,7 @@ async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, sinc
     if client_id in traced.letters:
         return DEAD_LETTER
     if offset in backlog_owner.in_flight:
-        return _Fate("under way", "not acknowledged yet")
+        return _TracedOutcome("under way", "not acknowledged yet")
     position = backlog_owner.after
     if reason := traced.dropped.get(client_id):
         return _dropped_as(reason, f"its position is {position}")
@@ -485,24 +491,24 @@ async def _fate(store: Store, traced: _Traced, backlog_owner: BacklogOwner, sinc
         matching = [one for one in subscriptions if matches(one.filter, traced.topic)]
         if not addressed(matching, offset, is_own=False):
             why = "its subscription is newer, and one that it has removed would leave no trace"
-            return _Fate("not subscribed then", why)
+            return _TracedOutcome("not subscribed then", why)
         positions = [one.from_offset for one in addressed(matching, offset, is_own=is_own)]
         if not positions:
-            return _Fate("its own", "it published the message, and asked for No Local")
+            return _TracedOutcome("its own", "it published the message, and asked for No Local")
         position = min(positions) if is_owed(matching, offset, is_own=is_own) else max(positions)
     return _by_position(traced, client_id, position)
 
 
-def _by_position(traced: _Traced, client_id: bytes, position: int) -> _Fate:
+def _by_position(traced: _TracedEntry, client_id: bytes, position: int) -> _TracedOutcome:
     if traced.offset > position:
         return traced.ahead(client_id, f"its position is {position}")
     if client_id in traced.gaps:
         return _lost(traced.gaps[client_id])
     if client_id.startswith(SINK_PREFIX):
-        return _Fate("handed over", "the outbox has it, or had it: see `outbox backlog`")
+        return _TracedOutcome("handed over", "the outbox has it, or had it: see `outbox backlog`")
     return traced.passed(client_id, f"its position is {position}")
 
 
-def _lost(loss: LostBacklog) -> _Fate:
+def _lost(loss: LostBacklog) -> _TracedOutcome:
     cause = f"{loss.code} {loss.reason}" if loss.code else loss.reason
-    return _Fate("lost", f"{loss.kind} at position {loss.after}: {cause}")
+    return _TracedOutcome("lost", f"{loss.kind} at position {loss.after}: {cause}")

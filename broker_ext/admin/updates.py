@@ -16,7 +16,7 @@ from broker_ext.admin.operations import AdminApi, Caller
 from storage.system.tasks import spawn
 
 EVERY_S: Final = 2.0
-PATIENCE_S: Final = 0.5
+QUERY_TIMEOUT_S: Final = 0.5
 """How long a poll waits for a query. A later result goes into a later update."""
 DASHBOARD: Final = Caller("the dashboard", may_write=False)
 SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
@@ -78,7 +78,7 @@ class Updates:
 
     async def _poll(self) -> None:
         await asyncio.sleep(EVERY_S if self._state else 0)
-        await asyncio.gather(*(part.get(PATIENCE_S) for part in self._parts.values()))
+        await asyncio.gather(*(part.get(QUERY_TIMEOUT_S) for part in self._parts.values()))
         self._follow_shards()
         known = {name: part for name, part in self._parts.items() if part.at_ms}
         date_of = self._operations.timeline.date_of

@@ -41,7 +41,7 @@ from broker_ext.bridges.handshake import (
     loss_of,
 )
 from broker_ext.bridges.link import BridgeLink, RemoteSession
-from broker_ext.bridges.notes import Todo
+from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.parts import parts_of
 from broker_ext.bridges.session import BridgeSession
 from broker_ext.config.bridges import BridgeOptions, RemoteAddress
@@ -289,12 +289,12 @@ class Bridge:
             self.parts.remote_values.up_to_date &= fully_queued(connack, self._last_connack)
         self._last_connack = connack
         if not connack.session_present and (left_as or options.clean_start):
-            self.parts.notes.add(Todo.RESEND_OUTBOUND)
-            self.parts.notes.add(Todo.RESEND_MIRRORED)
+            self.parts.stored_state.add(PendingTask.RESEND_OUTBOUND)
+            self.parts.stored_state.add(PendingTask.RESEND_MIRRORED)
         if has_loss or is_new:
-            self.parts.notes.add(Todo.DOWNLOAD)
+            self.parts.stored_state.add(PendingTask.DOWNLOAD)
         if is_new:
-            self.parts.notes.note_filters({})
+            self.parts.stored_state.note_filters({})
         self._plan_release(options, has_none=is_new and can_tell)
         peer = await self.session.open(
             connection, b"" if options.clean_start else self.client_id, window=limits.window
@@ -323,9 +323,9 @@ class Bridge:
         A broker of this kind repeats Session Present 0 after a reset. A new store knows of none.
         has_read_all: no CONNACK can have been missed since the last connection.
         """
-        notes, generation = self.parts.notes, generation_of(connack)
-        is_other = bool(generation) and notes.remote.generation not in (b"", generation)
-        notes.note_broker(str(self.address), generation)
+        stored_state, generation = self.parts.stored_state, generation_of(connack)
+        is_other = bool(generation) and stored_state.remote.generation not in (b"", generation)
+        stored_state.note_broker(str(self.address), generation)
         is_same_broker = len(self.options.addresses) == 1 or self._connected_at == self.address
         is_reported = loss_of(connack, expects_session=False) is not None
         return is_other and is_same_broker and not (has_read_all or is_reported)
@@ -346,7 +346,7 @@ class Bridge:
         )
         if loss is not None and not is_repeated:
             if loss.code == HTTPStatus.CONFLICT:
-                self.parts.notes.add(Todo.RESEND_ALL)
+                self.parts.stored_state.add(PendingTask.RESEND_ALL)
             self._record(loss)
         return loss is not None
 
@@ -355,21 +355,25 @@ class Bridge:
 
         has_none: the remote session is certainly a new one.
         """
-        notes, ids = self.parts.notes, self.parts.stale_ids
+        stored_state, ids = self.parts.stored_state, self.parts.stale_ids
         if self._connected_at not in (None, self.address):
             self._has_several_sessions |= has_none
             if self._has_several_sessions:
-                notes.add(Todo.RELEASE_IDS)
+                stored_state.add(PendingTask.RELEASE_IDS)
                 self._is_releasing = False
         self._connected_at = self.address
         gives_up = ids.failures >= RELEASE_FAILURES_MAX
         if gives_up and not has_none:
             self._record(RemoteLoss(409, "remote-packet-ids-unknown"))
         if has_none or gives_up:
-            notes.done(Todo.RELEASE_IDS)
+            stored_state.done(PendingTask.RELEASE_IDS)
             ids.unreleased.clear()
             ids.failures = 0
-        elif Todo.RELEASE_IDS in notes and options.sends_qos2 and not self._is_releasing:
+        elif (
+            PendingTask.RELEASE_IDS in stored_state
+            and options.sends_qos2
+            and not self._is_releasing
+        ):
             self._is_releasing = True
             ids.unreleased.update(range(1, PACKET_IDS + 1))
 

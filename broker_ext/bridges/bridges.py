@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 from broker_ext.bridges.bridge import Bridge
 from broker_ext.bridges.dialler import BridgeDialler, Dialler
-from broker_ext.bridges.notes import BridgeNotes, drop_others
+from broker_ext.bridges.notes import StoredBridgeState, drop_others
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.connections.connection_set import ConnectionSet
@@ -55,17 +55,17 @@ class Bridges:
         stored = {one.client_id.removeprefix(BRIDGE_PREFIX).decode(): one async for one in records}
         drop_others(router.committer, states, {name.encode() for name in names | stored.keys()})
         last_run = {name for name, record in stored.items() if record.expiry_s is None}
-        removed = [BridgeNotes(router.committer, name) for name in sorted(last_run - names)]
-        for notes in removed:
-            await notes.load(states)
+        removed = [StoredBridgeState(router.committer, name) for name in sorted(last_run - names)]
+        for stored_state in removed:
+            await stored_state.load(states)
         for options in configured:
             dialler = self.prepared.get(options.name) or BridgeDialler(options)
             bridge = Bridge(self._connection_set, options, dialler, self._db_id)
             self.bridges.append(bridge)
-            await bridge.parts.notes.load(states)
+            await bridge.parts.stored_state.load(states)
             if options.name not in last_run:
-                _take_over_notes(bridge, removed)
-            bridge.parts.notes.give_up_names(names)
+                _take_over_state(bridge, removed)
+            bridge.parts.stored_state.give_up_names(names)
             router.before_retain.append(bridge.parts.remote_values.will_retain)
             router.before_retain.append(bridge.parts.local_values.will_retain)
         # last, so that a start which ends before this finds the same removed bridges again
@@ -119,10 +119,12 @@ class Bridges:
         self.bridges.clear()
 
 
-def _take_over_notes(bridge: Bridge, removed: list[BridgeNotes]) -> None:
+def _take_over_state(bridge: Bridge, removed: list[StoredBridgeState]) -> None:
     """Give a new bridge the notes of a removed one, if it is that one under another name."""
     addresses = set(map(str, bridge.options.addresses))
-    former = next((notes for notes in removed if notes.remote.address in addresses), None)
+    former = next(
+        (stored_state for stored_state in removed if stored_state.remote.address in addresses), None
+    )
     if former is not None:
         removed.remove(former)
-        bridge.parts.notes.take_over(former)
+        bridge.parts.stored_state.take_over(former)

@@ -63,7 +63,7 @@ _ABOUT_NO_MESSAGE: Final = frozenset(
 class BridgeConnection(asyncio.Protocol):
     """The socket of a bridge, its decoder and its keep alive.
 
-    patience_s: how long the remote broker may take to answer a PINGREQ.
+    answer_timeout_s: how long the remote broker may take to answer a PINGREQ.
     downloads: None = no message comes in.
     channel: writes to the socket, from ``open`` on.
     has_sent_connect: the remote broker may have read the CONNECT.
@@ -82,11 +82,11 @@ class BridgeConnection(asyncio.Protocol):
         self,
         connection_set: ConnectionSet,
         connect: Connect,
-        patience_s: float,
+        answer_timeout_s: float,
         downloads: Downloads | None = None,
     ) -> None:
         self.version = connect.version
-        self.patience_s = patience_s
+        self.answer_timeout_s = answer_timeout_s
         self.channel: Channel
         self.has_sent_connect = False
         self.is_congested = False
@@ -230,7 +230,7 @@ class BridgeConnection(asyncio.Protocol):
             self.on_check()
         except BridgeError as error:
             self.abort(str(error))
-        is_silent = self.silence_s > self._ping_interval_s + self.patience_s
+        is_silent = self.silence_s > self._ping_interval_s + self.answer_timeout_s
         if is_silent and not self.waits_for_store:
             self.abort("no answer in time")
         return now_s + min(CHECK_S, self._ping_interval_s / 4)
@@ -298,7 +298,7 @@ class Deadline:
         self._has_pinged = False
         self._is_overtaken = False
 
-    def is_over(self, awaited: object, patience_s: float) -> bool:
+    def is_over(self, awaited: object, answer_timeout_s: float) -> bool:
         """Return whether the same answer has been missing for too long.
 
         awaited: stands for the oldest request without an answer, None = there is none.
@@ -307,9 +307,9 @@ class Deadline:
         if awaited is not self._awaited or connection.waits_for_store:
             self._awaited, self._since_s = awaited, connection.now_s
             self._has_pinged = self._is_overtaken = False
-        if awaited is None or connection.now_s - self._since_s < patience_s:
+        if awaited is None or connection.now_s - self._since_s < answer_timeout_s:
             return False
-        if self._is_overtaken or connection.silence_s >= patience_s:
+        if self._is_overtaken or connection.silence_s >= answer_timeout_s:
             return True
         if not self._has_pinged:
             self._has_pinged = True

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD
 
 BREAKS_MAX: Final = 8
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 """Both must be reached, because the dead letter has no payload."""
 CARRIED_BYTES_MIN: Final = 1024
 REFUSED_MAX: Final = 16
@@ -36,7 +36,7 @@ class Download(NamedTuple):
     size: int
 
 
-class Handling(Enum):
+class DownloadAction(Enum):
     """What the reader does with a PUBLISH that is not whole yet."""
 
     TAKE = auto()
@@ -62,16 +62,16 @@ class Downloads:
         """A refused message that has come again, and has no acknowledgement (rule 3)."""
         self._has_answered_ahead = False
 
-    def handling(self, download: Download, *, is_too_large: bool) -> Handling:
+    def handling(self, download: Download, *, is_too_large: bool) -> DownloadAction:
         """Decide about a PUBLISH whose head has come."""
         if self._is_given_up and download == self._broken:
             self._is_given_up = False  # a later message may have the same head
         elif not is_too_large:
-            return Handling.TAKE
+            return DownloadAction.TAKE
         if not download.qos or download not in self._refused:
-            return Handling.REFUSE_NOW
+            return DownloadAction.REFUSE_NOW
         self._repeated = download
-        return Handling.REFUSE_AT_END
+        return DownloadAction.REFUSE_AT_END
 
     def refuse(self, download: Download) -> bool:
         """Note that a message gets its dead letter. Returns whether it may have one already."""
@@ -101,7 +101,7 @@ class Downloads:
             self._breaks, self._since_s = 0, now_s
         self._broken = download
         self._breaks += 1
-        has_waited = self._breaks >= BREAKS_MAX and now_s - self._since_s >= PATIENCE_S
+        has_waited = self._breaks >= BREAKS_MAX and now_s - self._since_s >= TIMEOUT_S
         self._is_given_up = has_waited or 0 < self._attempts_max <= self._breaks
 
     def _is_broken(self, download: Download) -> bool:

@@ -9,7 +9,7 @@ from typing import Final
 from broker_ext.bridges.connection import BridgeConnection, Deadline
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.bridges.handshake import CONNECTED, DISCONNECTED, RemoteLimits
-from broker_ext.bridges.notes import Todo
+from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.packet_ids import DOUBT_S, IdRelease
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.peer import BridgePeer
@@ -79,7 +79,7 @@ class BridgeLink:
         self.parts = parts
         self._window = session.subscriber.window
         self.subscriptions = RemoteSubscriptions(
-            connection, options, limits.qos_max, self._window, parts.notes
+            connection, options, limits.qos_max, self._window, parts.stored_state
         )
         self.receiver = BridgeReceiver(session, parts)
         self.sender = peer.sender = BridgeSender(connection, session, options, limits, parts)
@@ -191,7 +191,7 @@ class BridgeLink:
         subscriber = self.session.subscriber
         is_held_up = self._committer.is_nearly_full or self.connection.ended
         is_possible = self._limits.retains and not is_held_up
-        self._has_repairs_left = bool(self.parts.notes.topics) and is_possible
+        self._has_repairs_left = bool(self.parts.stored_state.topics) and is_possible
         if not (self._has_repairs_left and subscriber.cursor.live):
             return
         on_their_way = self.sender.retained_topics()
@@ -246,7 +246,7 @@ class BridgeLink:
             and not self._release.awaited
         ):
             if self._limits.qos_max == 2 and self.options.sends_qos2:
-                self.parts.notes.done(Todo.RELEASE_IDS)
+                self.parts.stored_state.done(PendingTask.RELEASE_IDS)
             self.sender.unpause()
             self.is_ready.set()
 

@@ -1,11 +1,11 @@
 """What a bridge must remember beside its session, whose record nobody owns while it is offline.
 
-The notes are states (``storage.api.states``), and change with the open batch:
+These facts are states (``storage.api.states``), and change with the open batch:
 
-    NOTES + name + "/"            what the bridge has yet to do
-    NOTES + name + "/" + number   a changed topic
-    NOTES + name + "/remote"      what is known of the remote session
-    NOTES + name + "/id" + id     the checksum of the inbound QoS 2 message with this packet id
+    STATE_PREFIX + name + "/"            what the bridge has yet to do
+    STATE_PREFIX + name + "/" + number   a changed topic
+    STATE_PREFIX + name + "/remote"      what is known of the remote session
+    STATE_PREFIX + name + "/id" + id     the checksum of the inbound QoS 2 message with this id
 
 The store does not encrypt a key, so a topic is not part of one.
 """
@@ -24,7 +24,7 @@ from storage.api import DropState, PutState, StateKind
 from storage.commit.committer import Committer
 from storage.commit.policy import Wait
 
-NOTES: Final = b"\0bridge/"
+STATE_PREFIX: Final = b"\0bridge/"
 READS_MAX: Final = 256
 """Notes that are read at a time."""
 NO_BASE: Final = 0
@@ -33,7 +33,7 @@ _CROSSED: Final = -1
 """Release 0.4.0 also noted deletions that had crossed, with this base."""
 
 
-class Todo(Enum):
+class PendingTask(Enum):
     """What a bridge has yet to do, on this connection or a later one. Values are stored."""
 
     RELEASE_IDS = "release-ids"
@@ -55,10 +55,10 @@ class Todo(Enum):
     CHECK_BACKUP = "check-own"
     """This store was restored, so its changes may be older than the remote values."""
     RENAME = "rename"
-    """The notes are those of the bridge's former name, and its record is yet to follow."""
+    """These facts are those of the bridge's former name, and its record is yet to follow."""
 
 
-class RemoteNote(NamedTuple):
+class RemoteSessionState(NamedTuple):
     """What is known of the remote session.
 
     is_split: see ``RemoteSubscriptions``.
@@ -73,17 +73,17 @@ class RemoteNote(NamedTuple):
     former_names: tuple[str, ...] = ()
 
 
-class _TopicNote(msgspec.Struct, array_like=True):
+class _ChangedTopic(msgspec.Struct, array_like=True):
     """A changed topic. Release 0.4.0 stored further fields, which are ignored."""
 
     topic: bytes
     base: int = NO_BASE
 
 
-_TODO: Final = StateKind[set[str]](NOTES, set[str])
-_TOPIC: Final = StateKind[_TopicNote](NOTES, _TopicNote)
-_REMOTE: Final = StateKind[RemoteNote](NOTES, RemoteNote)
-_CONTENT: Final = StateKind[int](NOTES, int)
+_TODO: Final = StateKind[set[str]](STATE_PREFIX, set[str])
+_TOPIC: Final = StateKind[_ChangedTopic](STATE_PREFIX, _ChangedTopic)
+_REMOTE: Final = StateKind[RemoteSessionState](STATE_PREFIX, RemoteSessionState)
+_CONTENT: Final = StateKind[int](STATE_PREFIX, int)
 
 
 def checksum_of(payload: bytes) -> int:
@@ -91,14 +91,14 @@ def checksum_of(payload: bytes) -> int:
     return crc32(payload) or 1
 
 
-def first_notes(name: str, topics: Iterable[bytes]) -> Iterator[PutState]:
+def initial_state(name: str, topics: Iterable[bytes]) -> Iterator[PutState]:
     """Return the operations that give a bridge its changed topics, before it has ever run."""
     for number, topic in enumerate(topics, 1):
-        yield _TOPIC.put(_TopicNote(topic), _key(_prefix(name), number))
+        yield _TOPIC.put(_ChangedTopic(topic), _key(_prefix(name), number))
 
 
 def _prefix(name: str) -> bytes:
-    return NOTES + name.encode() + b"/"
+    return STATE_PREFIX + name.encode() + b"/"
 
 
 def _key(prefix: bytes, number: int) -> bytes:
@@ -111,11 +111,11 @@ def drop_others(committer: Committer, keys: Iterable[bytes], names: Container[by
     keys: those of all states.
     """
     for key in _TODO.among(keys):
-        if key.removeprefix(NOTES).partition(b"/")[0] not in names:
+        if key.removeprefix(STATE_PREFIX).partition(b"/")[0] not in names:
             committer.submit(DropState(key), wait=Wait.BRIEFLY)
 
 
-class BridgeNotes:
+class StoredBridgeState:
     """The notes of one bridge. Call ``load`` first.
 
     topics: changed topic -> the number of its note, and its base. Use ``put`` and ``remove``.
@@ -128,7 +128,7 @@ class BridgeNotes:
     def __init__(self, committer: Committer, name: str) -> None:
         self.topics: dict[bytes, tuple[int, int]] = {}
         self.topic_bytes = 0
-        self.remote = RemoteNote({})
+        self.remote = RemoteSessionState({})
         self.contents: dict[int, int] = {}
         self.is_new = True
         self._name = name
@@ -136,7 +136,7 @@ class BridgeNotes:
         self._prefix = _prefix(name)
         self._remote_key = self._prefix + b"remote"
         self._content_prefix = self._prefix + b"id"
-        self._todo: set[Todo] = set()
+        self._todo: set[PendingTask] = set()
         self._last_number = 0
 
     async def load(self, keys: Iterable[bytes]) -> None:
@@ -147,7 +147,7 @@ class BridgeNotes:
         store, prefix = self._committer.store, self._prefix
         todo = await _TODO.read(store, prefix)
         self.is_new = todo is None
-        self._todo = {one for one in Todo if one.value in (todo or ())}
+        self._todo = {one for one in PendingTask if one.value in (todo or ())}
         self.remote = await _REMOTE.read(store, self._remote_key) or self.remote
         own = sorted({key for key in keys if key.startswith(prefix)} - {prefix, self._remote_key})
         for begin in range(0, len(own), READS_MAX):
@@ -170,7 +170,7 @@ class BridgeNotes:
         self._remember(note.topic, note.base)
         return True
 
-    def take_over(self, former: BridgeNotes) -> None:
+    def take_over(self, former: StoredBridgeState) -> None:
         """Replace these notes with those of the bridge's former name."""
         for topic in list(self.topics):
             self.remove(topic)
@@ -182,19 +182,22 @@ class BridgeNotes:
             self.put_content(packet_id, content)
         names = (*former.remote.former_names, former._name)
         self._note_remote(former.remote._replace(former_names=names))
-        self.is_new, self._todo = former.is_new, {*former, Todo.RENAME, Todo.RELEASE_IDS}
+        self.is_new, self._todo = (
+            former.is_new,
+            {*former, PendingTask.RENAME, PendingTask.RELEASE_IDS},
+        )
         self.save()
 
-    def __iter__(self) -> Iterator[Todo]:
+    def __iter__(self) -> Iterator[PendingTask]:
         return iter(self._todo)
 
-    def add(self, todo: Todo) -> None:
+    def add(self, todo: PendingTask) -> None:
         """Remember something to do."""
         if todo not in self._todo:
             self._todo.add(todo)
             self.save()
 
-    def done(self, todo: Todo) -> None:
+    def done(self, todo: PendingTask) -> None:
         """Forget something to do."""
         if todo in self._todo:
             self._todo.remove(todo)
@@ -224,7 +227,7 @@ class BridgeNotes:
         others = tuple(name for name in self.remote.former_names if name not in names)
         self._note_remote(self.remote._replace(former_names=others))
 
-    def _note_remote(self, remote: RemoteNote) -> None:
+    def _note_remote(self, remote: RemoteSessionState) -> None:
         if remote != self.remote:
             self.remote = remote
             self._committer.submit(_REMOTE.put(remote, self._remote_key))
@@ -254,7 +257,7 @@ class BridgeNotes:
             self._last_number += 1
             self._remember(topic, base)
             key = _key(self._prefix, self._last_number)
-            self._committer.submit(_TOPIC.put(_TopicNote(topic, base), key), wait=Wait.BRIEFLY)
+            self._committer.submit(_TOPIC.put(_ChangedTopic(topic, base), key), wait=Wait.BRIEFLY)
 
     def _remember(self, topic: bytes, base: int) -> None:
         self.topics[topic] = self._last_number, base

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from broker_ext.bridges.downloads import Downloads
-from broker_ext.bridges.notes import BridgeNotes
+from broker_ext.bridges.notes import StoredBridgeState
 from broker_ext.bridges.packet_ids import StaleIds
-from broker_ext.bridges.remote_values import RemoteValues
-from broker_ext.bridges.retained import LocalValues
-from broker_ext.bridges.suspects import Suspects
+from broker_ext.bridges.remote_values import InboundRetained
+from broker_ext.bridges.retained import OutboundRetained
+from broker_ext.bridges.suspects import PoisonDetector
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.bridges import BridgeMetrics
@@ -24,10 +24,10 @@ class BridgeParts(NamedTuple):
 
     topics: TopicMap
     metrics: BridgeMetrics
-    notes: BridgeNotes
-    local_values: LocalValues
-    remote_values: RemoteValues
-    suspects: Suspects
+    stored_state: StoredBridgeState
+    local_values: OutboundRetained
+    remote_values: InboundRetained
+    poison_detector: PoisonDetector
     stale_ids: StaleIds
     refused: set[int]
     downloads: Downloads
@@ -35,17 +35,17 @@ class BridgeParts(NamedTuple):
 
 def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
     """Make the parts of a bridge."""
-    topics, notes = TopicMap(options), BridgeNotes(router.committer, options.name)
-    local_values = LocalValues(router, options, topics, notes)
-    remote_values = RemoteValues(router, topics, notes, local_values)
+    topics, stored_state = TopicMap(options), StoredBridgeState(router.committer, options.name)
+    local_values = OutboundRetained(router, options, topics, stored_state)
+    remote_values = InboundRetained(router, topics, stored_state, local_values)
     downloads = Downloads(options.max_delivery_attempts)
     return BridgeParts(
         topics,
         BridgeMetrics(),
-        notes,
+        stored_state,
         local_values,
         remote_values,
-        Suspects(),
+        PoisonDetector(),
         StaleIds(),
         set(),
         downloads,

@@ -7,7 +7,7 @@ from broker_ext.bridges.sending import BridgeSender
 from broker_ext.connections.ends import LOST
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.local_peer import LocalPeer
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Reason, ReasonString
 from storage.api import NO_NOTICE, Entry
@@ -31,7 +31,7 @@ class BridgePeer(LocalPeer):
         self, registry: Registry, connection: BridgeConnection | None, receive_maximum: int
     ) -> None:
         self.session: Session | None = None
-        self.ended: End | None = None
+        self.ended: CloseReason | None = None
         self.receive_maximum = receive_maximum
         self.since_ms = 0
         self.sender: BridgeSender | None = None
@@ -98,15 +98,18 @@ class BridgePeer(LocalPeer):
         assert self.sender is not None, "without a sender the peer is congested"
         self.sender.publish(entry, qos, packet_id, dup=dup, retain=retain)
 
-    def finish(self, end: End) -> None:
+    def finish(self, close_reason: CloseReason) -> None:
         """Save the session, and close the connection."""
         if self.ended is not None:
             return
-        self.ended = end
+        self.ended = close_reason
         if self.sender is not None:
             self.sender.close()
         if self.session is not None:
-            self._registry.leave(self.session, end)
+            self._registry.leave(self.session, close_reason)
         if self._connection is not None:
-            why = end.reason_string.text.decode() or f"its session has ended: {end.kind}"
+            why = (
+                close_reason.reason_string.text.decode()
+                or f"its session has ended: {close_reason.kind}"
+            )
             self._connection.abort(self.refused or why)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from broker_ext.bridges.downloads import Download, Downloads, Handling
+from broker_ext.bridges.downloads import Download, DownloadAction, Downloads
 from broker_ext.wire import Connack, MalformedPacket, Packet, TopicNames, kinds
 from broker_ext.wire.bodies import check_header, read_packet
 from broker_ext.wire.fields import Fields
@@ -161,7 +161,7 @@ class PacketReader:
         download = self.download = Download(first >> 1 & 3, bool(first & 1), topic, packet_id, end)
         is_too_large = end > self._packet_bytes_max
         handling = self._downloads.handling(download, is_too_large=is_too_large)
-        if handling is Handling.TAKE:
+        if handling is DownloadAction.TAKE:
             return None
         limit = "this broker's max_packet_bytes" if is_too_large else "what a connection carries"
         why = f"its {end} bytes are beyond {limit}"
@@ -169,7 +169,7 @@ class PacketReader:
             first & 15, topic, packet_id, b"", Failure.TOO_LARGE, why, download
         )
         self._unwanted_bytes = end
-        if handling is Handling.REFUSE_AT_END:
+        if handling is DownloadAction.REFUSE_AT_END:
             self._refused = refused._replace(flags=refused.flags | _DUP)
             return refused._replace(packet_id=0)  # without DUP it may be a new one
         self.download = None

@@ -19,7 +19,7 @@ from zlib import crc32
 from broker_ext.bridges.dead_letters import add_dead_letter
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.reading import RefusedPublish
-from broker_ext.bridges.remote_values import Treatment
+from broker_ext.bridges.remote_values import RetainedAction
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Property, Publish
@@ -44,7 +44,7 @@ class BridgeReceiver:
         self._publisher = session.publisher
         self._parts = parts
         self._doubtful = parts.stale_ids.doubtful
-        self._notes = parts.notes
+        self._stored_state = parts.stored_state
         self._unrepeated = set(session.publisher.inbound)
         """The packet ids of earlier connections that this one has not seen."""
 
@@ -63,17 +63,17 @@ class BridgeReceiver:
     def _check_packet_id(self, packet: Publish) -> None:
         """Delete a stored packet id, if this message with QoS 2 is no repetition."""
         packet_id, content = packet.packet_id, crc32(packet.payload, crc32(packet.topic))
-        is_other = self._notes.contents.get(packet_id, content) != content
+        is_other = self._stored_state.contents.get(packet_id, content) != content
         is_doubtful = packet_id in self._doubtful and not packet.dup
         if (is_other or is_doubtful) and packet_id in self._publisher.inbound:
             self._release(packet_id)
         self._note_seen(packet_id)
-        self._notes.put_content(packet_id, content)
+        self._stored_state.put_content(packet_id, content)
 
     def _release(self, packet_id: int) -> None:
         assert self._client.record is not None
         self._note_seen(packet_id)
-        self._notes.remove_content(packet_id)
+        self._stored_state.remove_content(packet_id)
         self._publisher.inbound.discard(packet_id)
         self._client.record.release_inbound(packet_id)
 
@@ -84,7 +84,7 @@ class BridgeReceiver:
     def pubrel(self, packet_id: int) -> None:
         """Complete a QoS 2 message."""
         self._note_seen(packet_id)
-        self._notes.remove_content(packet_id)
+        self._stored_state.remove_content(packet_id)
         self._publisher.pubrel(packet_id)
 
     # ------------------------------------------------------------------------------- PUBLISH
@@ -119,14 +119,14 @@ class BridgeReceiver:
         """Handle a new message with RETAIN."""
         values = self._parts.remote_values
         treatment = values.treatment(packet, topic)
-        if treatment is Treatment.RETAIN_ONLY:
+        if treatment is RetainedAction.RETAIN_ONLY:
             self._retain(packet, topic)
-        if packet.qos and (treatment is Treatment.RETAIN_ONLY or topic in values.conflicts):
+        if packet.qos and (treatment is RetainedAction.RETAIN_ONLY or topic in values.conflicts):
             self._client.peer.acknowledge(b"", stored=True)  # later answers wait for that commit
-        if treatment in (Treatment.RETAIN_ONLY, Treatment.SKIP):
+        if treatment in (RetainedAction.RETAIN_ONLY, RetainedAction.SKIP):
             self._skip(packet)
         else:
-            self._take(packet, topic, retain=treatment is Treatment.PUBLISH)
+            self._take(packet, topic, retain=treatment is RetainedAction.PUBLISH)
 
     def _repeated(self, packet: Publish, topic: bytes) -> None:
         """Acknowledge a QoS 2 message again.

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
-from broker_ext.bridges.notes import BridgeNotes, Todo
-from broker_ext.bridges.retained import LocalValues
+from broker_ext.bridges.notes import PendingTask, StoredBridgeState
+from broker_ext.bridges.retained import OutboundRetained
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.router import Router
@@ -34,7 +34,7 @@ WITHOUT_ROOM_MAX: Final = 100_000
 """Values beyond this broker's limits whose copies are recognised."""
 
 
-class Treatment(Enum):
+class RetainedAction(Enum):
     """What the bridge does with an inbound message that has RETAIN."""
 
     PUBLISH = auto()
@@ -61,7 +61,7 @@ class Copies:
     is_answered: bool = False
 
 
-class RemoteValues:
+class InboundRetained:
     """The inbound retained messages of one bridge, over all its connections.
 
     up_to_date: the remote filters that need no download.
@@ -73,7 +73,11 @@ class RemoteValues:
     """
 
     def __init__(
-        self, router: Router, topics: TopicMap, notes: BridgeNotes, local: LocalValues
+        self,
+        router: Router,
+        topics: TopicMap,
+        stored_state: StoredBridgeState,
+        local: OutboundRetained,
     ) -> None:
         self.up_to_date: set[bytes] = set()
         self.copies: Copies | None = None
@@ -84,7 +88,7 @@ class RemoteValues:
         self._router = router
         self._store = router.retained
         self._topics = topics
-        self._notes = notes
+        self._stored_state = stored_state
         self._local = local
         self._unanswered: set[bytes] = set()
         """The topics of ``reading`` on which no retained message has arrived yet."""
@@ -95,7 +99,7 @@ class RemoteValues:
     def will_retain(self, message: Entry) -> None:
         """Note a retained message or a deletion that this broker is about to apply.
 
-        Call this before ``LocalValues.will_retain``, which marks the topic as changed.
+        Call this before ``OutboundRetained.will_retain``, which marks the topic as changed.
         """
         topic = message.topic
         if message.origin != self._local.origin:
@@ -112,18 +116,18 @@ class RemoteValues:
 
     @property
     def _running_copies(self) -> Copies | None:
-        return self.copies if Todo.END_DOWNLOAD in self._notes else None
+        return self.copies if PendingTask.END_DOWNLOAD in self._stored_state else None
 
     def _local_hash(self, topic: bytes) -> int:
         return self._without_room.get(hash(topic), hash(self._local.payload_of(topic)))
 
     def is_settled(self, topic: bytes) -> bool:
         """Return whether an inbound message is certainly newer than the last local change."""
-        if Todo.DRAIN in self._notes and self._topics.is_mirrored(topic):
+        if PendingTask.DRAIN in self._stored_state and self._topics.is_mirrored(topic):
             return False
-        return topic not in self._notes.topics and topic not in self._local.recent
+        return topic not in self._stored_state.topics and topic not in self._local.recent
 
-    def treatment(self, packet: Publish, topic: bytes) -> Treatment:
+    def treatment(self, packet: Publish, topic: bytes) -> RetainedAction:
         """Decide about an inbound message with RETAIN. topic: its local topic."""
         self._local.check_backup(topic, packet.payload)
         is_copy = self._count_copy(packet, topic)
@@ -136,13 +140,15 @@ class RemoteValues:
         inbound, local = hash(packet.payload), self._local_hash(topic)
         delivered = self.conflicts.pop(topic, local)
         if not (is_copy or is_answer):
-            return Treatment.PUBLISH
+            return RetainedAction.PUBLISH
         if inbound == local:
-            return Treatment.SKIP if inbound == delivered else Treatment.DELIVER_ONLY
-        came_without_retain = self.is_retain_cleared and Todo.DOWNLOAD not in self._notes
+            return RetainedAction.SKIP if inbound == delivered else RetainedAction.DELIVER_ONLY
+        came_without_retain = (
+            self.is_retain_cleared and PendingTask.DOWNLOAD not in self._stored_state
+        )
         if inbound == delivered or (came_without_retain and packet.qos == 2):
-            return Treatment.RETAIN_ONLY
-        return Treatment.PUBLISH
+            return RetainedAction.RETAIN_ONLY
+        return RetainedAction.PUBLISH
 
     def _count_copy(self, packet: Publish, topic: bytes) -> bool:
         """Return whether a message may be a copy, and count the copy."""
@@ -156,37 +162,45 @@ class RemoteValues:
         if not is_running and value is not None and value.offset > copies.newest:
             return False
         # A resumed session gets a change with QoS 1 or 2 as a message, ahead of the copy.
-        was_queued = packet.qos and Todo.DOWNLOAD not in self._notes and self.is_settled(topic)
+        was_queued = (
+            packet.qos and PendingTask.DOWNLOAD not in self._stored_state and self.is_settled(topic)
+        )
         precedes_copy = is_running and not is_equal and (was_queued or not copies.is_answered)
         if not precedes_copy and len(copies.seen) < self._local.topics_max + WITHOUT_ROOM_MAX:
             copies.seen[topic] += 1
         return True
 
-    def _treatment_in_conflict(self, packet: Publish, topic: bytes, *, is_copy: bool) -> Treatment:
+    def _treatment_in_conflict(
+        self, packet: Publish, topic: bytes, *, is_copy: bool
+    ) -> RetainedAction:
         inbound = hash(packet.payload)
         if is_copy and self._is_downloaded(packet, topic):
             if inbound != self._local_hash(topic):
                 self._router.metrics.drop(DropReason.SUPERSEDED)
                 self._note_conflict(topic)
-            return Treatment.SKIP
+            return RetainedAction.SKIP
         self._note_conflict(topic, inbound)
         # Reading a topic again can bring a value back, but cannot show a deletion.
-        follows_confirmation = topic not in self._notes.topics and topic not in self.of_outage
+        follows_confirmation = (
+            topic not in self._stored_state.topics and topic not in self.of_outage
+        )
         if follows_confirmation and not packet.payload:
-            return Treatment.PUBLISH
-        return Treatment.DELIVER_ONLY
+            return RetainedAction.PUBLISH
+        return RetainedAction.DELIVER_ONLY
 
     def _is_downloaded(self, packet: Publish, topic: bytes) -> bool:
         """Return whether a possible copy on a topic that is not settled is from the download."""
         inbound, copies = hash(packet.payload), self._running_copies
         if copies is None:
             return False
-        may_be_queued = packet.qos and Todo.DOWNLOAD not in self._notes and not copies.is_answered
+        may_be_queued = (
+            packet.qos and PendingTask.DOWNLOAD not in self._stored_state and not copies.is_answered
+        )
         return not may_be_queued and copies.replaced.get(topic, inbound) == inbound
 
     def _note_conflict(self, topic: bytes, delivered: int | None = None) -> None:
         """Note a conflict. delivered: the hash of a payload that local subscribers get now."""
-        self._notes.add(Todo.RESOLVE)
+        self._stored_state.add(PendingTask.RESOLVE)
         if topic not in self.conflicts and len(self.conflicts) >= self._local.topics_max:
             self.up_to_date.clear()
         elif delivered is None:
@@ -196,7 +210,7 @@ class RemoteValues:
 
     def may_have_delivered_loser(self, topic: bytes) -> bool:
         """Return whether subscribers last received another value than a confirmed local change."""
-        is_confirmed = topic in self._local.recent and topic not in self._notes.topics
+        is_confirmed = topic in self._local.recent and topic not in self._stored_state.topics
         return is_confirmed and self.conflicts[topic] != self._local_hash(topic)
 
     def begin_reading(self, topics: Iterable[bytes]) -> None:

@@ -26,7 +26,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from typing import Final
 
-from broker_ext.bridges.notes import NO_BASE, BridgeNotes, Todo, checksum_of
+from broker_ext.bridges.notes import NO_BASE, PendingTask, StoredBridgeState, checksum_of
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.metrics.counters import DropReason
@@ -43,7 +43,7 @@ _ORPHAN: Final = b"/orphan"
 """Release 0.4.0 appended this to the origin of some values from the remote broker."""
 
 
-class LocalValues:
+class OutboundRetained:
     """The outbound retained messages of one bridge, over all its connections.
 
     origin: the origin of a value that came from the remote broker.
@@ -53,7 +53,11 @@ class LocalValues:
     """
 
     def __init__(
-        self, router: Router, options: BridgeOptions, topics: TopicMap, notes: BridgeNotes
+        self,
+        router: Router,
+        options: BridgeOptions,
+        topics: TopicMap,
+        stored_state: StoredBridgeState,
     ) -> None:
         self.origin = options.session_id
         self.recent: dict[bytes, int] = {}
@@ -63,7 +67,7 @@ class LocalValues:
         self._store = router.retained
         self._options = options
         self._topics = topics
-        self._notes = notes
+        self._stored_state = stored_state
         self._repaired: set[bytes] = set()
         """Changed topics whose repair the session has been given."""
         self._deleted: set[bytes] = set()
@@ -84,7 +88,7 @@ class LocalValues:
 
     def is_own(self, value: Entry) -> bool:
         """Return False for a value from the remote broker, also under a former bridge name."""
-        names = self._options.name, *self._notes.remote.former_names
+        names = self._options.name, *self._stored_state.remote.former_names
         origin = value.origin.removesuffix(_ORPHAN)
         return all(origin != BRIDGE_PREFIX + name.encode() for name in names)
 
@@ -118,20 +122,23 @@ class LocalValues:
             self._forget(topic)
 
     def _base_of_change(self, topic: bytes) -> int:
-        notes = self._notes
-        if Todo.CHECK_BACKUP in notes or not self._topics.is_mirrored(topic):
+        stored_state = self._stored_state
+        if PendingTask.CHECK_BACKUP in stored_state or not self._topics.is_mirrored(topic):
             return NO_BASE
-        if topic in notes.topics:
-            return notes.base_of(topic)
+        if topic in stored_state.topics:
+            return stored_state.base_of(topic)
         return checksum_of(self.payload_of(topic))
 
     def _change(self, topic: bytes, base: int = NO_BASE) -> None:
-        notes = self._notes
+        stored_state = self._stored_state
         self._repaired.discard(topic)
-        if topic in notes.topics:
-            notes.put(topic, base)
-        elif len(notes.topics) < self.topics_max and notes.topic_bytes < self._store.bytes_max:
-            notes.put(topic, base)
+        if topic in stored_state.topics:
+            stored_state.put(topic, base)
+        elif (
+            len(stored_state.topics) < self.topics_max
+            and stored_state.topic_bytes < self._store.bytes_max
+        ):
+            stored_state.put(topic, base)
             self._is_full = False
         elif not self._is_full:
             self._is_full = True
@@ -142,21 +149,21 @@ class LocalValues:
             )
 
     def _forget(self, topic: bytes) -> None:
-        self._notes.remove(topic)
+        self._stored_state.remove(topic)
         self._repaired.discard(topic)
 
     def withholds(self, topic: bytes) -> bool:
         """Return whether the topic's messages are from a backup, and must not be retained there."""
-        notes = self._notes
-        if Todo.CHECK_BACKUP not in notes or not self._topics.is_mirrored(topic):
+        stored_state = self._stored_state
+        if PendingTask.CHECK_BACKUP not in stored_state or not self._topics.is_mirrored(topic):
             return False
-        return topic not in notes.topics or notes.base_of(topic) != NO_BASE
+        return topic not in stored_state.topics or stored_state.base_of(topic) != NO_BASE
 
     def check_backup(self, topic: bytes, remote_payload: bytes) -> None:
         """Cancel a change from a backup if the remote value has changed since the backup."""
-        if topic not in self._notes.topics or not self.withholds(topic):
+        if topic not in self._stored_state.topics or not self.withholds(topic):
             return
-        if checksum_of(remote_payload) != self._notes.base_of(topic):
+        if checksum_of(remote_payload) != self._stored_state.base_of(topic):
             self._forget(topic)
             if remote_payload != self.payload_of(topic):
                 self._router.metrics.drop(DropReason.SUPERSEDED)
@@ -173,7 +180,7 @@ class LocalValues:
             self._forget(topic)
             if value is None and len(self._deleted) < self.topics_max:
                 self._deleted.add(topic)
-        elif self._notes.base_of(topic) != NO_BASE:
+        elif self._stored_state.base_of(topic) != NO_BASE:
             self._change(topic, checksum_of(message.payload))
         elif topic in self._deleted or (value is not None and self.is_own(value)):
             self._change(topic)  # the remote broker now has an older value
@@ -208,7 +215,7 @@ class LocalValues:
         on_their_way: the topics of all retained messages that the session has yet to deliver.
         """
         ended = []
-        for topic in self._notes.topics:
+        for topic in self._stored_state.topics:
             if not subscriber.window.has_quota:
                 break
             if topic in on_their_way or self.withholds(topic):

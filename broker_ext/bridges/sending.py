@@ -5,7 +5,7 @@ Rule 2. The oldest message in flight must be acknowledged within ``ack_timeout``
         connection ends, because MQTT allows a retransmission only on a new one [MQTT5-4.4.0-1].
         A large message gets twice the time on each further one.
 Rule 3. A message that the remote broker can never take becomes a dead letter. After any other
-        refusal, such as Quota exceeded, or a hang-up, ``Suspects`` decides what is sent. Once
+        refusal, such as Quota exceeded, or a hang-up, ``PoisonDetector`` decides what is sent. Once
         a retained message is the culprit of Quota exceeded, the remote broker has no room for
         values. That is then a rejection, until it refuses a message without RETAIN, too.
 Rule 4. After REJECTIONS_MAX dead letters in a row, a rejection counts like any other refusal. So a
@@ -34,7 +34,7 @@ from broker_ext.bridges.dead_letters import add_dead_letter
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.bridges.handshake import RemoteLimits, failure_of
 from broker_ext.bridges.parts import BridgeParts
-from broker_ext.bridges.suspects import Attempt, Candidate, Fault
+from broker_ext.bridges.suspects import Attempt, Candidate, SendFailure
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.session import Session
@@ -138,8 +138,8 @@ class BridgeSender:
         self._limits = limits
         self._parts = parts
         self._metrics = parts.metrics
-        self._suspects = parts.suspects
-        self._suspects.keep_only(self._window.inflights)
+        self._poison_detector = parts.poison_detector
+        self._poison_detector.keep_only(self._window.inflights)
         self._numbers = count()
         self._queue: deque[_Outbound] = deque()
         self._queue_bytes = 0
@@ -152,7 +152,7 @@ class BridgeSender:
         """The last retained message of each topic, if it had QoS 0 and no PINGREQ has followed."""
         self._confirming: dict[bytes, Entry] | None = None
         """The same for those that wait for the PINGRESP. None = none is awaited."""
-        self._keeps_order = not self._suspects.timeouts
+        self._keeps_order = not self._poison_detector.timeouts
         self._retained_qos: set[int] = set()
         """The QoS bits of all retained messages that have been in flight."""
         self._has_progress = False
@@ -211,7 +211,7 @@ class BridgeSender:
         message = _Outbound(next(self._numbers), entry, packet_id, first, is_withheld=is_withheld)
         if not self._encode(message):
             return
-        is_careful = bool(self._suspects) or self._is_searching or self._has_to_wait(message)
+        is_careful = bool(self._poison_detector) or self._is_searching or self._has_to_wait(message)
         if not (self._queue or is_careful or self._spacing_s or self.is_paused):
             self._write(message)
         elif not qos and len(self._queue) >= QUEUE_MESSAGES_MAX:
@@ -221,9 +221,11 @@ class BridgeSender:
             self._queue_bytes += len(message.packet)
             if self._timer is not None:
                 return
-            if self._suspects.wants_control:  # choose when the session has handed over all it has
+            if (
+                self._poison_detector.wants_control
+            ):  # choose when the session has handed over all it has
                 self._timer = asyncio.get_running_loop().call_later(0, self._wake)
-            elif len(self._queue) == 1 or not self._suspects:
+            elif len(self._queue) == 1 or not self._poison_detector:
                 self.write_due()
 
     def _encode(self, message: _Outbound) -> bool:
@@ -313,7 +315,7 @@ class BridgeSender:
                     delay_s = max(self._next_s - now_s, CATCH_UP_S / 4)
                     self._timer = loop.call_later(delay_s, self._wake)
                 return
-            if message.packet_id and self._suspects.goes_alone(message.candidate):
+            if message.packet_id and self._poison_detector.goes_alone(message.candidate):
                 self._send_alone(message)
                 return
             self._window.size = self._limits.window
@@ -344,11 +346,11 @@ class BridgeSender:
             return
         others = self._others(first.packet_id)
         waited_s = self._connection.now_s - self._attempted_s
-        if self._suspects.lacks_control(others):
+        if self._poison_detector.lacks_control(others):
             self._search_further()
-            if self._suspects.is_after_hang_up and self._has_more and waited_s < HAND_OVER_S:
+            if self._poison_detector.is_after_hang_up and self._has_more and waited_s < HAND_OVER_S:
                 return
-        attempt = self._suspects.next_attempt(first.candidate, others)
+        attempt = self._poison_detector.next_attempt(first.candidate, others)
         if waited_s < attempt.pause_s:
             return
         self._attempt = attempt
@@ -371,10 +373,12 @@ class BridgeSender:
             self._next_s += self._spacing_s
             self._write(message)
 
-    def _is_culprit(self, attempt: Attempt, fault: Fault, *, is_rejected: bool = False) -> bool:
+    def _is_culprit(
+        self, attempt: Attempt, fault: SendFailure, *, is_rejected: bool = False
+    ) -> bool:
         self._attempted_s = self._connection.now_s
         others = self._others(attempt.candidate.packet_id)
-        return self._suspects.failed(
+        return self._poison_detector.failed(
             attempt, fault, others, has_more=self._has_more, is_rejected=is_rejected
         )
 
@@ -383,11 +387,13 @@ class BridgeSender:
         message = None if attempt is None else self._in_flight.get(attempt.candidate.packet_id)
         if attempt is None or message is None:
             in_flight = [key for key, one in self._in_flight.items() if not one.is_received]
-            self._suspects.connection_ended(in_flight, has_progress=self._has_progress)
+            self._poison_detector.connection_ended(in_flight, has_progress=self._has_progress)
             return
         self.has_struck = True
         is_prompt = self._connection.now_s - self._attempted_s <= PROMPT_S
-        if self._is_culprit(attempt, Fault.HUNG_UP if is_prompt else Fault.HUNG_UP_LATE):
+        if self._is_culprit(
+            attempt, SendFailure.HUNG_UP if is_prompt else SendFailure.HUNG_UP_LATE
+        ):
             message.first |= _DUP
             why = f"the remote broker hangs up at it ({self._connection.ended})"
             self._give_up(message, Failure.UNDELIVERABLE, why)
@@ -426,12 +432,12 @@ class BridgeSender:
         """Handle a PUBACK or PUBREC of success."""
         packet_id, window = packet.packet_id, self._window
         self._has_progress = True
-        self._suspects.timeouts = 0
-        if message is not None and self._suspects:
+        self._poison_detector.timeouts = 0
+        if message is not None and self._poison_detector:
             # without a subscriber, a message with QoS 1 and without RETAIN need not be stored
             is_unwanted = packet.reason and message.first & 7 == 2
             has_overtaken = bool(self._queue) and self._queue[0].number < message.number
-            self._suspects.taken(
+            self._poison_detector.taken(
                 message.candidate, has_overtaken=has_overtaken, is_stored=not is_unwanted
             )
             if not has_overtaken:
@@ -471,7 +477,9 @@ class BridgeSender:
     def _note_success(self, packet: Puback | Pubrec, *, is_sent: bool) -> bool:
         """Publish the receipt of a success. Returns False if the packet has to be ignored."""
         client, fits_any_qos = self._client, is_sent and type(packet) is Puback
-        return client.fates.acknowledged(client.id, self._window, packet, fits_any_qos=fits_any_qos)
+        return client.outcomes.acknowledged(
+            client.id, self._window, packet, fits_any_qos=fits_any_qos
+        )
 
     def _delivered(self, message: _Outbound | None) -> None:
         self._metrics.sent += 1
@@ -496,17 +504,17 @@ class BridgeSender:
         )
         self._metrics.rejections_in_a_row += is_rejected
         if is_rejected and (
-            self._suspects.rejected(message.candidate)
+            self._poison_detector.rejected(message.candidate)
             or self._metrics.rejections_in_a_row <= REJECTIONS_MAX
         ):
             self._give_up(message, Failure.REJECTED, text)
-        elif is_rejected and self._suspects.has_waited(message.candidate):
+        elif is_rejected and self._poison_detector.has_waited(message.candidate):
             self._give_up(message, Failure.REJECTED, text)
             raise BridgeError(f"the remote broker rejects every message: {text}")
         elif (
-            self._suspects.refused(message.candidate)
+            self._poison_detector.refused(message.candidate)
             if attempt is None
-            else self._is_culprit(attempt, Fault.REFUSED, is_rejected=is_rejected)
+            else self._is_culprit(attempt, SendFailure.REFUSED, is_rejected=is_rejected)
         ):
             self._lacks_room_for_values |= is_about_value
             self._give_up(message, Failure.REJECTED, f"{text}, while others are taken")
@@ -525,10 +533,10 @@ class BridgeSender:
         if message.retained is not None:
             self._parts.local_values.given_up(entry)
         if not packet_id:
-            self._client.fates.dropped(self._client.id, entry._replace(qos=0), reason)
+            self._client.outcomes.dropped(self._client.id, entry._replace(qos=0), reason)
             return
         self.refusal = ""
-        self._suspects.forget(packet_id)
+        self._poison_detector.forget(packet_id)
         if message.first & 0x0E == _DUP | 4:  # the remote broker may have its id, with QoS 2
             if self._connection.ended:
                 self._parts.stale_ids.unreleased.add(packet_id)
@@ -563,13 +571,13 @@ class BridgeSender:
             oldest = None
         timeout_s = self._options.ack_timeout
         size = 0 if oldest is None or oldest.entry is None else oldest.entry.size
-        patience_s = self._connection.patience_s = min(
-            timeout_s * 2 ** min(self._suspects.timeouts, 16),
+        answer_timeout_s = self._connection.answer_timeout_s = min(
+            timeout_s * 2 ** min(self._poison_detector.timeouts, 16),
             timeout_s + size // SLOWEST_BYTES_PER_S,
         )
-        if self._deadline.is_over(oldest, patience_s):
+        if self._deadline.is_over(oldest, answer_timeout_s):
             self._metrics.ack_timeouts += 1
-            self._suspects.timed_out()
+            self._poison_detector.timed_out()
             raise BridgeError(
                 "a message was not acknowledged within ack_timeout; "
                 "if the remote broker has a quota, set max_messages_per_second below it"

@@ -21,7 +21,7 @@ from typing import Final
 
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.errors import BridgeError
-from broker_ext.bridges.notes import Todo
+from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.peer import BridgePeer
 from broker_ext.bridges.topics import covering
@@ -29,7 +29,7 @@ from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.history.record import Record
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.peer import DISCONNECTED, REFUSED, End, EndKind, Grant
+from broker_ext.sessions.peer import DISCONNECTED, REFUSED, CloseKind, CloseReason, Grant
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, ReasonString
 from storage.api import NAME_BYTES_MAX, NO_LOCAL, Snapshot
@@ -41,8 +41,8 @@ REMOTE: Final = b"$\0remote/"
 """The remote filter follows in hexadecimal, so that it has no wildcards."""
 OPTIONS: Final = NO_LOCAL | RETAIN_AS_PUBLISHED
 """With No Local, an inbound message never goes back."""
-AT_LIMIT: Final = End(
-    EndKind.KICKED, reason_string=ReasonString(b"the backlog has reached a limit of the history")
+AT_LIMIT: Final = CloseReason(
+    CloseKind.KICKED, reason_string=ReasonString(b"the backlog has reached a limit of the history")
 )
 
 
@@ -90,22 +90,22 @@ class BridgeSession:
         client_id: the bridge's client id at the remote broker.
         Raises BridgeError.
         """
-        notes, session_id = self._parts.notes, self._options.session_id
-        if Todo.RENAME in notes and notes.remote.former_names:
-            session_id = BRIDGE_PREFIX + notes.remote.former_names[-1].encode()
+        stored_state, session_id = self._parts.stored_state, self._options.session_id
+        if PendingTask.RENAME in stored_state and stored_state.remote.former_names:
+            session_id = BRIDGE_PREFIX + stored_state.remote.former_names[-1].encode()
         try:
             stored = await self.registry.committer.store.snapshot(session_id)
         except RecordDamaged:
-            notes.done(Todo.RENAME)  # the next attempt reads its own
+            stored_state.done(PendingTask.RENAME)  # the next attempt reads its own
             raise BridgeError("its stored session is damaged; see amqtt-durable check") from None
         except StoreError as error:
             raise BridgeError(f"its session cannot be read: {error}") from None
         await self._note_what_is_new(stored, client_id)
         peer = await self._open(None, stored.consumer.login if stored else b"", window=1)
-        if Todo.RENAME in notes and stored is not None:
+        if PendingTask.RENAME in stored_state and stored is not None:
             self._take_packet_ids(stored)
         peer.finish(DISCONNECTED)
-        notes.done(Todo.RENAME)
+        stored_state.done(PendingTask.RENAME)
         self.is_prepared = True
 
     def _take_packet_ids(self, former: Snapshot) -> None:
@@ -121,31 +121,31 @@ class BridgeSession:
 
     async def _note_what_is_new(self, stored: Snapshot | None, client_id: bytes) -> None:
         """Note what follows from a new store or new options, before the record forgets them."""
-        notes, options = self._parts.notes, self._options
+        stored_state, options = self._parts.stored_state, self._options
         had = {one.filter for one in stored.subscriptions} if stored else set()
         self.has_new_filters = not had.issuperset(map(_remembered, self._remote_filters()))
         if self.has_new_filters:
-            notes.add(Todo.DOWNLOAD)
-        if Todo.RESOLVE not in notes:
+            stored_state.add(PendingTask.DOWNLOAD)
+        if PendingTask.RESOLVE not in stored_state:
             self._parts.remote_values.up_to_date = set(self._remote_filters())
         if stored is None:
-            notes.add(Todo.RELEASE_IDS)
+            stored_state.add(PendingTask.RELEASE_IDS)
         else:
             consumer = stored.consumer
             self.is_restored = consumer.generation != self.registry.parts.history.generation
             if self.is_restored or consumer.login not in (b"", client_id):
-                notes.add(Todo.RELEASE_IDS)
+                stored_state.add(PendingTask.RELEASE_IDS)
             if self.is_restored:
-                notes.add(Todo.DOWNLOAD)
-                if any(map(notes.base_of, notes.topics)):
-                    notes.add(Todo.CHECK_BACKUP)
-            if consumer.expiry_s is not None and Todo.RENAME not in notes:
+                stored_state.add(PendingTask.DOWNLOAD)
+                if any(map(stored_state.base_of, stored_state.topics)):
+                    stored_state.add(PendingTask.CHECK_BACKUP)
+            if consumer.expiry_s is not None and PendingTask.RENAME not in stored_state:
                 had = set()  # it was not configured, so changes were not noted
         await self._parts.local_values.offer(options.local_filters().keys() - had)
-        if notes.is_new:
+        if stored_state.is_new:
             if had:
-                notes.add(Todo.DRAIN)
-            notes.save()
+                stored_state.add(PendingTask.DRAIN)
+            stored_state.save()
 
     def _remote_filters(self) -> list[bytes]:
         own = self._options.remote_filters()

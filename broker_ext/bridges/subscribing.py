@@ -16,7 +16,7 @@ from typing import Final
 
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.errors import BridgeError
-from broker_ext.bridges.notes import BridgeNotes
+from broker_ext.bridges.notes import StoredBridgeState
 from broker_ext.bridges.topics import covering
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.delivery.window import PACKET_IDS, Window
@@ -46,8 +46,8 @@ class RemoteSubscriptions:
 
     qos_max: the highest QoS of the remote broker.
     window: has the packet ids of the messages in flight.
-    notes: ``remote.is_split`` has each wider filter that the remote session has (False), or in
-        whose place it may have the own ones (True).
+    stored_state: ``remote.is_split`` has each wider filter that the remote session has (False), or
+        in whose place it may have the own ones (True).
     wanted: the filters to have at the remote broker, each with its QoS.
     refused: those that it has refused, each with the reason code.
     is_complete: the remote session certainly has all subscriptions, with all their options.
@@ -60,7 +60,7 @@ class RemoteSubscriptions:
         options: BridgeOptions,
         qos_max: int,
         window: Window,
-        notes: BridgeNotes,
+        stored_state: StoredBridgeState,
     ) -> None:
         self._own = options.remote_filters()
         self._covering = covering(self._own)
@@ -74,13 +74,13 @@ class RemoteSubscriptions:
         self._window = window
         self._unanswered: dict[int, Subscribe | Unsubscribe] = {}
         self._granted: dict[bytes, int] = {}
-        self._notes = notes
+        self._stored_state = stored_state
         self._just_split: set[bytes] = set()
         self._reported: set[bytes] = set()
-        notes.note_filters(
-            {name: one for name, one in notes.remote.is_split.items() if name in self.wanted}
+        stored_state.note_filters(
+            {name: one for name, one in stored_state.remote.is_split.items() if name in self.wanted}
         )
-        for wide in filter(notes.remote.is_split.get, self._covering):
+        for wide in filter(stored_state.remote.is_split.get, self._covering):
             del self.wanted[wide]
             self.wanted |= self._narrower(wide)
 
@@ -179,7 +179,9 @@ class RemoteSubscriptions:
         self._granted[asked.filter] = granted
         self.refused.pop(asked.filter, None)
         if asked.filter not in self._own:
-            self._notes.note_filters(self._notes.remote.is_split | {asked.filter: False})
+            self._stored_state.note_filters(
+                self._stored_state.remote.is_split | {asked.filter: False}
+            )
         elif asked.filter in self._covering:
             for narrower in self._narrower(asked.filter):
                 self._unwant(narrower)
@@ -189,17 +191,17 @@ class RemoteSubscriptions:
             filters.pop(name, None)
 
     def _refuse(self, asked: SubscribeFilter, reason: int) -> None:
-        name, notes = asked.filter, self._notes
+        name, stored_state = asked.filter, self._stored_state
         if name not in self.wanted:
             return
         self._granted.pop(name, None)
         self.refused[name] = reason
-        if name in self._covering and name not in notes.remote.is_split:
+        if name in self._covering and name not in stored_state.remote.is_split:
             narrower = self._narrower(name)
             if name not in self._own:
                 self._unwant(name)
                 self._just_split.add(name)
-                notes.note_filters(notes.remote.is_split | {name: True})
+                stored_state.note_filters(stored_state.remote.is_split | {name: True})
             missing = [one for one in narrower if one not in self.wanted]
             self.wanted |= narrower
             self.subscribe(missing, downloads=not asked.options & _NO_RETAINED)
@@ -220,8 +222,8 @@ class RemoteSubscriptions:
                 for name in narrower:
                     self._unwant(name)
                 self.wanted[wide], self.refused[wide] = self._covering[wide], reason
-                others = self._notes.remote.is_split.items()
-                self._notes.note_filters({name: one for name, one in others if name != wide})
+                others = self._stored_state.remote.is_split.items()
+                self._stored_state.note_filters({name: one for name, one in others if name != wide})
 
 
 def _parts(count: int) -> Iterator[slice]:

@@ -37,7 +37,7 @@ TOPICS_MAX: Final = 1000
 """Topics of culprits that are remembered."""
 
 
-class Fault(Enum):
+class SendFailure(Enum):
     """How a message has failed."""
 
     REFUSED = auto()
@@ -79,7 +79,7 @@ class _Suspect:
     has_failed: bool = False
 
 
-class Suspects:
+class PoisonDetector:
     """The suspects of one bridge, over all its connections.
 
     timeouts: connections in a row that ended because a message was not acknowledged in time.
@@ -88,7 +88,7 @@ class Suspects:
     def __init__(self) -> None:
         self.timeouts = 0
         self._suspects: dict[int, _Suspect] = {}
-        self._culprits: dict[bytes, Fault] = {}
+        self._culprits: dict[bytes, SendFailure] = {}
         self._failures: Counter[bytes] = Counter()
         """By topic, since a message was last taken."""
         self._all_proofs = 0
@@ -96,7 +96,7 @@ class Suspects:
         """Those against the first suspect."""
         self._controls_left = 0
         self._passes_left = 0
-        self._fault = Fault.HUNG_UP
+        self._fault = SendFailure.HUNG_UP
         self._oldest_at_last_end = 0
 
     def __bool__(self) -> bool:
@@ -107,7 +107,7 @@ class Suspects:
         return message.packet_id in self._suspects or self._hangs_up_at(message.topic)
 
     def _hangs_up_at(self, topic: bytes) -> bool:
-        return self._culprits.get(topic, Fault.REFUSED) is not Fault.REFUSED
+        return self._culprits.get(topic, SendFailure.REFUSED) is not SendFailure.REFUSED
 
     @property
     def wants_control(self) -> bool:
@@ -125,7 +125,7 @@ class Suspects:
             return Attempt(control, 0, needs_ping=False, is_control=True)
         strikes = self._suspect(first.packet_id).strikes
         pause_s = min(2**strikes // 2, STRIKES - 1 if self._is_proven else PAUSE_S_MAX)
-        needs_ping = bool(strikes) and self._fault is not Fault.REFUSED
+        needs_ping = bool(strikes) and self._fault is not SendFailure.REFUSED
         return Attempt(first, pause_s, needs_ping or self._hangs_up_at(first.topic))
 
     def lacks_control(self, others: Sequence[Candidate]) -> bool:
@@ -136,11 +136,11 @@ class Suspects:
     @property
     def is_after_hang_up(self) -> bool:
         """Whether the last failure has ended a connection, and is not cleared up yet."""
-        return bool(self._failures) and self._fault is not Fault.REFUSED
+        return bool(self._failures) and self._fault is not SendFailure.REFUSED
 
     @property
     def _is_proven(self) -> bool:
-        return self._proofs >= (2 if self._fault is Fault.REFUSED else 1)
+        return self._proofs >= (2 if self._fault is SendFailure.REFUSED else 1)
 
     def _has_failed(self, message: Candidate) -> bool:
         suspect = self._suspects.get(message.packet_id)
@@ -186,7 +186,7 @@ class Suspects:
         """
         if self._proofs:
             self._controls_left = 0
-            self._remember_culprit(message.topic, Fault.REFUSED)
+            self._remember_culprit(message.topic, SendFailure.REFUSED)
         suspect = self._suspects.get(message.packet_id)
         return suspect is not None and self._all_proofs > suspect.proofs
 
@@ -196,13 +196,13 @@ class Suspects:
             return True
         if not self._suspects:
             self._proofs = 0
-        self._note_failure(message, Fault.REFUSED)
+        self._note_failure(message, SendFailure.REFUSED)
         return False
 
     def failed(
         self,
         attempt: Attempt,
-        fault: Fault,
+        fault: SendFailure,
         others: Sequence[Candidate],
         *,
         has_more: bool,
@@ -215,13 +215,13 @@ class Suspects:
         is_rejected: the refusal is one for good.
         """
         message = attempt.candidate
-        is_late = fault is Fault.HUNG_UP_LATE
+        is_late = fault is SendFailure.HUNG_UP_LATE
         if message.topic in self._culprits and not (is_late or attempt.is_control):
             return True
         if is_rejected:
             may_be_run = len(self._suspects) < TOPICS_MAX
         else:
-            may_be_run = fault is Fault.HUNG_UP and len(self._failures) < RUN_MAX
+            may_be_run = fault is SendFailure.HUNG_UP and len(self._failures) < RUN_MAX
         is_in_run = may_be_run and self._is_untried(message)
         suspect = self._note_failure(message, fault)
         self._passes_left = 0
@@ -235,17 +235,17 @@ class Suspects:
             has_waited = not has_control or suspect.strikes >= STRIKES_IN_DOUBT
             if self._is_proven or (self._proofs and has_waited):
                 self._remember_culprit(message.topic, fault)
-                if fault is Fault.HUNG_UP and any(map(self._has_failed, others)):
+                if fault is SendFailure.HUNG_UP and any(map(self._has_failed, others)):
                     self._passes_left = RUN_MAX
                 return True
             is_left_over = not others or self._all_proofs > suspect.proofs
-            if fault is not Fault.REFUSED and is_left_over and not has_control:
+            if fault is not SendFailure.REFUSED and is_left_over and not has_control:
                 return True
         if suspect.strikes >= STRIKES - 1 and not self._is_proven and (others or has_more):
             self._controls_left = min(2 ** (suspect.strikes - STRIKES + 1), CONTROLS_MAX)
         return False
 
-    def _note_failure(self, message: Candidate, fault: Fault) -> _Suspect:
+    def _note_failure(self, message: Candidate, fault: SendFailure) -> _Suspect:
         self._fault = fault
         if len(self._failures) >= TOPICS_MAX:
             self._failures.clear()
@@ -254,7 +254,7 @@ class Suspects:
         suspect.has_failed = True
         return suspect
 
-    def _remember_culprit(self, topic: bytes, fault: Fault) -> None:
+    def _remember_culprit(self, topic: bytes, fault: SendFailure) -> None:
         self._proofs = 0
         self._culprits[topic] = fault
         if len(self._culprits) > TOPICS_MAX:

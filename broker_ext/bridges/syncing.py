@@ -15,7 +15,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from broker_ext.bridges.notes import Todo
+from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.remote_values import Copies
 from broker_ext.config.bridges import TEXT_BYTES_MAX
 from storage.api import Entry
@@ -44,7 +44,7 @@ class Synchronizer:
         self._link = link
         self._connection = link.connection
         self._subscriptions = link.subscriptions
-        self._notes = link.parts.notes
+        self._stored_state = link.parts.stored_state
         self._local = link.parts.local_values
         self._values = link.parts.remote_values
         self._store = link.session.client.router.retained
@@ -59,30 +59,30 @@ class Synchronizer:
 
     def connected(self) -> None:
         """Prepare for the remote broker's backlog, before any packet is handled."""
-        notes, values, options = self._notes, self._values, self._link.options
+        stored_state, values, options = self._stored_state, self._values, self._link.options
         values.is_retain_cleared = options.version < 5 and not options.try_private
         # An interrupted reading is not repeated: some brokers hang up at a denied SUBSCRIBE.
-        if values.reading or Todo.DOWNLOAD in notes:
+        if values.reading or PendingTask.DOWNLOAD in stored_state:
             values.up_to_date.clear()
-        if Todo.END_DOWNLOAD not in notes:
+        if PendingTask.END_DOWNLOAD not in stored_state:
             values.copies = None
         elif values.copies is None:  # this broker has restarted, and copies may still be queued
             values.up_to_date.clear()
             values.copies = Copies(list(self._subscriptions.wanted), self._store.newest)
-        values.of_outage.update(filter(self._link.parts.topics.is_mirrored, notes.topics))
+        values.of_outage.update(filter(self._link.parts.topics.is_mirrored, stored_state.topics))
         if values.of_outage:
-            notes.add(Todo.RESOLVE)
+            stored_state.add(PendingTask.RESOLVE)
 
     def begin_download(self, filters: list[bytes]) -> None:
         """Subscribe, and ask for the retained messages."""
         self._has_begun_download = True
-        self._notes.add(Todo.END_DOWNLOAD)
+        self._stored_state.add(PendingTask.END_DOWNLOAD)
         self._values.copies = Copies(filters, self._store.newest)
         self._subscriptions.subscribe(filters, downloads=True)
 
     async def run(self) -> None:
         """Make all requests, in order. The end of the connection has to cancel this."""
-        link, notes, values = self._link, self._notes, self._values
+        link, stored_state, values = self._link, self._stored_state, self._values
         is_mirrored = link.parts.topics.is_mirrored
         changed, newest = set(values.of_outage), self._store.newest
 
@@ -91,17 +91,17 @@ class Synchronizer:
             is_sent = value.topic in changed or value.offset > newest
             return is_mirrored(value.topic) and not (is_downloaded or is_sent)
 
-        await self._resend(Todo.RESEND_ALL, lambda _: True)
-        await self._resend(Todo.RESEND_OUTBOUND, lambda value: not is_mirrored(value.topic))
+        await self._resend(PendingTask.RESEND_ALL, lambda _: True)
+        await self._resend(PendingTask.RESEND_OUTBOUND, lambda value: not is_mirrored(value.topic))
         await link.is_ready.wait()
         if self._connection.ended:
             return
         link.repair()
         await link.forget_removed()
-        if Todo.DRAIN in notes:
+        if PendingTask.DRAIN in stored_state:
             await self._until(lambda: link.has_sent_backlog)
             await self._catch_up()
-            notes.done(Todo.DRAIN)
+            stored_state.done(PendingTask.DRAIN)
         if not self._subscriptions.wanted:
             return
         await self._await_backlog()
@@ -109,7 +109,7 @@ class Synchronizer:
         if self._due and not self._has_begun_download:
             await self._download(self._due)
         self._end_download()
-        await self._resend(Todo.RESEND_MIRRORED, may_be_lost)
+        await self._resend(PendingTask.RESEND_MIRRORED, may_be_lost)
         changed.clear()
         await self._unsubscribe(self._subscriptions.covered)
         await self._keep_in_step()
@@ -148,22 +148,22 @@ class Synchronizer:
         """The remote filters that need a download."""
         return [name for name in self._subscriptions.wanted if name not in self._values.up_to_date]
 
-    async def _resend(self, todo: Todo, is_wanted: Callable[[Entry], bool]) -> None:
-        if todo in self._notes:
+    async def _resend(self, todo: PendingTask, is_wanted: Callable[[Entry], bool]) -> None:
+        if todo in self._stored_state:
             await self._local.offer(self._link.options.local_filters(), is_wanted)
-            self._notes.done(todo)
+            self._stored_state.done(todo)
 
     async def _download(self, filters: list[bytes]) -> None:
-        self._notes.add(Todo.END_DOWNLOAD)
-        await self._notes.saved()  # so that the copies are expected after a crash, too
+        self._stored_state.add(PendingTask.END_DOWNLOAD)
+        await self._stored_state.saved()  # so that the copies are expected after a crash, too
         self.begin_download(filters)
         await self._catch_up()
 
     def _end_download(self) -> None:
         self._values.end_reading()
-        self._notes.done(Todo.END_DOWNLOAD)
+        self._stored_state.done(PendingTask.END_DOWNLOAD)
         if not self._subscriptions.refused:
-            self._notes.done(Todo.DOWNLOAD)
+            self._stored_state.done(PendingTask.DOWNLOAD)
             self._values.up_to_date = set(self._subscriptions.wanted)
 
     async def _unsubscribe(self, covered: list[bytes]) -> None:
@@ -180,7 +180,7 @@ class Synchronizer:
         while True:
             self._end_backup_check()
             if not (values.conflicts or self._due):
-                self._notes.done(Todo.RESOLVE)
+                self._stored_state.done(PendingTask.RESOLVE)
             if subscriptions.refused and self._connection.now_s >= retry_at_s:
                 await self._download(list(subscriptions.refused))
                 self._end_download()
@@ -197,9 +197,13 @@ class Synchronizer:
 
     def _end_backup_check(self) -> None:
         """Allow the repairs of a backup's remaining changes, once its backlog has crossed."""
-        link, notes = self._link, self._notes
-        if Todo.CHECK_BACKUP in notes and link.has_sent_backlog and not link.sender.has_withheld:
-            notes.done(Todo.CHECK_BACKUP)
+        link, stored_state = self._link, self._stored_state
+        if (
+            PendingTask.CHECK_BACKUP in stored_state
+            and link.has_sent_backlog
+            and not link.sender.has_withheld
+        ):
+            stored_state.done(PendingTask.CHECK_BACKUP)
 
     async def _read_again(self, topics: list[bytes]) -> None:
         """Get the remote broker's final values, by a short subscription to each topic."""
@@ -230,7 +234,11 @@ class Synchronizer:
             is_quiet = await self._is_quiet()
             # A stalled connection ignores messages, and leaves everything to the next connection.
             await self._until(lambda: not receiver.is_stalled)
-            if copies and len(copies.seen) > seen and Todo.END_DOWNLOAD in self._notes:
+            if (
+                copies
+                and len(copies.seen) > seen
+                and PendingTask.END_DOWNLOAD in self._stored_state
+            ):
                 end_s = connection.now_s + STEP_S
             if is_quiet or connection.now_s >= end_s:
                 break
@@ -244,7 +252,7 @@ class Synchronizer:
         before_pause = receiver.messages
         await self._pause(QUIET_S_MIN)
         if connection.channel.uncommitted:  # the remote broker may wait for acknowledgements
-            await self._notes.saved()
+            await self._stored_state.saved()
         before_ping, answered = receiver.messages, asyncio.Event()
         connection.ping(answered.set)
         await answered.wait()

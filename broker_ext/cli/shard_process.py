@@ -23,7 +23,7 @@ from typing import Any, Final
 from broker_ext.cli import running
 from broker_ext.cli.configuration import CannotServe
 from broker_ext.plugin.process import Supervision, calm_collector, claim_process
-from broker_ext.shards.children import HUNG_S, LOOK_S, RESTART, Launch, Report
+from broker_ext.shards.children import HUNG_S, LOOK_S, RESTART, ChildStatus, LaunchOptions
 from broker_ext.shards.shared_ports import SharedPorts
 from broker_ext.shards.sockets import ShardSockets
 from broker_ext.system.signals import run_loop
@@ -55,14 +55,14 @@ class ShardSetup:
     logs_json: bool
 
 
-def launch(setup: ShardSetup, *, is_dispensable: bool) -> Launch:
+def launch(setup: ShardSetup, *, is_dispensable: bool) -> LaunchOptions:
     """Return how the process of a shard is started. It imports from where this process does.
 
-    is_dispensable: see ``Launch``.
+    is_dispensable: see ``LaunchOptions``.
     """
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     environment["PYTHONPATH"] = os.pathsep.join(path or os.curdir for path in sys.path)
-    return Launch(
+    return LaunchOptions(
         (sys.executable, "-P", "-m", __name__, f"shard-{setup.index}"),  # the name is for `ps`
         environment,
         "stdin",
@@ -75,12 +75,12 @@ def launch(setup: ShardSetup, *, is_dispensable: bool) -> Launch:
     )
 
 
-def _read(line: str) -> tuple[Report, str]:
+def _read(line: str) -> tuple[ChildStatus, str]:
     if line.startswith(FAILS):
-        return Report.FAILS, line.removeprefix(FAILS)
+        return ChildStatus.FAILS, line.removeprefix(FAILS)
     if line.startswith(IS_UNFIT):
-        return Report.IS_UNFIT, line.removeprefix(IS_UNFIT)
-    return Report.SERVES if line == SERVES else Report.NOTHING, ""
+        return ChildStatus.IS_UNFIT, line.removeprefix(IS_UNFIT)
+    return ChildStatus.SERVES if line == SERVES else ChildStatus.NOTHING, ""
 
 
 def main() -> None:
@@ -116,7 +116,7 @@ def _tell(channel: socket.socket, line: str) -> None:
         channel.send(f"{line}\n".encode(errors="replace"), socket.MSG_DONTWAIT)
 
 
-async def _beat(tell: Callable[[str], None]) -> None:
+async def _send_heartbeats(tell: Callable[[str], None]) -> None:
     while True:
         tell("")
         await asyncio.sleep(LOOK_S / 2)
@@ -126,7 +126,7 @@ async def _serve(config: dict[str, Any], tell: Callable[[str], None]) -> None:
     """Run the broker. A second SIGTERM changes nothing: systemd may signal all processes."""
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    alive = spawn(_beat(tell))
+    alive = spawn(_send_heartbeats(tell))
     broker = await running.start_unless(stop, config)
     if broker is not None:
         calm_collector()

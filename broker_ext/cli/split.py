@@ -40,7 +40,7 @@ def split(
     typer.echo(f"split {store.data} into {shards} shards in {target}")
     for index, shard in enumerate(made):
         typer.echo(f"  shard {index}: {shard.sessions} sessions")
-    for reason in dict.fromkeys(shard.mints for shard in made if shard.mints):
+    for reason in dict.fromkeys(shard.why_unchecked for shard in made if shard.why_unchecked):
         typer.echo(f"{reason}: {maintenance.NEW_GENERATION}")
     typer.echo(f"{store.data} is unchanged: serve only one of the two")
     flags = f"--data {shlex.quote(str(target))} --shards {shards}"

@@ -12,7 +12,7 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.config.cluster import ClusterSettings
 from broker_ext.metrics.nodes import NodeState
-from broker_ext.shards.spread import Spread
+from broker_ext.shards.spread import OwnerPlacement
 
 LOOK_S: Final = 2.0
 """Longer than a move takes, so two looks that agree are not in the middle of one."""
@@ -26,11 +26,11 @@ async def spread_owners(cluster: ClusterSettings, directories: Sequence[Path]) -
 
     directories: those of this host's shards.
     """
-    spread = Spread(cluster.name, cluster.spread_after)
+    placement = OwnerPlacement(cluster.name, cluster.spread_after)
     while True:
         await asyncio.sleep(LOOK_S)
         shards = await asyncio.gather(*(asyncio.to_thread(_nodes, one) for one in directories))
-        shard = spread.look(shards, asyncio.get_running_loop().time())
+        shard = placement.look(shards, asyncio.get_running_loop().time())
         if shard is None:
             continue
         log.info("this host asks for shard %d, to spread the owners", shard)

@@ -28,7 +28,7 @@ from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_ca
 from broker_ext.cli.shard_configuration import shard_config
 from broker_ext.cli.spreading import spread_owners
 from broker_ext.config.settings import read_settings
-from broker_ext.shards.children import Child, ChildFailed
+from broker_ext.shards.children import ChildFailed, ChildProcess
 from broker_ext.shards.directory import (
     NATS,
     ShardsManifest,
@@ -75,8 +75,8 @@ class Supervisor:
         self._log_level = log_level
         self._logs_json = logs_json
         self._server: LocalNats | None = None
-        self._nats: Child | None = None
-        self._shards: list[Child] = []
+        self._nats: ChildProcess | None = None
+        self._shards: list[ChildProcess] = []
         self._keeping: list[asyncio.Future[None]] = []
         try:
             self._settings = read_settings(config["plugins"][our_plugin(config["plugins"])])
@@ -127,30 +127,32 @@ class Supervisor:
         for index in range(self._count):
             if (directory := shard_directory(self._data, index)).is_dir():
                 theirs = DirectoryLock(directory)
-                _patiently(theirs.acquire, StoreLocked, DYING_S)
+                _retry(theirs.acquire, StoreLocked, DYING_S)
                 theirs.release()
-        held.enter_context(_patiently(lambda: reserve(self._addresses), OSError, CLOSING_S))
+        held.enter_context(_retry(lambda: reserve(self._addresses), OSError, CLOSING_S))
         return prepare_layout(self._data, self._count, is_replica=self._is_replica)
 
     def _prepare_nats(self, held: ExitStack) -> str:
         """Return the URL of the server. Raises StoreError, OSError."""
         from broker_ext.shards.local_nats import LocalNats  # noqa: PLC0415 - needs the extra
 
-        server = _patiently(lambda: LocalNats(self._data / NATS), StoreLocked, DYING_S)
+        server = _retry(lambda: LocalNats(self._data / NATS), StoreLocked, DYING_S)
         self._server = held.enter_context(closing(server))
-        self._nats = Child("nats-server", server.launch(self._program))
+        self._nats = ChildProcess("nats-server", server.launch(self._program))
         return server.url
 
     def _shard(
         self, index: int, manifest: ShardsManifest, servers: Sequence[str], ports: SharedPorts
-    ) -> Child:
+    ) -> ChildProcess:
         config = shard_config(self._config, index, servers)
         prepare = partial(prepare_shard, self._data, manifest, index, is_replica=self._is_replica)
         setup = shard_process.ShardSetup(
             index, config, prepare, ports, self._log_level, self._logs_json
         )
         is_dispensable = self._is_replica or has_log(self._data)
-        return Child(f"shard {index}", shard_process.launch(setup, is_dispensable=is_dispensable))
+        return ChildProcess(
+            f"shard {index}", shard_process.launch(setup, is_dispensable=is_dispensable)
+        )
 
     def _restarts(self) -> dict[str, int]:
         return {child.name: child.restarts for child in (*self._shards, self._nats) if child}
@@ -225,7 +227,7 @@ class Supervisor:
         return all(have_stopped)
 
 
-async def _until_served(children: Sequence[Child]) -> None:
+async def _until_served(children: Sequence[ChildProcess]) -> None:
     """Raises ChildFailed if no child can start."""
     for child in children:
         await child.has_tried.wait()
@@ -258,9 +260,9 @@ def _required_programs(*, needs_server: bool) -> str:
     return program
 
 
-def _patiently(attempt: Callable[[], T], failure: type[Exception], patience_s: float) -> T:
+def _retry(attempt: Callable[[], T], failure: type[Exception], timeout_s: float) -> T:
     """Repeat an attempt while it raises ``failure``, and let the last one raise."""
-    end_s = time.monotonic() + patience_s
+    end_s = time.monotonic() + timeout_s
     while True:
         try:
             return attempt()

@@ -22,7 +22,7 @@ from paho.mqtt.client import Client
 from broker_ext.client.clock import monotonic_s, sleep_s
 from broker_ext.client.command import CommandStatus
 from broker_ext.client.commander_thread import CommanderThread
-from broker_ext.client.commanding import Commanding
+from broker_ext.client.commanding import CommandProtocol
 from broker_ext.client.connection import log
 from broker_ext.client.errors import JournalError
 from broker_ext.client.journal import CommandJournal
@@ -75,7 +75,7 @@ class CommanderProcess:
                         "the parent process used the commander before the fork, so commands may "
                         "wait until the parent yields to gevent: use the commander only in workers"
                     )
-                commanding = Commanding(self._client, self.journal, self._replies)
+                commanding = CommandProtocol(self._client, self.journal, self._replies)
                 self._thread = CommanderThread(commanding, self.journal)
                 self._thread.start()
             return self._thread

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from broker_ext.client.commanding import Commanding
+from broker_ext.client.commanding import CommandProtocol
 from broker_ext.client.connection import RETRY_MAX_S, log
 from broker_ext.client.errors import JournalError, Refused
 from broker_ext.client.journal import CommandJournal
@@ -27,7 +27,8 @@ JOURNAL_POLL_S: Final = 0.05
 
 
 class CommanderThread:
-    """Runs a ``Commanding`` while it holds the connection lock, and wakes this process's callers.
+    """Runs a ``CommandProtocol`` while it holds the connection lock, and wakes this process's
+    callers.
 
     waiters: the callers that wait for commands.
     failure: why the thread has ended, None = it has not ended.
@@ -35,7 +36,7 @@ class CommanderThread:
         child would inherit for ever if the process forked at that moment.
     """
 
-    def __init__(self, commanding: Commanding, journal: CommandJournal) -> None:
+    def __init__(self, commanding: CommandProtocol, journal: CommandJournal) -> None:
         self.waiters = CommandWaiters()
         self.failure: BaseException | None = None
         self.dialling = threading.Lock()

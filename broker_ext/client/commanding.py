@@ -44,7 +44,7 @@ _DISCONNECTS: Final = "$events/disconnected/#"
 _LARGEST_PACKET: Final = 268_435_455
 
 
-class Commanding:
+class CommandProtocol:
     """Publishes the commands of a journal, and stores what the broker says of them.
 
     paho's callbacks only note what arrives. ``settle`` stores all that in one commit, and answers.

@@ -17,7 +17,7 @@ from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from broker_ext.client.connection import POLL_S
-from broker_ext.client.following import Following
+from broker_ext.client.following import FollowerProtocol
 from broker_ext.client.message import Message, Position
 from broker_ext.system.sockets import is_proactor, wait_in_thread
 from broker_ext.wire import valid_filter
@@ -49,7 +49,7 @@ class _BaseFollower:
         if client.protocol != MQTTProtocolVersion.MQTTv5:
             raise ValueError("a follower needs a client with protocol=MQTTv5")
         start = None if position is None else Position(position[0], int(position[1]))
-        self._following = Following(client, names, start, previous)
+        self._following = FollowerProtocol(client, names, start, previous)
         self._connection = self._following.connection
         self._stopped = threading.Event()
         client.connect_async(host, port, keepalive, clean_start=True)

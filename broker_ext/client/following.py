@@ -16,7 +16,7 @@ from broker_ext.client.message import Message, Position
 from broker_ext.client.properties import user_properties
 
 
-class Following:
+class FollowerProtocol:
     """Subscribes to the history on each connection, after the last message that was taken.
 
     client: the paho client, which knows the broker's address.

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from broker_ext.cluster.host import HostListeners, ServedClient
 from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.listeners.acceptor import has_capacity
-from broker_ext.listeners.passed import PassedClient
+from broker_ext.listeners.passed import HandedOverClient
 from broker_ext.sessions.peer import NODE_LOST
 from storage.system.tasks import Tasks
 
@@ -22,10 +22,10 @@ async def serve_tunnel(
     handshakes = Tasks()
 
     async def take(
-        origin: Origin | PassedClient, client: socket.socket, made: list[ServedClient]
+        origin: Origin | HandedOverClient, client: socket.socket, made: list[ServedClient]
     ) -> None:
         try:
-            if isinstance(origin, PassedClient):  # its socket pair tells it of a lost standby
+            if isinstance(origin, HandedOverClient):  # its socket pair tells it of a lost standby
                 await listeners.take_passed(client, origin, b"")
             else:
                 came_from = origin.host, origin.port
@@ -33,7 +33,7 @@ async def serve_tunnel(
         except (OSError, asyncio.CancelledError):  # refused, or client or standby have left
             client.close()
 
-    def accept(origin: Origin | PassedClient) -> tuple[socket.socket, Callable[[], None]]:
+    def accept(origin: Origin | HandedOverClient) -> tuple[socket.socket, Callable[[], None]]:
         ours, client = socket.socketpair()
         made: list[ServedClient] = []
         if has_capacity(client):

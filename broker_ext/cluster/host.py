@@ -7,8 +7,8 @@ import socket
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from broker_ext.listeners.passed import PassedClient, PassedHandler
-from broker_ext.sessions.peer import End
+from broker_ext.listeners.passed import HandedOverClient, PassedHandler
+from broker_ext.sessions.peer import CloseReason
 
 
 class HostLifecycle(Protocol):
@@ -32,7 +32,7 @@ class HostLifecycle(Protocol):
 class ServedClient(Protocol):
     """The connection of a forwarded client, or its relay to another shard."""
 
-    def finish(self, end: End) -> None:
+    def finish(self, close_reason: CloseReason) -> None:
         """Disconnect the client."""
         ...
 
@@ -55,7 +55,9 @@ class HostListeners(Protocol):
         """Serve a forwarded client as one of the listener with this name. Raises OSError."""
         ...
 
-    async def take_passed(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+    async def take_passed(
+        self, sock: socket.socket, client: HandedOverClient, first: bytes
+    ) -> None:
         """Serve a client that another shard has accepted. Raises OSError."""
         ...
 

@@ -133,7 +133,7 @@ class ClusterNode:
             self._log,
             clock,
             settings.name,
-            ousted=self._ousted,
+            leadership_lost=self._leadership_lost,
             moved=self._moved,
             took_over=self._took_over,
             fetch=partial(transfer.fetch, disk),
@@ -252,7 +252,7 @@ class ClusterNode:
                 has_warned = True
                 await asyncio.sleep(RETRY_S)
 
-    def _ousted(self, error: StoreError) -> None:
+    def _leadership_lost(self, error: StoreError) -> None:
         log.critical("node %s gives up the sessions: %s", self.name, error)
         self._lifecycle.restart(gracefully=False)
         if self._broker.is_loaded:  # a shutdown waits for the store; the clients should not

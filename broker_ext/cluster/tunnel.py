@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from broker_ext.listeners.passed import PassedClient, is_closed_whole
+from broker_ext.listeners.passed import HandedOverClient, is_closed_whole
 from storage.system.tasks import Tasks
 
 READ_BYTES: Final = 32 << 10
@@ -62,7 +62,7 @@ class Origin(NamedTuple):
     port: int
 
 
-Accept: TypeAlias = Callable[[Origin | PassedClient], tuple[socket.socket, Callable[[], None]]]
+Accept: TypeAlias = Callable[[Origin | HandedOverClient], tuple[socket.socket, Callable[[], None]]]
 """Returns the socket for a new client, and what to call if the tunnel ends before the client does.
 Raises OSError."""
 
@@ -203,7 +203,7 @@ class Tunnel:
         """Take over the socket of a client, at the standby's end."""
         self._open(_Frame.OPEN, msgspec.msgpack.encode(origin), client)
 
-    def forward_passed(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+    def forward_passed(self, sock: socket.socket, client: HandedOverClient, first: bytes) -> None:
         """Take over a socket from another shard, at the standby's end. Raises OSError.
 
         first: the bytes that were read from the socket.
@@ -265,11 +265,11 @@ class Tunnel:
         stream = self.streams.get(number)
         if stream is None:
             if kind in (_Frame.OPEN, _Frame.PASSED) and self._accept is not None:
-                origin: Origin | PassedClient
+                origin: Origin | HandedOverClient
                 if kind == _Frame.OPEN:
                     origin = msgspec.msgpack.decode(body, type=Origin)
                 else:
-                    origin = msgspec.msgpack.decode(body, type=PassedClient)
+                    origin = msgspec.msgpack.decode(body, type=HandedOverClient)
                 try:
                     self.streams[number] = _Stream(self, number, *self._accept(origin))
                 except OSError:

@@ -47,7 +47,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.problems import FirstMessage
 from broker_ext.sessions.connack import ConnackWatch
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.peer import End, EndKind
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     PACKET_ID,
@@ -132,7 +132,7 @@ class Connection(asyncio.Protocol):
     """The answer to its CONNECT, if the listener takes no more clients."""
 
     state: ConnectionState = ConnectionState.NEW
-    ended: End | None = None
+    ended: CloseReason | None = None
     """Why the connection has ended, from CLOSING on."""
     congested: bool = False
     connack_watch: ConnackWatch | None = None
@@ -538,7 +538,8 @@ class Connection(asyncio.Protocol):
                 self.version = 5 if has_code else self.version
                 connack = self._refusing_connack(reason, reason_string.text)
         self.finish(
-            End(EndKind.MALFORMED_PACKET, reason=reason, reason_string=reason_string), connack
+            CloseReason(CloseKind.MALFORMED_PACKET, reason=reason, reason_string=reason_string),
+            connack,
         )
 
     def give_way(self) -> None:
@@ -549,50 +550,50 @@ class Connection(asyncio.Protocol):
         else:
             self.finish(LOST)
 
-    def finish(self, end: End, last_packet: bytes | None = None) -> None:
+    def finish(self, close_reason: CloseReason, last_packet: bytes | None = None) -> None:
         """End the session for this reason, send what was written, and close the socket."""
         if self.ended is not None:
             return
         has_socket = self.state is not ConnectionState.DRAINING
         if self.inbound is not None:
-            end = self.inbound.close(end)
+            close_reason = self.inbound.close(close_reason)
         elif last_packet is None and (lost := self.decoder.buffered_qos0):  # it was not refused
             self.registry.metrics.drop(DropReason.SLOW_CLIENT, lost)
-        self.state, self.ended = ConnectionState.CLOSING, end
+        self.state, self.ended = ConnectionState.CLOSING, close_reason
         if self.session is not None:
-            self._leave(self.session, end)
-            if self.mqtt5 is not None and end.reason:
+            self._leave(self.session, close_reason)
+            if self.mqtt5 is not None and close_reason.reason:
                 last_packet = self.mqtt5.encode(
-                    Disconnect(end.reason, reason_properties(end.reason_string))
+                    Disconnect(close_reason.reason, reason_properties(close_reason.reason_string))
                 )
         if self.mqtt5 is not None:
             self.mqtt5.authentication.stop()
         if has_socket:
-            self._close_socket(end, last_packet)
+            self._close_socket(close_reason, last_packet)
         else:
             self._release()
 
-    def finished(self, end: End) -> asyncio.Future[None]:
+    def finished(self, close_reason: CloseReason) -> asyncio.Future[None]:
         """Call ``finish``. Returns a future that is done when the socket is gone."""
         gone = self._gone = self.connection_set.loop.create_future()
-        self.finish(end)
+        self.finish(close_reason)
         return gone
 
-    def _leave(self, session: Session, end: End) -> None:
+    def _leave(self, session: Session, close_reason: CloseReason) -> None:
         seconds = (self.registry.committer.clock.now_ms() - self.since_ms) / 1000
         about: dict[str, object] = {
-            "reason": end.kind.value,
+            "reason": close_reason.kind.value,
             "seconds": seconds,
             "published": self.published,
             "delivered": self.delivered,
         }
-        if end.reason_string.text:
-            about["why"] = end.reason_string.text.decode()
+        if close_reason.reason_string.text:
+            about["why"] = close_reason.reason_string.text.decode()
         self._note("disconnected", about)
         if self._first is not None:
             self._note_hang_up(session, self._first)
-        self.registry.leave(session, end)
-        self.hooks.disconnected(session, end)
+        self.registry.leave(session, close_reason)
+        self.hooks.disconnected(session, close_reason)
 
     def _note_hang_up(self, session: Session, first: FirstMessage) -> None:
         """Tell ``problems`` whether the connection ends at its first message."""
@@ -603,15 +604,15 @@ class Connection(asyncio.Protocol):
         else:
             problems.hung_up(session.client_id, first, self.registry.committer.clock.now_ms())
 
-    def _close_socket(self, end: End, last_packet: bytes | None) -> None:
+    def _close_socket(self, close_reason: CloseReason, last_packet: bytes | None) -> None:
         if last_packet is not None:
             self.channel.write(last_packet)
             self.channel.close(half=True)
-        elif end is KEEP_ALIVE:  # nobody is there to close the other side
+        elif close_reason is KEEP_ALIVE:  # nobody is there to close the other side
             self.channel.lost()
             self.transport.abort()
         else:
-            self.channel.close(half=self.session is not None and end not in BY_CLIENT)
+            self.channel.close(half=self.session is not None and close_reason not in BY_CLIENT)
         self.timer.limit(LINGER_S)
 
     def eof_received(self) -> bool:

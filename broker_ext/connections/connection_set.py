@@ -15,7 +15,7 @@ from broker_ext.config.rate_limit import UNLIMITED, PublishRate
 from broker_ext.connections.admission import ConnectQueue
 from broker_ext.connections.reading import LONG_READ_BYTES
 from broker_ext.connections.spool import Spool
-from broker_ext.connections.timers import Wheel
+from broker_ext.connections.timers import TimerWheel
 from broker_ext.connections.unauthenticated import UnauthenticatedConnections
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.publishers import Publishers
@@ -97,7 +97,7 @@ class ConnectionSet:
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)
         self.counted = Publishers(clock.now_ms())
         self.names = TopicNames()
-        self.timers = Wheel(clock)
+        self.timers = TimerWheel(clock)
         self.traffic: Traffic | None = None
         self.is_for_plugin: Callable[[bytes], bool] = lambda _: False
         self.is_bridged: Callable[[bytes], bool] = lambda _: False

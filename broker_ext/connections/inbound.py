@@ -32,10 +32,10 @@ from broker_ext.connections.ends import (
 from broker_ext.connections.inbox import Inbox
 from broker_ext.connections.mqtt5 import refuses_properties
 from broker_ext.connections.subscribe import completed, subscribe, subscribe_now, unsubscribe
-from broker_ext.connections.undecided import Undecided
+from broker_ext.connections.undecided import UndecidedPublishes
 from broker_ext.connections.upload import Upload
 from broker_ext.metrics.counters import DropReason
-from broker_ext.sessions.peer import DISCONNECTED, End
+from broker_ext.sessions.peer import DISCONNECTED, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     PINGRESP,
@@ -106,7 +106,7 @@ class Inbound:
         self._uncounted = self._uncounted_bytes = 0
         self._denied: tuple[bytes, ...] = ()
         self._reauthenticating: asyncio.Task[None] | None = None
-        self._undecided: Undecided | None = None
+        self._undecided: UndecidedPublishes | None = None
 
     def handle(self, packets: list[Packet]) -> None:
         """Handle packets, then the malformed one behind them, if there is one."""
@@ -133,7 +133,7 @@ class Inbound:
 
     def _handle_now(self, packets: list[Packet]) -> None:
         connection, subscriber = self._connection, self._session.subscriber
-        fates = subscriber.client.fates
+        outcomes = subscriber.client.outcomes
         waiting_bytes = None  # of the store, before the first PUBLISH
         may_have_quota = False
         rest = iter(packets)
@@ -146,7 +146,7 @@ class Inbound:
                 )
             else:
                 may_have_quota = True
-                if type(packet) is Puback and not packet.reason and fates.receipts is None:
+                if type(packet) is Puback and not packet.reason and outcomes.receipts is None:
                     subscriber.window.puback(packet.packet_id)
                 elif not self._control(packet):
                     self._queue([packet, *rest])
@@ -157,7 +157,7 @@ class Inbound:
         if waiting_bytes is not None and self._committer.must_wait():
             self.backpressure.pause_for_store(self._committer.waiting_bytes - waiting_bytes)
 
-    def close(self, end: End) -> End:
+    def close(self, close_reason: CloseReason) -> CloseReason:
         """Give up the packets that still wait, and return how the session ends.
 
         If the client has sent DISCONNECT, its will is not published, whatever came between
@@ -167,7 +167,7 @@ class Inbound:
         self.backpressure.release()
         inbox = self.inbox
         if inbox is None:
-            return end
+            return close_reason
         self._connection.lift_throttle()  # so that the task of the inbox ends
         if inbox.turn is not None:
             inbox.turn.set()
@@ -178,8 +178,8 @@ class Inbound:
         if lost:
             self._metrics.drop(DropReason.SLOW_CLIENT, lost)
         if inbox.disconnect is not None and not inbox.disconnect.reason:
-            return end._replace(publish_will=False)
-        return end
+            return close_reason._replace(publish_will=False)
+        return close_reason
 
     # ----------------------------------------------------------------------------------- PUBLISH
 
@@ -249,7 +249,7 @@ class Inbound:
                 return
         is_allowed = await hooks.may_publish(packet.topic)
         if is_allowed is None and connection.ended is None:
-            self._undecided = self._undecided or Undecided(connection)
+            self._undecided = self._undecided or UndecidedPublishes(connection)
             is_allowed = await self._undecided.ask_again(packet)
         elif self._undecided is not None:
             self._undecided.decided(packet.topic)
@@ -334,9 +334,9 @@ class Inbound:
 
     def _handle_out_of_turn(self, packet: Packet) -> None:
         subscriber = self._session.subscriber
-        client_id, fates = subscriber.client_id, subscriber.client.fates
+        client_id, outcomes = subscriber.client_id, subscriber.client.outcomes
         match packet:
-            case Puback() | Pubrec() if not fates.acknowledged(
+            case Puback() | Pubrec() if not outcomes.acknowledged(
                 client_id, subscriber.window, packet
             ):
                 pass  # the message is sent again first

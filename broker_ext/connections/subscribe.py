@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED, gives_retained
-from broker_ext.sessions.feed import BadAskError, ask_of
-from broker_ext.sessions.peer import End, EndKind, Grant, refused
+from broker_ext.sessions.feed import StartPositionError, ask_of
+from broker_ext.sessions.peer import CloseKind, CloseReason, Grant, refused
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import (
@@ -36,7 +36,7 @@ PATTERNS_MAX: Final = 128
 """Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for
 every topic that is new to the router (``topics.Filters``)."""
 
-NOT_SAVED: Final = End(EndKind.UNSUBSCRIBE_NOT_SAVED)
+NOT_SAVED: Final = CloseReason(CloseKind.UNSUBSCRIBE_NOT_SAVED)
 
 
 def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -> bool:
@@ -86,7 +86,7 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
     reason_string = NO_REASON_STRING
     try:
         ask = ask_of(packet.properties)
-    except BadAskError as error:
+    except StartPositionError as error:
         codes = refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
         reason_string = error.reason_string
     else:

@@ -32,7 +32,7 @@ class Timer:
 
     __slots__ = ("_slot", "check", "deadline_s", "heard", "wheel")
 
-    def __init__(self, wheel: Wheel, check: Callable[[float], float]) -> None:
+    def __init__(self, wheel: TimerWheel, check: Callable[[float], float]) -> None:
         self.wheel = wheel
         self.check: Callable[[float], float] | None = check
         self.heard = wheel.tick
@@ -70,7 +70,7 @@ class Timer:
         self._move(None)
 
 
-class Wheel:
+class TimerWheel:
     """The timers of one broker.
 
     next_turn: the timers whose times have changed. A short connection is never anywhere else.

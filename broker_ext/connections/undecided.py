@@ -24,7 +24,7 @@ TOPICS_MAX: Final = 16
 """Undecided topics whose time one connection remembers."""
 
 
-class Undecided:
+class UndecidedPublishes:
     """The undecided topics of one publisher."""
 
     __slots__ = ("_connection", "_ended", "_topics")

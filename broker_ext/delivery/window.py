@@ -65,7 +65,7 @@ _RECEIVED: Final = InFlightMessage(None, 0, None, 2, RECEIVED, sent=True)
 """They stand for all deliveries of transient sessions that were sent and are in this state."""
 
 
-class Gate(InFlightMessage):
+class RetainedPlaceholder(InFlightMessage):
     """The place of retained messages in the send queue of a transient session. It is never due, so
     all that is behind it waits.
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, Protocol
 
 from broker_ext.config.settings import Settings
-from broker_ext.events.fates import Fates
+from broker_ext.events.fates import DeliveryOutcomes
 from broker_ext.events.presence import CRASH, Presence
 from broker_ext.events.publisher import EventPublisher
 from broker_ext.events.receipts import Receipts
@@ -35,7 +35,7 @@ class SharedSubscriptions(Protocol):
         ...
 
 
-class Announcer:
+class EventService:
     """The events and receipts of one broker.
 
     states: the keys of those that the store had when it was opened.
@@ -58,8 +58,8 @@ class Announcer:
         has_shards = settings.shards is not None
         receipts = Receipts(self.publisher, settings.receipts, groups.takes, has_shards=has_shards)
         self.presence = self._presence if settings.events else None
-        self.fates = Fates(router.metrics, receipts if settings.receipts else None)
-        self.reports = Reports(receipts, self.fates, has_events=settings.events)
+        self.outcomes = DeliveryOutcomes(router.metrics, receipts if settings.receipts else None)
+        self.reports = Reports(receipts, self.outcomes, has_events=settings.events)
         if settings.receipts:
             router.has_receipts, router.on_routed = receipts.wants, receipts.routed
         if settings.events or settings.receipts:

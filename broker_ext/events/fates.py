@@ -30,7 +30,7 @@ DROPS_MAX: Final = 10_000
 """The newest drops that ``trace`` knows with their subscribers."""
 
 
-class Fates:
+class DeliveryOutcomes:
     """The ends of all deliveries of a broker.
 
     A ``name`` is the client id of a subscriber, or the shared subscription of a group.

@@ -17,7 +17,7 @@ ITEM_BYTES: Final = 200
 """What a report takes in memory beside its packed value."""
 
 
-class KeptReports:
+class ReportCache:
     """Copies of stored reports. The store itself never changes a report."""
 
     def __init__(self, store: StateReads) -> None:

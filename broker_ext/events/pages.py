@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker_ext.events.fates import Fates
-from broker_ext.events.kept import KeptReports
+from broker_ext.events.fates import DeliveryOutcomes
+from broker_ext.events.kept import ReportCache
 from broker_ext.events.receipts import Receipts
 from broker_ext.history.reader import Reader
 from broker_ext.history.stale import StaleMessages
@@ -33,8 +33,8 @@ from storage.api.reports import (
     DROPPED_INCARNATION,
     REPORTS,
     UNSUBSCRIBED,
-    Debt,
     MessagesDeleted,
+    PendingMessages,
     Scope,
     backlog_name,
 )
@@ -62,7 +62,7 @@ def by_filter(subscriptions: Iterable[Subscription]) -> Filters[Subscription]:
 def _is_lost(entry: Entry, name: bytes, subscriptions: Filters[Subscription]) -> bool:
     """Return whether a subscriber was owed a queued message, and will not receive it any more.
 
-    name, subscriptions: as in a ``Debt``.
+    name, subscriptions: as in a ``PendingMessages``.
     """
     offset, is_own = entry.offset, entry.origin == name
     matching = addressed(subscriptions.match(entry.topic), offset, is_own=is_own)
@@ -71,69 +71,73 @@ def _is_lost(entry: Entry, name: bytes, subscriptions: Filters[Subscription]) ->
     return is_owed(matching, offset, is_own=is_own) and any(one.qos_at(offset) for one in matching)
 
 
-def _from(offset: int, debt: Debt) -> Debt:
-    """Return a debt without the messages before an offset."""
+def _from(offset: int, pending: PendingMessages) -> PendingMessages:
+    """Return the pending messages without those before an offset."""
     subscriptions = [
-        one._replace(from_offset=max(one.from_offset, offset - 1)) for one in debt.subscriptions
+        one._replace(from_offset=max(one.from_offset, offset - 1)) for one in pending.subscriptions
     ]
-    in_flight = [one for one in debt.in_flight if one >= offset]
-    return debt._replace(subscriptions=subscriptions, in_flight=in_flight)
+    in_flight = [one for one in pending.in_flight if one >= offset]
+    return pending._replace(subscriptions=subscriptions, in_flight=in_flight)
 
 
-class Pages:
+class ReceiptPages:
     """Fills the page. Its methods return whether the report is finished, and raise StoreError.
 
-    has_room: whether the readers of receipts can take another one.
+    has_quota: whether the readers of receipts can take another one.
     size: how many messages were looked at since the last commit.
     """
 
     def __init__(
-        self, receipts: Receipts, fates: Fates, kept: KeptReports, has_room: Callable[[], bool]
+        self,
+        receipts: Receipts,
+        outcomes: DeliveryOutcomes,
+        kept: ReportCache,
+        has_quota: Callable[[], bool],
     ) -> None:
         self._kept = kept
-        self._fates = fates
+        self._outcomes = outcomes
         self._receipts = receipts
         self._committer = receipts.publisher.committer
-        self._has_room = has_room
+        self._has_quota = has_quota
         self.size = 0
 
     @property
     def is_full(self) -> bool:
         """Whether the next receipt has to wait."""
         is_large = self._receipts.publisher.uncommitted_bytes > self._committer.bytes_max
-        return self.size >= PAGE or is_large or not self._has_room()
+        return self.size >= PAGE or is_large or not self._has_quota()
 
     def _dropped(self, name: bytes, entry: Entry, reason: str, *, in_flight: bool) -> None:
         if (command := self._receipts.command_of(entry)) is not None:
             self._receipts.dropped(name, command, reason, in_flight=in_flight)
             if reason == UNSUBSCRIBED:  # the other backlogs are recorded losses
-                self._fates.remember(name, entry.offset, reason)
+                self._outcomes.remember(name, entry.offset, reason)
 
     def of_messages(self, key: bytes, report: MessagesDeleted) -> bool:
         """Publish receipts of messages that have ended for several subscribers."""
-        for done, debt in enumerate(report.debts):
-            subscriptions, unacknowledged = by_filter(debt.subscriptions), set(debt.in_flight)
+        for done, pending in enumerate(report.subscribers):
+            subscriptions, unacknowledged = by_filter(pending.subscriptions), set(pending.in_flight)
             for entry, reason in report.messages:
                 in_flight = entry.offset in unacknowledged
                 scope = Scope.IN_FLIGHT if in_flight else Scope.QUEUED
                 if scope not in report.scope:
                     continue
-                if not (in_flight or _is_lost(entry, debt.name, subscriptions)):
+                if not (in_flight or _is_lost(entry, pending.name, subscriptions)):
                     continue
                 if self.is_full and entry.offset:  # copies have no offset to go on from
-                    debts = [_from(entry.offset, debt), *report.debts[done + 1 :]]
-                    rest = replace(report, debts=debts)
+                    subscribers = [_from(entry.offset, pending), *report.subscribers[done + 1 :]]
+                    rest = replace(report, subscribers=subscribers)
                     self._committer.submit(REPORTS.put(rest, key))
                     self._kept.keep(key, rest)
                     return False
                 # only a limit ends a delivery in flight, stale or not
                 why = "retention" if in_flight and reason in _COUNTED else reason
-                was_fresh = why == "expired" and entry.expires_ms > debt.dropped_ms
-                if debt.dropped_for and (was_fresh or why == "retention"):
-                    why = debt.dropped_for
+                was_fresh = why == "expired" and entry.expires_ms > pending.dropped_ms
+                if pending.dropped_for and (was_fresh or why == "retention"):
+                    why = pending.dropped_for
                 if why in _COUNTED:
-                    self._fates.passed_over(debt.name, entry.offset, _COUNTED[why])
-                self._dropped(debt.name, entry, why, in_flight=in_flight)
+                    self._outcomes.passed_over(pending.name, entry.offset, _COUNTED[why])
+                self._dropped(pending.name, entry, why, in_flight=in_flight)
                 self.size += 1
         self._committer.submit(DropState(key))
         self.size += 1

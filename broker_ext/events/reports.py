@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
-from broker_ext.events.fates import Fates
-from broker_ext.events.kept import KeptReports
-from broker_ext.events.pages import PAGE, Pages, by_filter, ignore
+from broker_ext.events.fates import DeliveryOutcomes
+from broker_ext.events.kept import ReportCache
+from broker_ext.events.pages import PAGE, ReceiptPages, by_filter, ignore
 from broker_ext.events.publisher import DISK_FULL, PREFIX
 from broker_ext.events.receipts import Receipts
 from broker_ext.history.followers import records_of
@@ -62,7 +62,7 @@ log = logging.getLogger("amqtt_durable.receipts")
 
 AGAIN_S: Final = 0.5
 """Time until the next attempt after the store could not be read or written."""
-ROOM_AGAIN_S: Final = 0.05
+QUOTA_RETRY_S: Final = 0.05
 STALL_S: Final = 1.0
 """Readers without room are asked again soon at first, and after STALL_S every STALL_S."""
 DUE_MAX: Final = 100_000
@@ -78,34 +78,34 @@ _Due: TypeAlias = bytes | int
 """The key of a report of deleted messages, or the consumer id of a dropped backlog."""
 
 
-class Room(NamedTuple):
+class Quota(NamedTuple):
     """What the readers of receipts can take."""
 
     messages: int
     bytes: int
 
 
-async def _ample_room() -> Room | None:
-    return Room(1 << 62, 1 << 62)
+async def _unlimited_quota() -> Quota | None:
+    return Quota(1 << 62, 1 << 62)
 
 
 class Reports:
     """The reports of one broker. Call ``load`` and ``start`` before clients connect.
 
     has_events: deleted sessions are published.
-    room: asks what may be published now, None = nothing.
+    quota: asks what may be published now, None = nothing.
     """
 
-    def __init__(self, receipts: Receipts, fates: Fates, *, has_events: bool) -> None:
-        self.room: Callable[[], Awaitable[Room | None]] = _ample_room
-        self._room_until = Room(0, 0)
+    def __init__(self, receipts: Receipts, outcomes: DeliveryOutcomes, *, has_events: bool) -> None:
+        self.quota: Callable[[], Awaitable[Quota | None]] = _unlimited_quota
+        self._quota_until = Quota(0, 0)
         """In terms of the publisher's counts."""
-        self.fates = fates
+        self.outcomes = outcomes
         self._receipts = receipts
         self._publisher = receipts.publisher
         self._committer = receipts.publisher.committer
-        self._kept = KeptReports(self._committer.store)
-        self._pages = Pages(receipts, fates, self._kept, self._has_room)
+        self._kept = ReportCache(self._committer.store)
+        self._pages = ReceiptPages(receipts, outcomes, self._kept, self._has_quota)
         self._has_events = has_events
         self._due: deque[_Due] = deque()
         self._offsets: dict[bytes, range] = {}
@@ -226,7 +226,8 @@ class Reports:
         return any(isinstance(due, int) for due in self._due)
 
     def may_be_unreported(self, offset: int) -> bool:
-        """Whether an unpublished report may have a message, so that ``fates`` lacks its drops."""
+        """Whether an unpublished report may have a message, so that ``outcomes`` lacks its
+        drops."""
         return any(offset in offsets for offsets in (self._given_up, *self._offsets.values()))
 
     def has_reader_beside(self, client_id: bytes) -> bool:
@@ -333,8 +334,8 @@ class Reports:
         is_done = not self._due or pages.is_full or self._committer.is_crowded
         if self._must_commit or (pages.size and is_done):
             await self._commit()
-        elif not self._has_room():
-            await self._wait_for_room()
+        elif not self._has_quota():
+            await self._wait_for_quota()
         else:
             self._idle.clear()
             async with self._changing:
@@ -369,16 +370,16 @@ class Reports:
             raise
         self._pages.size = 0
 
-    def _has_room(self) -> bool:
-        publisher, until = self._publisher, self._room_until
+    def _has_quota(self) -> bool:
+        publisher, until = self._publisher, self._quota_until
         return publisher.events < until.messages and publisher.bytes < until.bytes
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_quota(self) -> None:
         committer, publisher, waited_s = self._committer, self._publisher, 0.0
         while self._due:
             events, size = publisher.events, publisher.bytes
-            if (room := await self.room()) is not None:
-                self._room_until = Room(events + room.messages, size + room.bytes)
+            if (quota := await self.quota()) is not None:
+                self._quota_until = Quota(events + quota.messages, size + quota.bytes)
                 return
             if len(self._due) > DUE_MAX:
                 await self._give_up("readers-behind", lambda _: True)
@@ -386,7 +387,7 @@ class Reports:
                 if self.has_backlogs and (committer.is_nearly_full or committer.full):
                     await self.give_up_backlogs(DISK_FULL)
                 self._idle.set()
-            pause_s = ROOM_AGAIN_S if waited_s < STALL_S else STALL_S
+            pause_s = QUOTA_RETRY_S if waited_s < STALL_S else STALL_S
             await asyncio.sleep(pause_s)
             waited_s += pause_s
 

@@ -69,7 +69,7 @@ async def acquire(
     return outcome
 
 
-class Recorded(HistoryConsumer, Protocol):
+class RecordOwner(HistoryConsumer, Protocol):
     """The consumer that a record belongs to."""
 
     def found(self, inflights: list[InFlightMessage]) -> None:
@@ -124,7 +124,7 @@ class Record(Ledger):
 
     def __init__(self, committer: Committer, metrics: Metrics, incarnation: bytes) -> None:
         super().__init__()
-        self._owner: Recorded | None = None
+        self._owner: RecordOwner | None = None
         self._is_checkpoint = False
         self.committer = committer
         self.metrics = metrics
@@ -144,7 +144,7 @@ class Record(Ledger):
 
     def own(
         self,
-        owner: Recorded,
+        owner: RecordOwner,
         consumer: Consumer,
         cursor: Cursor | None = None,
         retained: RetainedBacklog | None = None,
@@ -321,7 +321,7 @@ class Record(Ledger):
         finally:
             self._reading = None
 
-    async def _read_some(self, owner: Recorded) -> bool:
+    async def _read_some(self, owner: RecordOwner) -> bool:
         """Read the messages of some deliveries, and return whether to continue."""
         inflights = list(islice(self._unread, FETCH_MAX))
         left = [f for f in inflights if f.entry is None and not f.state & PAST]

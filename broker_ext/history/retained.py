@@ -5,7 +5,8 @@ before the next one. So a retained message never follows a newer one of its topi
 that is published while the SUBSCRIBE is saved comes once, from the history. The store knows how far
 they are claimed, so each comes once, however often the connection breaks.
 
-A transient session reads no history. Its later messages wait in its send queue, behind a ``Gate``.
+A transient session reads no history. Its later messages wait in its send queue, behind a
+``RetainedPlaceholder``.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from operator import attrgetter
 from typing import Protocol
 from weakref import ref
 
-from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, Gate, Window
+from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, RetainedPlaceholder, Window
 from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue, RetainedStore
 from broker_ext.routing.topics import LOOKS_MAX
@@ -70,7 +71,7 @@ class RetainedBacklog:
         self._window = session.window
         self._queues: OrderedDict[bytes, RetainedQueue] = OrderedDict()
         self.changed: dict[bytes, RetainedQueue] = {}
-        self.gates: dict[bytes, Gate] | None = None
+        self.gates: dict[bytes, RetainedPlaceholder] | None = None
         self.includes_own = False
         self._is_searching = self._is_woken = False
         self._looks = 0
@@ -133,7 +134,7 @@ class RetainedBacklog:
     def forget(self, filters: Sequence[bytes]) -> None:
         """Send nothing more for these filters [MQTT-3.10.4-2]."""
         for topic_filter in filters:
-            self._pass_gate_on(topic_filter)
+            self._pass_placeholder_on(topic_filter)
             self._queues.pop(topic_filter, None)
             self.changed.pop(topic_filter, None)
 
@@ -144,18 +145,18 @@ class RetainedBacklog:
         last = next(reversed(self._queues))
         self.gates = self.gates or {}
         if last not in self.gates:
-            gate = self.gates[last] = Gate(partial(_wake, ref(self)))
-            self._window.ready.append(gate)
+            placeholder = self.gates[last] = RetainedPlaceholder(partial(_wake, ref(self)))
+            self._window.ready.append(placeholder)
 
-    def _pass_gate_on(self, topic_filter: bytes) -> None:
+    def _pass_placeholder_on(self, topic_filter: bytes) -> None:
         """Leave the gate of a queue that ends to the queue before it, or else remove the gate."""
-        if not self.gates or (gate := self.gates.pop(topic_filter, None)) is None:
+        if not self.gates or (placeholder := self.gates.pop(topic_filter, None)) is None:
             return
         earlier = list(takewhile(lambda name: name != topic_filter, self._queues))
         if earlier and earlier[-1] not in self.gates:
-            self.gates[earlier[-1]] = gate
+            self.gates[earlier[-1]] = placeholder
             return
-        self._window.ready.remove(gate)
+        self._window.ready.remove(placeholder)
         if (session := self._ref()) is not None:
             asyncio.get_running_loop().call_soon(session.send_more)
 
@@ -163,15 +164,15 @@ class RetainedBacklog:
         """Claim in the next turn of the loop, because sending has stopped at a gate."""
         if not self._is_woken:
             self._is_woken = True
-            asyncio.get_running_loop().call_soon(self._claim_at_gate)
+            asyncio.get_running_loop().call_soon(self._claim_at_placeholder)
 
-    def _claim_at_gate(self) -> None:
+    def _claim_at_placeholder(self) -> None:
         """Claim a window of messages ahead of the first gate. Those behind it use no quota."""
         self._is_woken = False
         session, window, ready = self._ref(), self._window, self._window.ready
         if session is None or not session.takes_retained or self._is_searching:
             return
-        if not (ready and isinstance(ready[0], Gate)):
+        if not (ready and isinstance(ready[0], RetainedPlaceholder)):
             return
         # one at least, or a busy group could keep the window full for ever
         used_max = min(len(window.inflights) + max(window.size - window.sent, 1), PACKET_IDS)
@@ -181,8 +182,12 @@ class RetainedBacklog:
             session, lambda: len(window.inflights) < used_max and window.unsent_bytes < bytes_max
         )
         ready.rotate(len(ready) - waiting)
-        if is_done and self.gates and (gate := self.gates.pop(queue.filter, None)) is not None:
-            ready.remove(gate)
+        if (
+            is_done
+            and self.gates
+            and (placeholder := self.gates.pop(queue.filter, None)) is not None
+        ):
+            ready.remove(placeholder)
         if self.changed:
             session.join(lazy=False)
 

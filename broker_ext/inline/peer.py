@@ -21,7 +21,7 @@ from broker_ext.inline.message import InlineMessage
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.local_peer import LocalPeer
-from broker_ext.sessions.peer import STORE, End
+from broker_ext.sessions.peer import STORE, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Puback, Reason, ReasonString
 from storage.api import NO_NOTICE, Entry, Notice, Pending
@@ -55,7 +55,7 @@ class InlinePeer(LocalPeer):
 
     def __init__(self, registry: Registry, changed: asyncio.Event) -> None:
         self.session: Session | None = None
-        self.ended: End | None = None
+        self.ended: CloseReason | None = None
         self.since_ms = 0
         self.is_open = False
         self.session_present = False
@@ -178,9 +178,9 @@ class InlinePeer(LocalPeer):
             with suppress(RuntimeError):  # the loop is closed, so the session has ended
                 self._loop.call_soon_threadsafe(self._puback, session, packet_id)
         elif self.ended is None:
-            window, fates = session.subscriber.window, session.client.fates
-            if fates.receipts is not None:
-                fates.acknowledged(session.client_id, window, Puback(packet_id))
+            window, outcomes = session.subscriber.window, session.client.outcomes
+            if outcomes.receipts is not None:
+                outcomes.acknowledged(session.client_id, window, Puback(packet_id))
             window.puback(packet_id)
             self._ack_deadline = None
             self._changed.set()
@@ -231,12 +231,12 @@ class InlinePeer(LocalPeer):
     def acknowledge(self, data: bytes, *, stored: bool) -> None:
         """Do nothing: the program does not publish through its session."""
 
-    def finish(self, end: End) -> None:
+    def finish(self, close_reason: CloseReason) -> None:
         """Save and end the session."""
         if self.ended is not None:
             return
-        self.ended, self.is_open = end, False
+        self.ended, self.is_open = close_reason, False
         if self.session is not None:
-            self._registry.leave(self.session, end)
+            self._registry.leave(self.session, close_reason)
         self._finished.set()
         self._changed.set()

@@ -19,7 +19,7 @@ from broker_ext.inline.peer import InlinePeer
 from broker_ext.routing.private import PRIVATE
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.on_behalf import could_subscribe
-from broker_ext.sessions.peer import DISCONNECTED, STORE, End
+from broker_ext.sessions.peer import DISCONNECTED, STORE, CloseReason
 from broker_ext.wire.home import INLINE
 from storage.api.errors import StoreUnavailable
 from storage.system.tasks import Tasks
@@ -173,9 +173,9 @@ class InlineSubscription:
             if peer.ended is STORE and not self._is_closed:
                 await asyncio.sleep(RETRY_S)
 
-    def _close(self, end: End) -> None:
+    def _close(self, close_reason: CloseReason) -> None:
         if not self._is_closed:
             self._is_closed = True
             del self._sessions.open[self.name]
-            self._peer.finish(end)
+            self._peer.finish(close_reason)
             self._changed.set()

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 
-class PassedTls(msgspec.Struct, array_like=True, frozen=True):
+class HandedOverTls(msgspec.Struct, array_like=True, frozen=True):
     """Stands in for the ``ssl.SSLObject`` of a client whose TLS ends in another process.
 
     der: the client's verified certificate. None = it has shown none.
@@ -31,7 +31,7 @@ class PassedTls(msgspec.Struct, array_like=True, frozen=True):
     protocol: str | None
 
     @classmethod
-    def of(cls, peer: ssl.SSLObject) -> PassedTls:
+    def of(cls, peer: ssl.SSLObject) -> HandedOverTls:
         """Describe a connection whose handshake is done."""
         try:
             fields = msgspec.msgpack.encode(peer.getpeercert())
@@ -56,7 +56,7 @@ def _with_tuples(value: object) -> object:
     return tuple(map(_with_tuples, value)) if isinstance(value, list) else value
 
 
-class PassedClient(msgspec.Struct, array_like=True, frozen=True):
+class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
     """What the accepting shard has found out about a client.
 
     listener: the name of the listener that the client connected to.
@@ -73,11 +73,13 @@ class PassedClient(msgspec.Struct, array_like=True, frozen=True):
     port: int
     version: int
     identity: str | None = None
-    tls: PassedTls | None = None
+    tls: HandedOverTls | None = None
     reached_s: float = 0.0
 
 
-PassedHandler: TypeAlias = Callable[[socket.socket, PassedClient, bytes], Coroutine[Any, Any, None]]
+PassedHandler: TypeAlias = Callable[
+    [socket.socket, HandedOverClient, bytes], Coroutine[Any, Any, None]
+]
 """Takes over a socket that carries plain MQTT, with the bytes that were already read from it. If
 the handler raises OSError, the socket is closed."""
 

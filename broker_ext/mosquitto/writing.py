@@ -11,7 +11,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Final
 
-from broker_ext.bridges.notes import first_notes
+from broker_ext.bridges.notes import initial_state
 from broker_ext.mosquitto.plan import Plan, PlannedSession
 from storage import open_store
 from storage.api import (
@@ -115,7 +115,7 @@ class _Writer:
             retained = enumerate(plan.retained(), start=1)
             await self._apply(Retain(entry._replace(offset=number)) for number, entry in retained)
             for bridge in plan.bridges.values():  # else a download would undo a queued deletion
-                await self._apply(first_notes(bridge.name, plan.changed_topics(bridge)))
+                await self._apply(initial_state(bridge.name, plan.changed_topics(bridge)))
             step("verifying")
             if faults := await store.check():
                 raise ValueError(f"the database contradicts itself: {faults[0]}")

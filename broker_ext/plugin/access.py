@@ -44,7 +44,8 @@ log = logging.getLogger("amqtt_durable.access")
 
 
 class AccessControl:
-    """Reads all files, and registers the ACLs with ``plugins``. Raises SeamError, ValueError.
+    """Reads all files, and registers the ACLs with ``plugins``. Raises IncompatibleAmqttError,
+    ValueError.
 
     options: the access options of each listener, by its name.
     tls: the certificates of each listener that has TLS, by its name.
@@ -268,7 +269,7 @@ class AccessControl:
             return False
         return True
 
-    def mistakes(self) -> Iterator[str]:
+    def config_warnings(self) -> Iterator[str]:
         """Describe what does not stop the start, but locks clients out."""
         for users in self._users:
             yield from users.file.problems[:1]

@@ -41,7 +41,8 @@ class Plugins:
     """
 
     def __init__(self, amqtt_broker: Any, *, has_shards: bool) -> None:
-        """Raises SeamError if this is not the amqtt we know, ValueError for a bad combination."""
+        """Raises IncompatibleAmqttError if this is not the amqtt we know, ValueError for a bad
+        combination."""
         manager = self._manager = amqtt_broker.plugins_manager
         self._tasks = Tasks()
         self._departures: dict[bytes, asyncio.Task[None]] = {}

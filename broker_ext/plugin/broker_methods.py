@@ -191,7 +191,7 @@ def check_overrides(amqtt_broker: Any) -> None:
         ("Broker", amqtt_broker, never_called),
         ("PluginManager", amqtt_broker.plugins_manager, _MANAGER_CHECKS),
     )
-    mistakes = {
+    config_warnings = {
         name: f"the program overrides {kind}.{name}(), which DurableSessionPlugin does not call "
         f"for clients: use {replacement}"
         for kind, owner, replacements in owners
@@ -199,10 +199,10 @@ def check_overrides(amqtt_broker: Any) -> None:
         if is_overridden(owner, name)
     }
     for name in TEARDOWN:
-        if name in mistakes:
-            log.warning("%s", mistakes.pop(name))
-    if mistakes:
-        raise ValueError(f"{'; '.join(mistakes.values())} (see `amqtt-durable docs amqtt`)")
+        if name in config_warnings:
+            log.warning("%s", config_warnings.pop(name))
+    if config_warnings:
+        raise ValueError(f"{'; '.join(config_warnings.values())} (see `amqtt-durable docs amqtt`)")
 
 
 class ChecksAtStart:

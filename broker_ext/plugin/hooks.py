@@ -28,14 +28,14 @@ from broker_ext.plugin.logins import Logins
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
 from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
 from broker_ext.plugin.views import HandlerView, SessionView
-from broker_ext.sessions.line import GaveUpError
-from broker_ext.sessions.peer import End, EndKind
+from broker_ext.sessions.line import LockTimeoutError
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Packet, Publish, Reason
 from storage.api import AUTHORIZED, Entry, Will
 from storage.api.errors import StoreError
 
-REVOKED: Final = End(EndKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
+REVOKED: Final = CloseReason(CloseKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 
 CREDENTIALS_KEPT_S: Final = 1.0
 """How long plugins can still read the password and certificate of a disconnected client. Event
@@ -124,7 +124,7 @@ class AmqttHooks:
         try:
             if await registry.committer.store.owner(client_id) in other_names:
                 await registry.assign(client_id, user)
-        except (GaveUpError, StoreError) as error:
+        except (LockTimeoutError, StoreError) as error:
             text = "the store does not answer"
             raise LoginRefusedError(Reason.SERVER_UNAVAILABLE, text, user) from error
 
@@ -300,13 +300,13 @@ class AmqttHooks:
             BrokerEvents.CLIENT_CONNECTED, client_id=view.client_id, client_session=view
         )
 
-    def disconnected(self, session: Session, end: End) -> None:
+    def disconnected(self, session: Session, close_reason: CloseReason) -> None:
         view = self.view
         view.disconnect()
-        if view.will_flag and end.publish_will and self._plugins.filter_topics:
+        if view.will_flag and close_reason.publish_will and self._plugins.filter_topics:
             self.will_view = view.copy()
         view.ours = None
-        kept = session.expiry_s != 0 and end.kind is not EndKind.RESUME_REFUSED
+        kept = session.expiry_s != 0 and close_reason.kind is not CloseKind.RESUME_REFUSED
         self._context.show_offline(view, kept=kept)
         if self._must_check_will_first(session):
             timeout_s = session.client.parts.settings.takeover_timeout_s / 2

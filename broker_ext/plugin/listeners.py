@@ -27,7 +27,7 @@ from broker_ext.connections.transport import Transport
 from broker_ext.listeners.accepted import AwaitingConnection, open_transport
 from broker_ext.listeners.acceptor import Acceptor, bind
 from broker_ext.listeners.pacing import Pacer
-from broker_ext.listeners.passed import PassedClient, PassedTls
+from broker_ext.listeners.passed import HandedOverClient, HandedOverTls
 from broker_ext.listeners.proxy import Proxies, read_header
 from broker_ext.listeners.tls import accept_tls
 from broker_ext.listeners.websocket import WebSocket
@@ -39,7 +39,13 @@ from broker_ext.plugin.hooks import AmqttHooks
 from broker_ext.plugin.topic_checks import run_now
 from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
-from broker_ext.shards.arrival import Arrival, Arrivals, Newcomer, ShardAcceptor, Whereabouts
+from broker_ext.shards.arrival import (
+    AcceptedSocket,
+    ClientRouter,
+    RoutingResult,
+    ShardAcceptor,
+    UnroutedClient,
+)
 from broker_ext.shards.connect_order import reached_s
 from broker_ext.shards.relay import RelayedClient
 from broker_ext.shards.sockets import ShardSockets
@@ -86,10 +92,10 @@ class Listeners:
         self._websockets: set[str] = set()
         self._handshakes = Pacer()
         self._ports: dict[str, int] = {}
-        self._arrivals: Arrivals | None = None
+        self._client_router: ClientRouter | None = None
         if (sockets := ShardSockets.of(broker.settings)) is not None:
             refuse = partial(self.take_passed, refuse_with=Reason.SERVER_UNAVAILABLE)
-            self._arrivals = Arrivals(sockets, broker.connection_set, refuse)
+            self._client_router = ClientRouter(sockets, broker.connection_set, refuse)
         self.reference = ""
         """The Server Reference, HOST or HOST:PORT, for MQTT 5 clients that a standby forwards."""
         self._create_context = amqtt_broker._create_ssl_context
@@ -100,8 +106,8 @@ class Listeners:
     def release(self) -> None:
         """Give amqtt back its way to read certificates, which the next start needs."""
         self._amqtt_broker._create_ssl_context = self._create_context
-        if self._arrivals is not None:
-            self._arrivals.close()
+        if self._client_router is not None:
+            self._client_router.close()
 
     async def _listen(
         self, name: str, kind: ListenerType, address: str | None, port: int, _context: None
@@ -110,13 +116,13 @@ class Listeners:
         self._ports[name] = port
         if kind == ListenerType.WS:
             self._websockets.add(name)
-        arrivals = self._arrivals
-        if arrivals is None:
+        client_router = self._client_router
+        if client_router is None:
             return Acceptor(await bind(address, port), partial(self.take, name))
-        sockets = await arrivals.sockets.bind(address, port)
+        sockets = await client_router.sockets.bind(address, port)
         if self._ports.keys() >= ports(self._amqtt_broker).keys():
-            arrivals.open(self.take_passed)  # no sooner, since a client may be of any listener
-        return ShardAcceptor(sockets, partial(self.take, name), arrivals)
+            client_router.open(self.take_passed)  # no sooner, since a client may be of any listener
+        return ShardAcceptor(sockets, partial(self.take, name), client_router)
 
     async def take(
         self,
@@ -141,16 +147,16 @@ class Listeners:
             await self._read_proxy_header(client, view)
         tls = self._access.tls.get(name)
         is_plain = tls is None and name not in self._websockets
-        found, describe = Whereabouts.AT_HOME, partial(_passed, view, client)
-        if self._arrivals is not None:
-            found = await self._arrivals.look_at(client, describe, is_plain=is_plain)
-        if found is Whereabouts.HANDED_OVER:
+        found, describe = RoutingResult.AT_HOME, partial(_passed, view, client)
+        if self._client_router is not None:
+            found = await self._client_router.look_at(client, describe, is_plain=is_plain)
+        if found is RoutingResult.HANDED_OVER:
             return
 
         def admit(socket_transport: Any, transport: Transport) -> Connection:
             connection = self._admit(view, transport, socket_transport)
-            connection.reached_s = 0.0 if self._arrivals is None else reached_s(client)
-            if came_from is not None and self.reference and self._arrivals is None:
+            connection.reached_s = 0.0 if self._client_router is None else reached_s(client)
+            if came_from is not None and self.reference and self._client_router is None:
                 connection.elsewhere = self._own_address(name).encode()
             if on_connection is not None:
                 on_connection(connection)
@@ -159,11 +165,11 @@ class Listeners:
         def on_transport(transport: Any) -> None:
             socket_transport = transport if tls is None else transport.socket
             transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
-            make: Callable[[Transport], Connection | Arrival]
+            make: Callable[[Transport], Connection | UnroutedClient]
             make = here = partial(admit, socket_transport)
-            if self._arrivals is not None and found is Whereabouts.UNKNOWN:
-                newcomer = Newcomer(_peername(view), describe, here, on_connection, is_plain)
-                make = partial(Arrival, self._arrivals, newcomer)
+            if self._client_router is not None and found is RoutingResult.UNKNOWN:
+                accepted = AcceptedSocket(_peername(view), describe, here, on_connection, is_plain)
+                make = partial(UnroutedClient, self._client_router, accepted)
             if name in self._websockets:
                 transport.set_protocol(WebSocket(transport, make))
             else:
@@ -177,7 +183,7 @@ class Listeners:
     async def take_passed(
         self,
         sock: socket.socket,
-        client: PassedClient,
+        client: HandedOverClient,
         first: bytes,
         refuse_with: Reason | None = None,
     ) -> None:
@@ -231,7 +237,7 @@ class Listeners:
         view.remote_address, view.remote_port = peer
         return view
 
-    def _passed_view(self, client: PassedClient) -> SessionView:
+    def _passed_view(self, client: HandedOverClient) -> SessionView:
         """Raises OSError."""
         if client.listener not in self._amqtt_broker._servers:
             raise ConnectionError("this shard has no such listener")
@@ -384,11 +390,11 @@ def _peername(view: SessionView) -> str:
     return f"{view.remote_address}:{view.remote_port}"
 
 
-def _passed(view: SessionView, sock: socket.socket, version: int) -> PassedClient:
+def _passed(view: SessionView, sock: socket.socket, version: int) -> HandedOverClient:
     """Describe a client to its home shard."""
-    tls = None if view.ssl_object is None else PassedTls.of(view.ssl_object)
+    tls = None if view.ssl_object is None else HandedOverTls.of(view.ssl_object)
     host, port = str(view.remote_address), view.remote_port or 0
-    return PassedClient(view.listener, host, port, version, view.identity, tls, reached_s(sock))
+    return HandedOverClient(view.listener, host, port, version, view.identity, tls, reached_s(sock))
 
 
 def _user_name(name: str, field: str) -> str:

@@ -96,7 +96,7 @@ class LoginMechanisms:
 
 
 class Logins:
-    """The login decisions of one broker. Raises SeamError.
+    """The login decisions of one broker. Raises IncompatibleAmqttError.
 
     verifies_users: some listener can verify a user name, so a claimed name may be an impostor's.
     """

@@ -123,7 +123,8 @@ def _read_as_amqtt(plugin: Any) -> dict[str, str]:
 
 
 def file_of(plugin: Any) -> PasswordFile | None:
-    """Read the file of a FileAuthPlugin; None for any other plugin. Raises SeamError, ValueError.
+    """Read the file of a FileAuthPlugin; None for any other plugin. Raises IncompatibleAmqttError,
+    ValueError.
 
     amqtt starts with bad lines in the file, so this does too.
     """

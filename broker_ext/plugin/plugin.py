@@ -58,7 +58,7 @@ from broker_ext.plugin.process import (
     script_config_file,
 )
 from broker_ext.plugin.publish import publish
-from broker_ext.plugin.requires import SeamError, broker_of
+from broker_ext.plugin.requires import IncompatibleAmqttError, broker_of
 from broker_ext.plugin.session_db import clear_queue, import_session_db
 from broker_ext.shards.directory import check_directory
 from broker_ext.shards.sockets import ShardSockets
@@ -127,7 +127,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._data = Path(self.config.data).expanduser()
         try:
             self._amqtt_broker = broker_of(context)
-        except SeamError as error:  # amqtt logs that a plugin failed, but not why
+        except IncompatibleAmqttError as error:  # amqtt logs that a plugin failed, but not why
             log.critical("the broker does not start: %s", error)
             raise
         disable_engine(self._amqtt_broker)
@@ -282,8 +282,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         ValueError, also for a mistake that is only a warning at a start.
         """
         _, access = self._load()
-        for mistake in self._mistakes(access):
-            raise ValueError(mistake)
+        for warning in self._config_warnings(access):
+            raise ValueError(warning)
         self._keys()
         _check_data(self._data)
         self._load_senders(SystemClock())
@@ -303,8 +303,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._amqtt_broker, self.config.access or AccessSettings(), plugins
         )
 
-    def _mistakes(self, access: AccessControl) -> list[str]:
-        return [*unused_certificates(self._amqtt_broker), *access.mistakes()]
+    def _config_warnings(self, access: AccessControl) -> list[str]:
+        return [*unused_certificates(self._amqtt_broker), *access.config_warnings()]
 
     def _load_senders(self, clock: Clock) -> dict[str, Destination]:
         return {sink.name: sender_of(sink, clock) for sink in self.config.sinks}
@@ -315,7 +315,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         check(self.config)
 
     def _prepare(self, clock: Clock) -> AccessControl:
-        """Do all that needs no store. Raises OSError, SeamError, ValueError."""
+        """Do all that needs no store. Raises OSError, IncompatibleAmqttError, ValueError."""
         amqtt_broker = self._amqtt_broker
         if self.config.shards is not None and self.config.shards.index is None:
             raise ValueError("shards need their supervisor: start with `amqtt-durable serve`")
@@ -330,8 +330,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._plugins, access = self._load()
         self._undo.callback(access.close)
         access.start(partial(self._recheck, access))  # a standby has the keys when it takes over
-        for mistake in self._mistakes(access):
-            log.warning("%s", mistake)
+        for warning in self._config_warnings(access):
+            log.warning("%s", warning)
         self._senders = self._load_senders(clock)
         self._diallers = diallers_of(self.config.bridges)
         if self.config.cluster is not None:
@@ -434,7 +434,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         )
 
     def _take_over(self, broker: Broker, access: AccessControl) -> None:
-        """Put our parts in place of amqtt's connections and contexts. Raises SeamError."""
+        """Put our parts in place of amqtt's connections and contexts. Raises
+        IncompatibleAmqttError."""
         plugins = self._plugins
         broker.sinks.prepared = self._senders
         broker.bridges.prepared = self._diallers

@@ -108,28 +108,30 @@ RELIES_ON: Final[dict[str, tuple[str, ...]]] = {
 """Object of amqtt -> the attributes that we use, as read in 0.12.1."""
 
 
-class SeamError(RuntimeError):
+class IncompatibleAmqttError(RuntimeError):
     """The installed amqtt lacks something this plugin relies on."""
 
 
 def check(kind: str, found: object) -> None:
-    """Compare an object of amqtt with what we rely on. Raises SeamError, naming what it lacks."""
+    """Compare an object of amqtt with what we rely on. Raises IncompatibleAmqttError, naming what
+    it lacks."""
     missing = [f"{kind}.{name}" for name in RELIES_ON[kind] if not hasattr(found, name)]
     if missing:
         msg = (
             f"amqtt {amqtt.__version__} is not the amqtt this version of amqtt-durable knows "
             f"({REQUIREMENT}): it lacks {', '.join(missing)}. Install a matching pair."
         )
-        raise SeamError(msg)
+        raise IncompatibleAmqttError(msg)
 
 
 def broker_of(context: object) -> Any:
-    """The broker behind a plugin's context. Raises SeamError if this is not the amqtt we know.
+    """The broker behind a plugin's context. Raises IncompatibleAmqttError if this is not the amqtt
+    we know.
 
     Its plugin manager and its password file are checked once they are there.
     """
     if not amqtt.__version__.startswith(SERIES):  # 0.11 has every name, but starts in another order
-        raise SeamError(
+        raise IncompatibleAmqttError(
             f"amqtt-durable does not work with amqtt {amqtt.__version__}: "
             f'run `pip install "{REQUIREMENT}"`, and update the version that your program pins'
         )

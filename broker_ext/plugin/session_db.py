@@ -52,7 +52,7 @@ async def import_session_db(plugins: Plugins, broker: Broker) -> None:
     """Import what our store lacks, unless an earlier start has done so, and load the queues.
 
     Call this before clients can connect. An interrupted import continues at the next start.
-    Raises SeamError, StoreError, ValueError, and the errors of SQLAlchemy.
+    Raises IncompatibleAmqttError, StoreError, ValueError, and the errors of SQLAlchemy.
     """
     sources = _session_db_plugins(plugins)
     if not sources:

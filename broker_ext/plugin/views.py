@@ -10,7 +10,7 @@ from amqtt.broker import RetainedApplicationMessage
 from amqtt.session import Session as AmqttSession
 
 from broker_ext.connections.connection import Connection
-from broker_ext.sessions.peer import End, EndKind
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
 from storage.api import Entry
@@ -173,7 +173,7 @@ class HandlerView:
     async def stop(self) -> None:
         if self._connection is not None:
             self._connection.finish(
-                End(EndKind.STOPPED_BY_AMQTT, reason=Reason.ADMINISTRATIVE_ACTION)
+                CloseReason(CloseKind.STOPPED_BY_AMQTT, reason=Reason.ADMINISTRATIVE_ACTION)
             )
 
     # amqtt has no API to disconnect a client, so programs also use the following members.

@@ -23,7 +23,7 @@ from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
 from broker_ext.retention.session_limits import SessionLimits
-from broker_ext.retention.urgency import BacklogSize, Urgency
+from broker_ext.retention.urgency import BacklogSize, UrgentSessions
 from storage.api import LogState, Pruned
 from storage.api.errors import StoreError
 from storage.system.tasks import Tasks
@@ -56,9 +56,9 @@ class Retention:
             consumers, self.compaction, losses, metrics, resets=resets
         )
         self.session_limits = SessionLimits(consumers, self.compaction, settings, losses, metrics)
-        self.urgency = Urgency(consumers, self.compaction, settings)
+        self.urgency = UrgentSessions(consumers, self.compaction, settings)
         self.report_pace = ReportPace(consumers, self.compaction, settings)
-        consumers.reports.room = self.report_pace.room
+        consumers.reports.quota = self.report_pace.quota
         self._tasks = Tasks()
         self._running: set[str] = set()
         self._is_closed = False
@@ -71,7 +71,7 @@ class Retention:
         self._start("compaction", self._compact_and_start_others)
 
     async def urgent(self) -> dict[bytes, BacklogSize]:
-        """See ``Urgency.sessions``."""
+        """See ``UrgentSessions.sessions``."""
         return await self.urgency.sessions()
 
     async def close(self) -> None:
@@ -86,7 +86,7 @@ class Retention:
         reasons = DropReason.EXPIRED, DropReason.SUPERSEDED
         for reason, offsets in zip(reasons, outcome.stale, strict=True):
             for offset in offsets:
-                self._consumers.reports.fates.deleted_stale(offset, reason)
+                self._consumers.reports.outcomes.deleted_stale(offset, reason)
 
     def _note_lagging(self) -> None:
         self._recount_s = self._committer.clock.monotonic() + RECOUNT_S

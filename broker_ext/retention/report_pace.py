@@ -5,9 +5,9 @@ reports fill a reader's backlog only up to its *share*: half of the limits of a 
 eighth of those of the history. The rest waits until the reader has caught up.
 
 An abandoned reader must not keep the receipts from a reader that is online. So the wait has a
-deadline, PATIENCE_S after it began. All offline readers share that deadline, except that a reader
-which has just disconnected gets PATIENCE_S to return. After the deadline, receipts are published
-while another reader is online, and a full reader meets its own limits.
+deadline, READER_TIMEOUT_S after it began. All offline readers share that deadline, except that a
+reader which has just disconnected gets READER_TIMEOUT_S to return. After the deadline, receipts are
+published while another reader is online, and a full reader meets its own limits.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.events.publisher import PREFIX
-from broker_ext.events.reports import Room
+from broker_ext.events.reports import Quota
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
 from storage.api import Consumer, ConsumerBacklog
 from storage.api.errors import RecordDamaged
 from storage.topics.filters import overlap
 
-PATIENCE_S: Final = 60.0
+READER_TIMEOUT_S: Final = 60.0
 HISTORY_PART: Final = 8
 
 _DROPPED: Final = PREFIX + b"dropped/"
@@ -47,15 +47,15 @@ class ReportPace:
         self._consumers = consumers
         self._committer = consumers.committer
         self._compaction = compaction
-        self._share = Room(
+        self._share = Quota(
             _share(settings.max_held_messages, compaction.messages_max),
             _share(settings.max_held_bytes, compaction.bytes_max),
         )
-        self.half = Room(self._share.messages // 2, self._share.bytes // 2)
+        self.half = Quota(self._share.messages // 2, self._share.bytes // 2)
         self._full: dict[bytes, int] = {}
         """The client id of each reader without room -> when the wait for it began, in ms."""
 
-    async def room(self) -> Room | None:
+    async def quota(self) -> Quota | None:
         """Return what may be published now, None = nothing. Raises StoreError."""
         if await self._is_still_waiting():
             return None
@@ -68,7 +68,7 @@ class ReportPace:
             if not self._is_full(owed):
                 messages = min(messages, self._share.messages - owed.messages)
                 size = min(size, self._share.bytes - owed.bytes)
-        return Room(messages, size)
+        return Quota(messages, size)
 
     def _is_full(self, owed: ConsumerBacklog) -> bool:
         return owed.messages >= self._share.messages or owed.bytes >= self._share.bytes
@@ -85,7 +85,7 @@ class ReportPace:
 
     def _waits_for(self, client_id: bytes) -> bool:
         """Return whether receipts have to wait for a reader without room."""
-        if self._committer.clock.now_ms() < self._full[client_id] + PATIENCE_S * 1000:
+        if self._committer.clock.now_ms() < self._full[client_id] + READER_TIMEOUT_S * 1000:
             return True
         reports = self._consumers.reports
         return not (self.has_reader_elsewhere or reports.has_reader_beside(client_id))

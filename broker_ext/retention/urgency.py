@@ -29,7 +29,8 @@ class BacklogSize(NamedTuple):
     """What a session is owed.
 
     messages, bytes: see ``ConsumerBacklog``.
-    loses_ms: when the session will lose some of it, 0 = not soon (see ``Urgency._loses_ms``).
+    loses_ms: when the session will lose some of it, 0 = not soon (see
+        ``UrgentSessions._loses_ms``).
     """
 
     messages: int
@@ -37,7 +38,7 @@ class BacklogSize(NamedTuple):
     loses_ms: int = 0
 
 
-class Urgency:
+class UrgentSessions:
     """Counts the most urgent sessions.
 
     counted_ms: when the last answer was counted.

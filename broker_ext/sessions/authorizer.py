@@ -23,7 +23,7 @@ from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.sessions.backoff import UndecidedTopics
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import Denials, denied_of
-from broker_ext.sessions.peer import End, EndKind
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import Reason
 from storage.api import Entry
@@ -31,8 +31,8 @@ from storage.system.tasks import spawn
 
 log = logging.getLogger("amqtt_durable.session")
 
-PLUGIN_FAILED: Final = End(EndKind.TOPIC_PLUGIN_FAILED, reason=Reason.UNSPECIFIED_ERROR)
-FEED_DENIED: Final = End(EndKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
+PLUGIN_FAILED: Final = CloseReason(CloseKind.TOPIC_PLUGIN_FAILED, reason=Reason.UNSPECIFIED_ERROR)
+FOLLOWER_DENIED: Final = CloseReason(CloseKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 TOPICS_LOGGED_MAX: Final = 10
 """Denied topics that are logged for one connection, once each."""
 REPEATS: Final = 2
@@ -43,7 +43,7 @@ UNDECIDED_MAX: Final = 100
 """Undecided topics whose time one connection remembers."""
 
 
-class _Question(NamedTuple):
+class _PendingCheck(NamedTuple):
     """A delivery that was not permitted at once.
 
     queue: the send queue in which the delivery is first.
@@ -91,7 +91,7 @@ class Authorizer:
         self._subscriber = subscriber
         self._peer = subscriber.client.peer
         self._denials = denials
-        self._question: _Question | None = None
+        self._question: _PendingCheck | None = None
         self._permitted: InFlightMessage | None = None
         self._task: asyncio.Task[None] | None = None
         self._logged: tuple[bytes, ...] = ()
@@ -126,14 +126,14 @@ class Authorizer:
         if answer is False and not self._is_stored(inflight):
             self._skip(queue.popleft(), entry)
             return False
-        self._question = _Question(queue, inflight, entry, answer)
+        self._question = _PendingCheck(queue, inflight, entry, answer)
         if self._task is None:
             self._task = spawn(self._ask())
         return False
 
     def _is_stored(self, inflight: InFlightMessage) -> bool:
         """Whether the client could get a delivery later."""
-        return inflight.owner is not None or bool(self._subscriber.feeds)
+        return inflight.owner is not None or bool(self._subscriber.followers)
 
     async def _ask(self) -> None:
         """Decide one question after the other, until sending raises no new one."""
@@ -152,7 +152,7 @@ class Authorizer:
         finally:
             self._task = None
 
-    async def _decide(self, question: _Question) -> None:
+    async def _decide(self, question: _PendingCheck) -> None:
         queue, inflight, entry, answer = question
         is_permitted = await _resolved(answer)
         if not is_permitted and self._is_stored(inflight):
@@ -165,8 +165,8 @@ class Authorizer:
                 is_permitted = await self._ask_again(entry.topic)
                 if is_permitted is None and self._may_wait(entry.topic):
                     denied = {s.filter for s in matching}
-            if denied and inflight.owner is None:  # of a feed: the client keeps the position
-                self._subscriber.client.close(FEED_DENIED)
+            if denied and inflight.owner is None:  # of a follower: the client keeps the position
+                self._subscriber.client.close(FOLLOWER_DENIED)
                 return
             if denied:
                 await self._denials.deny(denied, is_repeated=is_repeated)

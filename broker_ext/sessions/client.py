@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_ext.config.settings import Settings
 from broker_ext.delivery.queue_limit import QueueLimit
-from broker_ext.events.fates import Fates
+from broker_ext.events.fates import DeliveryOutcomes
 from broker_ext.events.presence import Presence
 from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
@@ -18,7 +18,7 @@ from broker_ext.history.subscription import History
 from broker_ext.metrics.problems import ClientProblems
 from broker_ext.routing.router import Router
 from broker_ext.sessions.fingerprints import Fingerprints
-from broker_ext.sessions.peer import FENCED, ConnectRequest, End, reset_by
+from broker_ext.sessions.peer import FENCED, CloseReason, ConnectRequest, reset_by
 from storage.api import is_client
 from storage.api.errors import ResumeHistoryUnavailable
 
@@ -56,7 +56,7 @@ class BrokerParts(NamedTuple):
     settings: Settings
     history: History
     losses: Losses
-    fates: Fates
+    outcomes: DeliveryOutcomes
     problems: ClientProblems
     queue_limit: QueueLimit
     cursor_moves: CursorMoves
@@ -76,10 +76,10 @@ class Client:
 
     __slots__ = (
         "committer",
-        "fates",
         "id",
         "login",
         "metrics",
+        "outcomes",
         "parts",
         "peer",
         "record",
@@ -93,7 +93,7 @@ class Client:
         self.router = parts.router
         self.committer = parts.router.committer
         self.metrics = parts.router.metrics
-        self.fates = parts.fates
+        self.outcomes = parts.outcomes
         self.peer = request.connection
         self.id = request.packet.client_id
         self.user = request.user
@@ -106,10 +106,10 @@ class Client:
         if is_client(self.id):
             self.parts.problems.queue_full(self.id, self.committer.clock.now_ms())
 
-    def close(self, end: End) -> None:
+    def close(self, close_reason: CloseReason) -> None:
         """Close the connection, which ends the session."""
         if self.state is not ENDED:
-            self.peer.finish(end)
+            self.peer.finish(close_reason)
 
     def fenced(self, error: BaseException) -> None:
         """Close the connection: a write was refused, so another connection owns the record."""

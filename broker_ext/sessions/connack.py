@@ -40,9 +40,9 @@ from storage.api import NO_NOTICE
 IS_BRIDGE: Final = b"client", b"bridge"
 """A User Property of CONNECT. Before MQTT 5, the protocol level says this."""
 REPORTS_MAX: Final = 3
-PATIENCE_MIN_S: Final = 30
+TIMEOUT_MIN_S: Final = 30
 """Clients with a short Keep Alive may have a longer timeout for their CONNACK."""
-PATIENCE_WITHOUT_KEEP_ALIVE_S: Final = 120
+TIMEOUT_WITHOUT_KEEP_ALIVE_S: Final = 120
 
 
 class ConnackWatch:
@@ -66,8 +66,8 @@ class ConnackWatch:
         self._is_active = False
         """The client has subscribed or published."""
         self._is_bridge = False
-        patience_s = max(2 * keep_alive_s or PATIENCE_WITHOUT_KEEP_ALIVE_S, PATIENCE_MIN_S)
-        self._presumed_at_s = record.committer.clock.monotonic() + patience_s
+        timeout_s = max(2 * keep_alive_s or TIMEOUT_WITHOUT_KEEP_ALIVE_S, TIMEOUT_MIN_S)
+        self._presumed_at_s = record.committer.clock.monotonic() + timeout_s
 
     def begin(self, connect: Connect, packets: list[Packet]) -> None:
         """Look at the CONNECT, and at the packets that came before the CONNACK."""

@@ -41,13 +41,13 @@ from broker_ext.history.resume import (
 from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client import BrokerParts
 from broker_ext.sessions.denials import denied_of
-from broker_ext.sessions.line import ConnectTurn, Deadlines, GaveUpError
+from broker_ext.sessions.line import ClientIdLock, ConnectDeadlines, LockTimeoutError
 from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import (
     NOT_ACCEPTED,
+    CloseKind,
+    CloseReason,
     ConnectRequest,
-    End,
-    EndKind,
     Peer,
     reset_by,
 )
@@ -79,15 +79,15 @@ from storage.commit.committer import Committer
 
 log = logging.getLogger("amqtt_durable.registry")
 
-TAKEN_OVER: Final = End(EndKind.TAKEN_OVER, reason=Reason.SESSION_TAKEN_OVER)
-FORGOTTEN: Final = End(
-    EndKind.FORGOTTEN,
+TAKEN_OVER: Final = CloseReason(CloseKind.TAKEN_OVER, reason=Reason.SESSION_TAKEN_OVER)
+FORGOTTEN: Final = CloseReason(
+    CloseKind.FORGOTTEN,
     reason=Reason.ADMINISTRATIVE_ACTION,
     reason_string=reason_string(SESSION_DELETED),
     resets=True,
 )
-ASSIGNED: Final = End(
-    EndKind.ASSIGNED,
+ASSIGNED: Final = CloseReason(
+    CloseKind.ASSIGNED,
     reason=Reason.ADMINISTRATIVE_ACTION,
     reason_string=ReasonString(b"an operator has given the session to another user"),
 )
@@ -132,8 +132,8 @@ class Registry:
         self._taking: set[Peer] = set()
         """The connections whose CONNECT may have changed something, and is not answered."""
         self._none_taking = asyncio.Event()
-        self._lines: dict[bytes, asyncio.Future[None]] = {}
-        self._deadlines = Deadlines(self.settings.takeover_timeout_s, self._too_late)
+        self._locks: dict[bytes, asyncio.Future[None]] = {}
+        self._deadlines = ConnectDeadlines(self.settings.takeover_timeout_s, self._too_late)
 
     def clean_up(self, gone: Expired) -> None:
         """Clean up after the stored session of a client that is offline was deleted."""
@@ -141,26 +141,26 @@ class Registry:
         self.wills.session_ended(gone.client_id)
         self.router.deleted(gone.consumer_id, gone.filters)
 
-    async def forget(self, client_id: bytes, end: End = FORGOTTEN) -> bool:
+    async def forget(self, client_id: bytes, close_reason: CloseReason = FORGOTTEN) -> bool:
         """Delete a session in its turn, and end its connection.
 
-        Returns whether there was a session. Raises GaveUpError, StoreError.
+        Returns whether there was a session. Raises LockTimeoutError, StoreError.
         """
         async with self.turn(client_id):
             session = self.owners.get(client_id)
             if session is None:
                 await self.committer.barrier()  # its last connection may have left a SUBSCRIBE
-                gone = await delete_offline(self.committer, client_id, end)
+                gone = await delete_offline(self.committer, client_id, close_reason)
                 if gone is not None:
                     self.clean_up(gone)
                 return gone is not None
-            session.peer.finish(end)
+            session.peer.finish(close_reason)
             await self.committer.barrier(fails_if_full=True)  # the deletion is committed
             return True
 
     async def reset(self, client_id: bytes, finding: Finding) -> None:
         """Delete a session for a retention limit, and record its loss. Raises StoreError."""
-        with suppress(GaveUpError):  # a CONNECT hangs: retention tries again in its next run
+        with suppress(LockTimeoutError):  # a CONNECT hangs: retention tries again in its next run
             if await self.forget(client_id, reset_by(finding)):
                 self.losses.reset(client_id, finding)
 
@@ -192,7 +192,7 @@ class Registry:
         A client that is online as another user is disconnected.
 
         user: b"" = the session becomes anonymous.
-        Returns whether there is such a session. Raises GaveUpError, StoreError.
+        Returns whether there is such a session. Raises LockTimeoutError, StoreError.
         """
         async with self.turn(client_id):
             session = self.owners.get(client_id)
@@ -207,15 +207,15 @@ class Registry:
 
     # ------------------------------------------------------------------------ the line
 
-    def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> ConnectTurn:
+    def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> ClientIdLock:
         """Return what waits for this client id's turn, at ``async with``.
 
         user: the user of the CONNECT. UNCLAIMED = the broker itself takes the turn.
-        Raises GaveUpError after ``takeover_timeout_s``, and NotOwner at once if the client id
+        Raises LockTimeoutError after ``takeover_timeout_s``, and NotOwner at once if the client id
         belongs to another user.
         """
         timeout_s = self.settings.takeover_timeout_s
-        return ConnectTurn(self._lines, client_id, user, timeout_s, self._check_owner)
+        return ClientIdLock(self._locks, client_id, user, timeout_s, self._check_owner)
 
     # --------------------------------------------------------------------- the CONNECT
 
@@ -244,7 +244,7 @@ class Registry:
                 if not _is_gone(connection):
                     self._taking.add(connection)
                     await self._take(connection, packet, user, arrival)
-        except GaveUpError:
+        except LockTimeoutError:
             self._too_late(connection)
         except NotOwner:
             connection.refuse(Reason.NOT_AUTHORIZED, b"the session belongs to another user")
@@ -507,17 +507,17 @@ class Registry:
 
     # -------------------------------------------------------------------------- the end
 
-    def leave(self, session: Session, end: End) -> None:
+    def leave(self, session: Session, close_reason: CloseReason) -> None:
         """End the session of a connection, and publish or delete its will."""
         if session.has_ended:
             return
         if self.owners.get(session.client_id) is session:
             del self.owners[session.client_id]
-        keeps = session.expiry_s != 0 and not end.resets  # [MQTT5-3.1.2.11.2]
-        session.end(end, keeps=keeps)
+        keeps = session.expiry_s != 0 and not close_reason.resets  # [MQTT5-3.1.2.11.2]
+        session.end(close_reason, keeps=keeps)
         if self.parts.presence is not None:
-            self.parts.presence.disconnected(session.incarnation, end.kind.value)
-        self.wills.ended(session, end)
+            self.parts.presence.disconnected(session.incarnation, close_reason.kind.value)
+        self.wills.ended(session, close_reason)
 
 
 async def assign_offline(committer: Committer, client_id: bytes, user: bytes) -> bool:
@@ -528,7 +528,7 @@ async def assign_offline(committer: Committer, client_id: bytes, user: bytes) ->
 
 
 async def delete_offline(
-    committer: Committer, client_id: bytes, end: End = FORGOTTEN
+    committer: Committer, client_id: bytes, close_reason: CloseReason = FORGOTTEN
 ) -> Expired | None:
     """Delete the stored session of a client that is offline.
 
@@ -540,7 +540,7 @@ async def delete_offline(
     if snapshot is None or is_blank(snapshot):
         return None
     consumer = snapshot.consumer
-    why = end.cause(committer.clock.now_ms())
+    why = close_reason.cause(committer.clock.now_ms())
     try:
         lost = await committer.delete(Discard(consumer.id, consumer.incarnation, why.at_ms, why))
     except Fenced:

@@ -104,7 +104,7 @@ class _DropCounter:
         can_queue = self.subscriber.durable and (entry.qos or client.router.queues_qos0)
         matching = self.subscriber.subscriptions.match(entry.topic)
         if all(s.denied_ms and not (s.qos and can_queue) for s in matching):
-            client.fates.dropped(client.id, entry._replace(qos=qos), DropReason.FORBIDDEN)
+            client.outcomes.dropped(client.id, entry._replace(qos=qos), DropReason.FORBIDDEN)
 
     offer = deliver
 
@@ -317,7 +317,7 @@ class Denials:
         """End a delivery that the client may not have. One of a group may go to another member."""
         subscriber = self._subscriber
         if inflight.dup and inflight.qos == 2:
-            self._client.fates.dropped(self._client.id, inflight, DropReason.FORBIDDEN)
+            self._client.outcomes.dropped(self._client.id, inflight, DropReason.FORBIDDEN)
             # complete the handshake, or the next message with this id would look like a duplicate
             subscriber.sender.pubrec(inflight.packet_id)
         elif subscriber.member is not None and inflight.group_name:

@@ -36,7 +36,7 @@ from broker_ext.history.subscription import HistorySubscription
 from broker_ext.metrics.followers import LastPosition
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ENDED
-from broker_ext.sessions.peer import End, EndKind, Grant, refused
+from broker_ext.sessions.peer import CloseKind, CloseReason, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_REASON_STRING, Properties, Property, Reason, ReasonString
 from storage.api import Entry, Position, Subscription
@@ -45,8 +45,8 @@ from storage.system.tasks import spawn
 
 log = logging.getLogger("amqtt_durable.feed")
 
-FEEDS_MAX: Final = 16
-"""Feeds of one client. Each has a range of the history in memory (P12)."""
+FOLLOWER_SUBSCRIPTIONS_MAX: Final = 16
+"""Followers of one client. Each has a range of the history in memory (P12)."""
 PREVIOUS_MAX: Final = 100_000
 """Largest ``previous-count``."""
 _DIGITS_MAX: Final = 19
@@ -70,7 +70,7 @@ NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume w
 """Reason String of a SUBACK that grants such filters."""
 
 
-class BadAskError(Exception):
+class StartPositionError(Exception):
     """The User Properties of a SUBSCRIBE are wrong.
 
     reason_string: tells the client what is wrong.
@@ -82,11 +82,11 @@ class BadAskError(Exception):
         self.reason_string = ReasonString(b"resume: " + verdict, ((b"resume", verdict),))
 
 
-class Ask(NamedTuple):
-    """Where a feed begins. Either ``resume`` or ``previous`` is set.
+class StartPosition(NamedTuple):
+    """Where a follower begins. Either ``resume`` or ``previous`` is set.
 
-    resume: the feed begins behind this position.
-    previous: the feed begins with the last so many messages.
+    resume: the follower begins behind this position.
+    previous: the follower begins with the last so many messages.
     with_time: each message gets its time of arrival.
     """
 
@@ -95,8 +95,8 @@ class Ask(NamedTuple):
     with_time: bool = False
 
 
-def ask_of(properties: Properties | None) -> Ask | None:
-    """Read where a SUBSCRIBE begins, None = it is an ordinary one. Raises BadAskError."""
+def ask_of(properties: Properties | None) -> StartPosition | None:
+    """Read where a SUBSCRIBE begins, None = it is an ordinary one. Raises StartPositionError."""
     if properties is None:
         return None
     pairs = [pair for pair in properties.all(Property.USER_PROPERTY) if pair[0] in _NAMES]
@@ -105,20 +105,22 @@ def ask_of(properties: Properties | None) -> Ask | None:
     with_time = WITH_TIME in properties.all(Property.USER_PROPERTY)
     asked = dict(pairs)
     if len(asked) < len(pairs):
-        raise BadAskError("asked-twice")
+        raise StartPositionError("asked-twice")
     if asked.keys() == {PREVIOUS}:
         previous = _number(asked[PREVIOUS])
         if previous > PREVIOUS_MAX:
-            raise BadAskError("previous-count-too-large")
-        return Ask(previous=previous, with_time=with_time)
+            raise StartPositionError("previous-count-too-large")
+        return StartPosition(previous=previous, with_time=with_time)
     if asked.keys() != {GENERATION, POSITION}:
-        raise BadAskError("incomplete")
-    return Ask(Position(asked[GENERATION].decode(), _number(asked[POSITION])), with_time=with_time)
+        raise StartPositionError("incomplete")
+    return StartPosition(
+        Position(asked[GENERATION].decode(), _number(asked[POSITION])), with_time=with_time
+    )
 
 
 def _number(digits: bytes) -> int:
     if not digits.isdigit() or len(digits) > _DIGITS_MAX:
-        raise BadAskError("not-a-number")
+        raise StartPositionError("not-a-number")
     return int(digits)
 
 
@@ -130,7 +132,7 @@ def reason_string_for(error: ResumeRefused) -> ReasonString:
     return reason_string_of(Finding(Verdict.RESET, reason, error))
 
 
-class Feed:
+class FollowerSubscription:
     """The subscriptions of one such SUBSCRIBE. The router gives it messages with QoS 0."""
 
     durable: Final = False
@@ -147,7 +149,7 @@ class Feed:
     ) -> None:
         self._with_time = with_time
         self.session = session
-        session.sender.has_feed = True
+        session.sender.has_follower = True
         self.client_id = session.client_id
         self._messages = messages
         self._subscriptions = {s.filter: s for s in subscriptions}
@@ -160,7 +162,7 @@ class Feed:
 
     @property
     def filters(self) -> Collection[bytes]:
-        """The topic filters that the feed reads."""
+        """The topic filters that the follower reads."""
         return self._subscriptions.keys()
 
     @property
@@ -169,7 +171,7 @@ class Feed:
         return self._unsent_offset - 1 if self._unsent_offset else self._messages.progress().offset
 
     def __repr__(self) -> str:
-        return f"<feed of {self.client_id!r}>"
+        return f"<follower of {self.client_id!r}>"
 
     def start(self) -> None:
         """Begin to read: SUBACK is sent."""
@@ -178,7 +180,7 @@ class Feed:
             self._task.add_done_callback(self._done)
 
     def drop(self, topic_filter: bytes) -> bool:
-        """Remove a filter, if the feed has it. Returns whether any filter is left."""
+        """Remove a filter, if the follower has it. Returns whether any filter is left."""
         if self._subscriptions.pop(topic_filter, None):
             self.session.client.router.detach(self, topic_filter)
             self._reader = self._reader_of_these()
@@ -253,7 +255,7 @@ class Feed:
 
     def _disconnect(self, reason: Reason, reason_string: ReasonString) -> None:
         self.session.client.close(
-            End(EndKind.RESUME_REFUSED, reason=reason, reason_string=reason_string)
+            CloseReason(CloseKind.RESUME_REFUSED, reason=reason, reason_string=reason_string)
         )
 
     def _done(self, task: asyncio.Task[None]) -> None:
@@ -262,13 +264,13 @@ class Feed:
             self._disconnect(Reason.UNSPECIFIED_ERROR, NO_REASON_STRING)
 
 
-async def open_feed(
-    session: Subscriber, grants: list[Grant], ask: Ask
-) -> tuple[Feed | None, list[int], ReasonString]:
-    """Make a feed for subscriptions from a position.
+async def open_follower(
+    session: Subscriber, grants: list[Grant], start_position: StartPosition
+) -> tuple[FollowerSubscription | None, list[int], ReasonString]:
+    """Make a follower for subscriptions from a position.
 
-    Returns the feed (None = the subscriptions are refused), the SUBACK reason codes of a refusal,
-    and the SUBACK's reason string.
+    Returns the follower (None = the subscriptions are refused), the SUBACK reason codes of a
+    refusal, and the SUBACK's reason string.
     """
     metrics, history = session.client.metrics, session.client.parts.history
     wanted = [Subscription(g.filter, g.qos, 0, *g[3:5]) for g in grants if not g.code]
@@ -277,7 +279,7 @@ async def open_feed(
     names = [subscription.filter for subscription in wanted]
     try:
         messages = history.open_reader(
-            session.client_id, names, resume=ask.resume, previous=ask.previous
+            session.client_id, names, resume=start_position.resume, previous=start_position.previous
         )
         await messages.begin()
     except ResumeRefused as error:
@@ -290,25 +292,25 @@ async def open_feed(
     if session.client.state is ENDED:
         messages.close()
         return None, refused(grants), NO_REASON_STRING
-    feed = Feed(session, messages, wanted, with_time=ask.with_time)
+    follower = FollowerSubscription(session, messages, wanted, with_time=start_position.with_time)
     metrics.feeds += 1
     session.client.parts.losses.events.problems.followers.subscribed(session.client_id)
     start = messages.progress()
     pairs = [(b"position", b"%d" % start.offset), (b"generation", start.generation.encode())]
-    if ask.with_time:
+    if start_position.with_time:
         pairs.append(WITH_TIME)
-    return feed, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, tuple(pairs))
+    return follower, [], ReasonString(b"" if messages.is_resumable else NOT_RESUMABLE, tuple(pairs))
 
 
 def follower_position(session: Subscriber) -> int:
-    """Return the position of the slowest feed of a session, which must have a feed."""
-    return min(feed.position for feed in session.feeds)
+    """Return the position of the slowest follower of a session, which must have a follower."""
+    return min(follower.position for follower in session.followers)
 
 
 def note_departure(session: Subscriber) -> None:
     """Remember the position of a client whose connection ends, if the client is a follower."""
     client, position = session.client, None
-    if session.feeds:
+    if session.followers:
         position = LastPosition(follower_position(session), client.committer.clock.now_ms())
     client.parts.losses.events.problems.followers.disconnected(client.id, position)
 
@@ -318,7 +320,7 @@ def only_follows(session: Subscriber) -> bool:
 
     Such a client reads its unacknowledged messages again when it returns, so they are not dropped.
     """
-    followed = {name for feed in session.feeds for name in feed.filters}
+    followed = {name for follower in session.followers for name in follower.filters}
     subscriptions = session.subscriptions.values()
     return bool(followed) and all(one.filter in followed for one in subscriptions if one.qos)
 

@@ -19,20 +19,21 @@ TICK_S: Final = 0.5
 """A timer that is later than this was held up by a pause."""
 
 
-class GaveUpError(Exception):
+class LockTimeoutError(Exception):
     """The CONNECT before this one took too long."""
 
 
 @dataclass(slots=True)
-class ConnectTurn:
-    """Waits for its turn at ``async with``. Raises GaveUpError, and what ``check_owner`` raises.
+class ClientIdLock:
+    """Waits for its turn at ``async with``. Raises LockTimeoutError, and what ``check_owner``
+    raises.
 
-    lines: for each client id, a future that is done when the last one in its line is.
+    locks: for each client id, a future that is done when the last one in its line is.
     user: UNCLAIMED = the broker itself takes the turn.
     check_owner: is awaited with client id and user before a CONNECT waits.
     """
 
-    lines: dict[bytes, asyncio.Future[None]]
+    locks: dict[bytes, asyncio.Future[None]]
     client_id: bytes
     user: bytes
     timeout_s: float
@@ -40,8 +41,8 @@ class ConnectTurn:
     _mine: asyncio.Future[None] = field(init=False)
 
     async def __aenter__(self) -> None:
-        before = self.lines.get(self.client_id)
-        self.lines[self.client_id] = self._mine = asyncio.Future()
+        before = self.locks.get(self.client_id)
+        self.locks[self.client_id] = self._mine = asyncio.Future()
         if before is not None:
             await self._wait_for(before)
 
@@ -52,12 +53,12 @@ class ConnectTurn:
                     await self.check_owner(self.client_id, self.user)
                 await asyncio.wait([before])
         except BaseException as error:
-            if self.lines.get(self.client_id) is self._mine and not before.done():
-                self.lines[self.client_id] = before  # the next one waits for the same
+            if self.locks.get(self.client_id) is self._mine and not before.done():
+                self.locks[self.client_id] = before  # the next one waits for the same
             else:
                 before.add_done_callback(self._done)
             if isinstance(error, TimeoutError):
-                raise GaveUpError from error
+                raise LockTimeoutError from error
             raise
 
     async def __aexit__(self, *_: object) -> None:
@@ -66,11 +67,11 @@ class ConnectTurn:
     def _done(self, _before: object = None) -> None:
         if not self._mine.done():
             self._mine.set_result(None)
-        if self.lines.get(self.client_id) is self._mine:
-            del self.lines[self.client_id]
+        if self.locks.get(self.client_id) is self._mine:
+            del self.locks[self.client_id]
 
 
-class Deadlines:
+class ConnectDeadlines:
     """Calls ``too_late`` for each connection that is not discarded within ``timeout_s``.
 
     A pause of the process does not count: neither the store nor an older connection could have

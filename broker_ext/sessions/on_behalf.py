@@ -13,7 +13,7 @@ from typing import Final
 from broker_ext.config.settings import Settings
 from broker_ext.history.record import acquire
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.line import GaveUpError
+from broker_ext.sessions.line import LockTimeoutError
 from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.sessions.subscriptions import downgraded
 from broker_ext.wire import valid_filter
@@ -62,7 +62,7 @@ async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
             async with registry.turn(client_id):
                 if client_id not in registry.owners:
                     return await _subscribe_offline(registry, client_id, grant)
-        except GaveUpError:
+        except LockTimeoutError:
             return REFUSED
         if client_id not in registry.owners:
             return REFUSED

@@ -18,7 +18,7 @@ REFUSED: Final = 0x80
 """SUBACK return code: failure; UNSUBACK has it too in MQTT 5."""
 
 
-class EndKind(StrEnum):
+class CloseKind(StrEnum):
     """The causes of the end of a connection. The value is the ``reason`` of its event."""
 
     ACCESS_REVOKED = "access revoked"
@@ -46,7 +46,7 @@ class EndKind(StrEnum):
     UNSUBSCRIBE_NOT_SAVED = "unsubscribe not saved"
 
 
-class End(NamedTuple):
+class CloseReason(NamedTuple):
     """Why a session's connection ends.
 
     kind: the cause.
@@ -60,7 +60,7 @@ class End(NamedTuple):
     is_attempt: it counts for ``max_delivery_attempts``.
     """
 
-    kind: EndKind
+    kind: CloseKind
     publish_will: bool = True
     reason: int = 0
     reason_string: ReasonString = NO_REASON_STRING
@@ -78,20 +78,20 @@ class End(NamedTuple):
         return Cause("forgotten", 0, "session-ended" if self.was_accepted else NO_CONNACK, now_ms)
 
 
-DISCONNECTED: Final = End(EndKind.DISCONNECT, publish_will=False)
+DISCONNECTED: Final = CloseReason(CloseKind.DISCONNECT, publish_will=False)
 """The client sent DISCONNECT."""
 NOT_ACCEPTED: Final = DISCONNECTED._replace(was_accepted=False)
 """The CONNECT has failed after its session was made."""
-NODE_LOST: Final = End(EndKind.NODE_LOST)
+NODE_LOST: Final = CloseReason(CloseKind.NODE_LOST)
 """The cluster node that relayed the connection is gone. Its will waits, as after a crash."""
-FENCED: Final = End(EndKind.FENCED, publish_will=False, reason=Reason.SESSION_TAKEN_OVER)
-STORE: Final = End(EndKind.STORE_UNAVAILABLE, reason=Reason.UNSPECIFIED_ERROR)
-REFUSED_RESUME: Final = End(
-    EndKind.RESUME_REFUSED, reason=Reason.IMPLEMENTATION_SPECIFIC_ERROR, resets=True
+FENCED: Final = CloseReason(CloseKind.FENCED, publish_will=False, reason=Reason.SESSION_TAKEN_OVER)
+STORE: Final = CloseReason(CloseKind.STORE_UNAVAILABLE, reason=Reason.UNSPECIFIED_ERROR)
+REFUSED_RESUME: Final = CloseReason(
+    CloseKind.RESUME_REFUSED, reason=Reason.IMPLEMENTATION_SPECIFIC_ERROR, resets=True
 )
 
 
-def reset_by(finding: Finding) -> End:
+def reset_by(finding: Finding) -> CloseReason:
     """Return the end of a session that cannot continue."""
     return REFUSED_RESUME._replace(reason_string=reason_string_of(finding), finding=finding)
 
@@ -128,7 +128,7 @@ class Peer(Protocol):
     """
 
     session: Session | None
-    ended: End | None
+    ended: CloseReason | None
     peername: str
     version: int
     """Protocol level: 3, 4 or 5."""
@@ -170,7 +170,7 @@ class Peer(Protocol):
         identifiers: bytes = b"",
     ) -> None: ...
     def acknowledge(self, data: bytes, *, stored: bool) -> None: ...
-    def finish(self, end: End) -> None: ...
+    def finish(self, close_reason: CloseReason) -> None: ...
 
 
 class ConnectRequest(NamedTuple):

@@ -32,7 +32,7 @@ LOOK_MAX: Final = 64
 """Letters that are delivered at a time."""
 
 
-class ReissuedLetters:
+class ReissuedDeadLetters:
     """Delivers reissued dead letters."""
 
     def __init__(

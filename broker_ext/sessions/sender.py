@@ -39,7 +39,7 @@ from typing import TYPE_CHECKING, Final
 from broker_ext.delivery.latest import LatestQueued
 from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.delivery.priority import pass_live_qos0
-from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, Gate, Window
+from broker_ext.delivery.window import AFTER_NEXT_COMMIT, NOW, RetainedPlaceholder, Window
 from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
@@ -96,7 +96,7 @@ class Sender:
     authorizer: checks each delivery against the ACL. None = there is no ACL.
     shared: the send queue for deliveries of groups.
     deferred: the deferred QoS 0 deliveries (rule 2), each with the last offset before it.
-    has_feed: the client reads the history from a position of its own, and must see no gap.
+    has_follower: the client reads the history from a position of its own, and must see no gap.
     last_stored_qos0: the offset of the newest stored QoS 0 message that the session was offered.
     packet_bytes_max: the largest packet that the client takes. 0 = any.
     """
@@ -116,7 +116,7 @@ class Sender:
         "_window",
         "authorizer",
         "deferred",
-        "has_feed",
+        "has_follower",
         "last_stored_qos0",
         "packet_bytes_max",
         "shared",
@@ -124,7 +124,7 @@ class Sender:
 
     def __init__(self, client: Client, window: Window) -> None:
         self._client = client
-        self._has_receipts = client.fates.receipts is not None
+        self._has_receipts = client.outcomes.receipts is not None
         self._window = window
         self.packet_bytes_max = client.peer.packet_bytes_max
         self.authorizer: Authorizer | None = None
@@ -133,7 +133,7 @@ class Sender:
         self._overtaking: deque[InFlightMessage] | None = None
         self._latest_qos0: LatestQueued[InFlightMessage] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
-        self.has_feed = False
+        self.has_follower = False
         self.last_stored_qos0 = 0
         self._has_moved = False
         self._is_behind = False
@@ -160,13 +160,13 @@ class Sender:
             or client.state is not ONLINE
             or (qos and (window.sent >= window.size or self.shared is not None))
             or (self.shared and self.shared[0].dup)
-            or (qos and self._has_receipts and client.fates.has_receipt(entry))
+            or (qos and self._has_receipts and client.outcomes.has_receipt(entry))
         ):
             return False
         if (entry.expires_ms or self.packet_bytes_max) and (
             reason := self._why_not(entry, qos, options)
         ):
-            client.fates.dropped(client.id, entry._replace(qos=qos), reason)
+            client.outcomes.dropped(client.id, entry._replace(qos=qos), reason)
             return True
         client.metrics.delivered += 1
         packet_id = window.begin(qos) if qos else 0
@@ -195,7 +195,7 @@ class Sender:
                 self._send(ready)
         elif ready:
             self._send(ready)
-        if ready and isinstance(ready[0], Gate):
+        if ready and isinstance(ready[0], RetainedPlaceholder):
             ready[0].on_first()
         if self._checks_each and self._client.record is not None:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
@@ -205,7 +205,7 @@ class Sender:
         client = self._client
         if client.peer.congested or self._is_asking:
             return
-        if self.has_feed or not (self._window.live_qos0_bytes and is_client(client.id)):
+        if self.has_follower or not (self._window.live_qos0_bytes and is_client(client.id)):
             self._busy_checks = 0
         elif pass_live_qos0(self._window):
             self._busy_checks = OVERLOAD_CHECKS - 1
@@ -259,7 +259,7 @@ class Sender:
                 self._has_moved = True
                 window.note_sent(inflight)
                 if self._has_receipts:
-                    self._client.fates.prepare(inflight)
+                    self._client.outcomes.prepare(inflight)
                 if inflight.offset >= 0:  # else it is in memory only, and may go to another member
                     inflight.entry = None
             else:
@@ -502,7 +502,7 @@ class Sender:
 
     def drop(self, inflight: InFlightMessage, reason: DropReason) -> None:
         """End a delivery that will not be acknowledged."""
-        self._client.fates.dropped(self._client.id, inflight, reason)
+        self._client.outcomes.dropped(self._client.id, inflight, reason)
         self._window.discard(inflight)
 
     def droppable(self) -> list[InFlightMessage]:
@@ -520,7 +520,7 @@ class Sender:
             and one.offset <= 0
             and not one.state & (PAST | RETAINED_COPY)
             and one.entry is not None
-            and not (self.has_feed and one.entry.offset)
+            and not (self.has_follower and one.entry.offset)
         ]
 
     def give_way(self, inflights: list[InFlightMessage]) -> None:
@@ -542,7 +542,7 @@ class Sender:
 
     def _end_unacknowledged(self, inflight: InFlightMessage) -> None:
         """End a delivery with AT_MOST_ONCE (rule 6)."""
-        self._client.fates.sent_with_qos0(self._client.id, inflight)
+        self._client.outcomes.sent_with_qos0(self._client.id, inflight)
         self._window.discard(inflight)
 
     def _may_send(self, inflight: InFlightMessage, entry: Entry) -> bool:

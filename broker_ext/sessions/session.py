@@ -24,7 +24,7 @@ from broker_ext.sessions.client import ENDED, ONLINE, BrokerParts, Client
 from broker_ext.sessions.connack import ConnackWatch
 from broker_ext.sessions.dated import DatedSubscriber
 from broker_ext.sessions.feed import note_departure, only_follows
-from broker_ext.sessions.peer import ConnectRequest, End
+from broker_ext.sessions.peer import CloseReason, ConnectRequest
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.sessions.subscriptions import Subscriptions
@@ -150,7 +150,7 @@ class Session:
 
     # ----------------------------------------------------------------------------- end
 
-    def end(self, end: End, *, keeps: bool) -> None:
+    def end(self, close_reason: CloseReason, *, keeps: bool) -> None:
         """End the session. Call this once.
 
         keeps: the record is saved. False = it is deleted, unless another connection owns it.
@@ -165,7 +165,7 @@ class Session:
             self._authorizer.end()
         subscriber.end()
         subscriber.sender.end()
-        if client.parts.settings.max_delivery_attempts and end.is_attempt:
+        if client.parts.settings.max_delivery_attempts and close_reason.is_attempt:
             subscriber.window.count_attempt()
         if subscriber.member is not None:
             subscriber.member.end(for_good=record is None or not keeps)
@@ -174,12 +174,12 @@ class Session:
             unfinished = () if only_follows(subscriber) else subscriber.window.inflights.values()
             for inflight in unfinished:
                 if not inflight.state & RECEIVED:
-                    client.fates.dropped(client.id, inflight, DropReason.SESSION_ENDED)
+                    client.outcomes.dropped(client.id, inflight, DropReason.SESSION_ENDED)
         elif keeps:
             self._save(record)
         else:
             self.expiry_s = 0
-            record.delete(end.cause(client.committer.clock.now_ms()), self._deleted)
+            record.delete(close_reason.cause(client.committer.clock.now_ms()), self._deleted)
         self.subscriptions.end()
 
     def _deleted(self, lost: LostBacklog | None) -> None:

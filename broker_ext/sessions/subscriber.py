@@ -39,7 +39,7 @@ from storage.rows.kv import MAX_OFFSET
 from storage.topics.filters import Filters, is_shared
 
 if TYPE_CHECKING:
-    from broker_ext.sessions.feed import Feed
+    from broker_ext.sessions.feed import FollowerSubscription
     from broker_ext.sessions.groups.member import Member
 
 log = logging.getLogger("amqtt_durable.session")
@@ -57,7 +57,7 @@ class Subscriber:
     cursor: the session's position in the history.
     retained: the retained messages that new subscriptions are still to get.
     member: the session as a member of groups. None = it has never been in one.
-    feeds: the subscriptions that read from a position of the client's own.
+    followers: the subscriptions that read from a position of the client's own.
     subscriptions: all subscriptions by filter, as they are stored.
     downgraded: the filters that were subscribed again with QoS 0, and still follow the history.
     saving: the filters that are being saved with QoS >= 1 while the session also has subscriptions
@@ -78,7 +78,7 @@ class Subscriber:
         "cursor",
         "downgraded",
         "durable",
-        "feeds",
+        "followers",
         "keeps_qos0",
         "member",
         "retained",
@@ -95,7 +95,7 @@ class Subscriber:
         self.consumer_id = consumer.id
         self.durable = self.keeps_qos0 = record is not None
         self.member: Member | None = None
-        self.feeds: Sequence[Feed] = ()
+        self.followers: Sequence[FollowerSubscription] = ()
         self.saving: Filters[bytes] | None = None
         self.subscriptions: Filters[Subscription] = Filters()
         downgraded = []
@@ -285,7 +285,7 @@ class Subscriber:
                 window.ready.remove(older)
             self.sender.drop(older, DropReason.SUPERSEDED)
         elif is_full:
-            self.client.fates.dropped(self.client_id, entry, DropReason.QUEUE_FULL)
+            self.client.outcomes.dropped(self.client_id, entry, DropReason.QUEUE_FULL)
             self.client.note_full_queue()
             return
         inflight = window.queue(entry, qos, options)
@@ -310,8 +310,8 @@ class Subscriber:
             self.cursor.pump()
         if self.member is not None:
             self.member.use_quota()
-        for feed in self.feeds:
-            feed.use_quota()
+        for follower in self.followers:
+            follower.use_quota()
 
     # ------------------------------------------------------------------- from its record
 
@@ -383,7 +383,7 @@ class Subscriber:
         if self.client.state is not ONLINE or not self.window.has_quota:
             return False
         if not self.durable:
-            # a feed's QoS 0 deliveries count as live, so the window does not limit them
+            # a follower's QoS 0 deliveries count as live, so the window does not limit them
             return self.sender.takes_qos0 and self.window.unsent_bytes < AHEAD_BYTES_MAX
         # a queue that is full of deferred QoS 0 must not stop the cursor, for which it waits
         return not (self.client.peer.congested and (self.cursor.catches_up or self.retained))
@@ -408,7 +408,7 @@ class Subscriber:
         """Make a reader for the session's subscriptions, without those of groups."""
         own = (s for s in self.subscriptions.values() if not is_shared(s.filter))
         client = self.client
-        on_passed = partial(client.fates.passed_stale, client.id)
+        on_passed = partial(client.outcomes.passed_stale, client.id)
         stale = StaleMessages(client.router, on_passed)
         return Reader(client.committer, own, client_id=client.id, router=client.router, stale=stale)
 
@@ -471,7 +471,7 @@ class Subscriber:
     def end_expired(self) -> None:
         """End the unsent deliveries that have expired while they wait for a stalled client."""
         window, client = self.window, self.client
-        if client.fates.receipts is None or window.sent == len(window.inflights):
+        if client.outcomes.receipts is None or window.sent == len(window.inflights):
             return
         now_ms = client.committer.clock.now_ms()
         unsent = (f for f in window.inflights.values() if not (f.sent or f.dup))

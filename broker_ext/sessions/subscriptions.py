@@ -22,7 +22,14 @@ from broker_ext.history.record import Record
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import ENDED, ONLINE
 from broker_ext.sessions.denials import Denials
-from broker_ext.sessions.feed import FEEDS_MAX, OTHER_SHARD, STORED_SESSION, Ask, Feed, open_feed
+from broker_ext.sessions.feed import (
+    FOLLOWER_SUBSCRIPTIONS_MAX,
+    OTHER_SHARD,
+    STORED_SESSION,
+    FollowerSubscription,
+    StartPosition,
+    open_follower,
+)
 from broker_ext.sessions.peer import REFUSED, Grant, refused
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import NO_REASON_STRING, Reason, ReasonString
@@ -69,17 +76,17 @@ def downgraded(wanted: Subscription, had: Subscription, last: int) -> Subscripti
 class Subscriptions:
     """Changes the subscriptions of one session, in the store and in the router."""
 
-    __slots__ = ("_changing", "_client", "_counted", "_feeds", "_subscriber", "denials")
+    __slots__ = ("_changing", "_client", "_counted", "_followers", "_subscriber", "denials")
 
     def __init__(self, subscriber: Subscriber) -> None:
         self._subscriber = subscriber
         self._client = subscriber.client
-        self._feeds: list[Feed] = []
+        self._followers: list[FollowerSubscription] = []
         self._counted = {s.filter for s in subscriber.subscriptions.values() if s.qos}
         """The filters that the router counts as durable for this session."""
         self._changing = asyncio.Lock()
         self.denials = Denials(subscriber, self._changing)
-        subscriber.feeds = self._feeds
+        subscriber.followers = self._followers
 
     # -------------------------------------------------------------------------- SUBSCRIBE
 
@@ -132,19 +139,21 @@ class Subscriptions:
             return False
         return not (gives and self._client.router.retained.may_have(name))
 
-    def subscribe_now(self, grants: list[Grant], feed: Feed | None = None) -> list[int]:
+    def subscribe_now(
+        self, grants: list[Grant], follower: FollowerSubscription | None = None
+    ) -> list[int]:
         """Make subscriptions that ``can_subscribe_now``. Returns the SUBACK reason codes.
 
-        feed: reads the history for these subscriptions, if they have a position.
+        follower: reads the history for these subscriptions, if they have a position.
         """
         if self._client.state is ENDED:
             return refused(grants)
         if self._client.record is not None:
             return [grant.code or grant.qos for grant in grants]
-        if feed is not None or self._feeds:
+        if follower is not None or self._followers:
             self._forget([grant.filter for grant in grants if not grant.code])
         due = self._retained_now
-        return self._grant(self._asked(grants, due), grants, due, feed)
+        return self._grant(self._asked(grants, due), grants, due, follower)
 
     @property
     def _retained_now(self) -> RetainedDue:
@@ -234,11 +243,11 @@ class Subscriptions:
 
     def _logged_in_vain(self, filters: list[bytes], after: int) -> None:
         """See to the receipts of what was logged for filters that could not be saved."""
-        router, receipts = self._client.router, self._client.fates.receipts
+        router, receipts = self._client.router, self._client.outcomes.receipts
         if receipts is None:
             return
         logged = self._client.committer.since(after, _filters(filters).match, filters)
-        for entry in [one for one in logged or () if self._client.fates.has_receipt(one)]:
+        for entry in [one for one in logged or () if self._client.outcomes.has_receipt(one)]:
             if (audience := router.audience(entry.topic, entry.origin)) is not None:
                 receipts.rerouted(entry, audience)
 
@@ -298,7 +307,7 @@ class Subscriptions:
         asked: dict[bytes, Subscription],
         grants: list[Grant],
         due: RetainedDue,
-        feed: Feed | None = None,
+        follower: FollowerSubscription | None = None,
     ) -> list[int]:
         """Put subscriptions into force, with their retained messages. Returns the reason codes."""
         router = self._client.router
@@ -316,10 +325,10 @@ class Subscriptions:
             self._subscriber.subscriptions[name] = subscription
             if self._client.state is ENDED:
                 continue
-            if feed is None:
+            if follower is None:
                 self._subscriber.attach(subscription)
             else:
-                self._client.router.attach(feed, subscription)
+                self._client.router.attach(follower, subscription)
         return [grant.code or grant.qos for grant in grants]
 
     def _count(self, filters: Iterable[bytes]) -> list[bytes]:
@@ -338,14 +347,14 @@ class Subscriptions:
                 self._client.router.count(topic_filter, -1)
 
     def suback_sent(self) -> None:
-        """Begin to send what follows a SUBACK: retained messages [MQTT-3.3.1-6], and feeds."""
+        """Begin to send what follows a SUBACK: retained messages [MQTT-3.3.1-6], and followers."""
         if self._subscriber.retained:
             self._subscriber.cursor.live = False
             self._subscriber.cursor.pump()
             if self._subscriber.retained.gates:
                 self._subscriber.sender.send()
-        for feed in self._feeds:
-            feed.start()
+        for follower in self._followers:
+            follower.start()
 
     # ------------------------------------------------------------------------ UNSUBSCRIBE
 
@@ -389,7 +398,7 @@ class Subscriptions:
             self._uncount(filters)
         # one for each: to know their sizes, the UNSUBACK would have to wait for a scan
         self._client.metrics.drop(DropReason.SESSION_ENDED, backlogs)
-        if counted and self._client.fates.receipts is not None:
+        if counted and self._client.outcomes.receipts is not None:
             await asyncio.sleep(0)  # the dropped backlog gets its end before the next PUBLISH
         return codes
 
@@ -423,30 +432,36 @@ class Subscriptions:
         for topic_filter in filters:
             self._subscriber.detach(topic_filter)
             self._subscriber.subscriptions.drop(topic_filter)
-            self._feeds[:] = [feed for feed in self._feeds if feed.drop(topic_filter)]
+            self._followers[:] = [
+                follower for follower in self._followers if follower.drop(topic_filter)
+            ]
         self._note_downgrades(())
         self._subscriber.retained.forget(filters)
         self.denials.forget(filters)
 
     # --------------------------------------------------- positions that clients keep
 
-    async def read_history(self, grants: list[Grant], ask: Ask) -> tuple[list[int], ReasonString]:
+    async def read_history(
+        self, grants: list[Grant], start_position: StartPosition
+    ) -> tuple[list[int], ReasonString]:
         """Make subscriptions that read from the client's own position (``sessions.feed``).
 
         Returns the SUBACK's reason codes and reason string.
         """
         if self._client.record is not None:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
-        if len(self._feeds) >= FEEDS_MAX:
+        if len(self._followers) >= FOLLOWER_SUBSCRIPTIONS_MAX:
             return refused(grants, Reason.QUOTA_EXCEEDED), NO_REASON_STRING
         shard = self._client.parts.shard
         if shard is not None and not shard.has_history_for(self._client.id):
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), OTHER_SHARD
         await self._read_shared_log()
-        feed, codes, reason_string = await open_feed(self._subscriber, grants, ask)
-        if feed is not None:
-            codes = self.subscribe_now(grants, feed)
-            self._feeds.append(feed)
+        follower, codes, reason_string = await open_follower(
+            self._subscriber, grants, start_position
+        )
+        if follower is not None:
+            codes = self.subscribe_now(grants, follower)
+            self._followers.append(follower)
         return codes, reason_string
 
     # -------------------------------------------------------------------------------- end
@@ -456,8 +471,8 @@ class Subscriptions:
         self.denials.end()
         for topic_filter in self._subscriber.subscriptions:
             self._subscriber.detach(topic_filter)
-        while self._feeds:
-            self._feeds.pop().close()
+        while self._followers:
+            self._followers.pop().close()
 
     def deleted(self) -> None:
         """Stop logging for the session: the deletion of its record is committed."""

@@ -45,7 +45,7 @@ from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
 from broker_ext.sessions.backoff import Backoff
 from broker_ext.sessions.home_shard import HomeShard
-from broker_ext.sessions.peer import NODE_LOST, End, EndKind
+from broker_ext.sessions.peer import NODE_LOST, CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from storage.api import (
     OVERDUE,
@@ -225,7 +225,7 @@ class Wills:
 
     # ------------------------------------------------------------------ with the session
 
-    def ended(self, session: Session, end: End) -> None:
+    def ended(self, session: Session, close_reason: CloseReason) -> None:
         """Publish the will of a connection that has ended, now or later, or delete it."""
         will = self._connected.pop(session.incarnation, None)
         if will is None:
@@ -233,16 +233,18 @@ class Wills:
         delay_s = will.delay_s
         if session.expiry_s is not None:
             delay_s = min(delay_s, session.expiry_s)  # [MQTT-3.1.3-9]: the session ends then
-        if end is NODE_LOST:
+        if close_reason is NODE_LOST:
             wait_ms = int(max(delay_s, self.settings.will_recovery_delay_s) * 1000)
             due_ms = self.committer.clock.now_ms() + wait_ms
             self._wait(PendingWill(due_ms, will, orphan=True, outage=self.router.retained.newest))
-        elif end.publish_will and delay_s:
+        elif close_reason.publish_will and delay_s:
             due_ms = self.committer.clock.now_ms() + delay_s * 1000
             self._wait(PendingWill(due_ms, self._remember(will, due_ms)))
-        elif end.publish_will:
+        elif close_reason.publish_will:
             self._publish(will, session)
-        elif end.kind is not EndKind.SHUTDOWN:  # else it stays in the store, as after a crash
+        elif (
+            close_reason.kind is not CloseKind.SHUTDOWN
+        ):  # else it stays in the store, as after a crash
             self._delete(will)
 
     def _delete(self, will: WillHeader) -> None:

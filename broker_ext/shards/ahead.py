@@ -1,7 +1,8 @@
 """What a stalled shard takes from the end of the log, while its position stays behind.
 
 A shard whose disk is nearly full stores no messages, so it cannot read on. But only its sessions
-can free the space, and they need it to write: wills, events, seats, and the record of its start.
+can free the space, and they need it to write: wills, events, memberships, and the record of its
+start.
 
 Rule 1. The shard fetches its own records, in their order, and applies what only their writer does.
         That acknowledges them. Their messages are routed when the reader comes to them.

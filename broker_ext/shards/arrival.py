@@ -22,7 +22,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.transport import Transport
 from broker_ext.listeners.acceptor import Acceptor, SocketHandler, has_capacity
-from broker_ext.listeners.passed import PassedClient, PassedHandler
+from broker_ext.listeners.passed import HandedOverClient, PassedHandler
 from broker_ext.shards.client_id import ConnectHead, read_head
 from broker_ext.shards.handover import HandoverListener, HomeLink, handle_passed
 from broker_ext.shards.relay import Relay
@@ -39,7 +39,7 @@ POLL_S: Final = 0.01
 log = logging.getLogger("amqtt_durable.connection")
 
 
-class Whereabouts(Enum):
+class RoutingResult(Enum):
     """What a first look at a socket has found."""
 
     AT_HOME = auto()
@@ -47,7 +47,7 @@ class Whereabouts(Enum):
     UNKNOWN = auto()
 
 
-class Newcomer(NamedTuple):
+class AcceptedSocket(NamedTuple):
     """A client as its listener knows it.
 
     peername: its address, for the log.
@@ -58,13 +58,13 @@ class Newcomer(NamedTuple):
     """
 
     peername: str
-    describe: Callable[[int], PassedClient]
+    describe: Callable[[int], HandedOverClient]
     admit: Callable[[Transport], Connection]
     on_relay: Callable[[Relay], None] | None
     is_plain: bool
 
 
-class Arrivals:
+class ClientRouter:
     """The clients of one shard that are on their way home.
 
     sockets: where this shard and the others listen.
@@ -81,7 +81,7 @@ class Arrivals:
         self.connect_bytes_max = min(settings.max_connect_bytes, settings.max_packet_bytes)
         self.timeout_s = settings.connect_timeout_s
         self._opened = asyncio.Event()
-        self.unknown: set[Arrival] = set()
+        self.unknown: set[UnroutedClient] = set()
         """The clients whose ids have not come yet."""
         self._refuse = refuse
         self._refusals = Tasks()
@@ -100,7 +100,7 @@ class Arrivals:
         }
         self._opened.set()
 
-    def _start_refusal(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+    def _start_refusal(self, sock: socket.socket, client: HandedOverClient, first: bytes) -> None:
         self._refusals.spawn(handle_passed(self._refuse, sock, client, first))
 
     def _link_for(self, head: ConnectHead) -> HomeLink | None:
@@ -110,32 +110,32 @@ class Arrivals:
         return self._links.get(home_of(head.client_id, self.sockets.count))
 
     async def look_at(
-        self, sock: socket.socket, describe: Callable[[int], PassedClient], *, is_plain: bool
-    ) -> Whereabouts:
+        self, sock: socket.socket, describe: Callable[[int], HandedOverClient], *, is_plain: bool
+    ) -> RoutingResult:
         """Hand a plain socket over if it already has a client id of another shard.
 
         When a fleet reconnects nearly all have, and this spares them a transport.
 
-        describe, is_plain: see ``Newcomer``.
+        describe, is_plain: see ``AcceptedSocket``.
         Raises OSError.
         """
         await self._opened.wait()
         if not is_plain:
-            return Whereabouts.UNKNOWN
+            return RoutingResult.UNKNOWN
         try:
             head = read_head(sock.recv(PEEK_BYTES, socket.MSG_PEEK), self.connect_bytes_max)
         except BlockingIOError:
             head = None
         if head is None:
-            return Whereabouts.UNKNOWN
+            return RoutingResult.UNKNOWN
         link = self._link_for(head)
         if link is None:
-            return Whereabouts.AT_HOME
+            return RoutingResult.AT_HOME
         link.hand_over(sock, describe(head.version), b"")
-        return Whereabouts.HANDED_OVER
+        return RoutingResult.HANDED_OVER
 
     def direct(
-        self, transport: Transport, newcomer: Newcomer, head: ConnectHead, first: bytes
+        self, transport: Transport, accepted: AcceptedSocket, head: ConnectHead, first: bytes
     ) -> Connection | Relay | None:
         """Return what gets the bytes of a client from now on. None = it was handed over.
 
@@ -143,21 +143,21 @@ class Arrivals:
         """
         link = self._link_for(head)
         if link is None:
-            return newcomer.admit(transport)
+            return accepted.admit(transport)
         try:
-            if not newcomer.is_plain:
-                return self._relay(link, transport, newcomer, head)
-            client = newcomer.describe(head.version)  # while the transport has its socket
+            if not accepted.is_plain:
+                return self._relay(link, transport, accepted, head)
+            client = accepted.describe(head.version)  # while the transport has its socket
             sock = _take_socket(cast("asyncio.Transport", transport))
         except OSError:  # no file descriptor is free
-            connection = newcomer.admit(transport)
+            connection = accepted.admit(transport)
             connection.refuse_with = Reason.SERVER_UNAVAILABLE
             return connection
         link.hand_over(sock, client, first)
         return None
 
     def _relay(
-        self, link: HomeLink, transport: Transport, newcomer: Newcomer, head: ConnectHead
+        self, link: HomeLink, transport: Transport, accepted: AcceptedSocket, head: ConnectHead
     ) -> Relay:
         """Raises OSError."""
         ours, theirs = socket.socketpair()
@@ -167,11 +167,11 @@ class Arrivals:
             raise ConnectionError("no file descriptors are left")
         ours.setblocking(False)
         theirs.setblocking(False)
-        relay = Relay(self.connection_set, transport, newcomer.peername, ours, self._relays.discard)
+        relay = Relay(self.connection_set, transport, accepted.peername, ours, self._relays.discard)
         self._relays.add(relay)
-        if newcomer.on_relay is not None:
-            newcomer.on_relay(relay)
-        link.hand_over(theirs, newcomer.describe(head.version), b"")
+        if accepted.on_relay is not None:
+            accepted.on_relay(relay)
+        link.hand_over(theirs, accepted.describe(head.version), b"")
         return relay
 
     def close(self) -> None:
@@ -201,15 +201,15 @@ class ShardAcceptor(Acceptor):
     """The acceptor of a shard's listener. The relays end when amqtt closes it."""
 
     def __init__(
-        self, sockets: list[socket.socket], handler: SocketHandler, arrivals: Arrivals
+        self, sockets: list[socket.socket], handler: SocketHandler, client_router: ClientRouter
     ) -> None:
         super().__init__(sockets, handler)
-        self._arrivals = arrivals
+        self._client_router = client_router
 
     async def wait_closed(self) -> None:
         await super().wait_closed()
-        self._arrivals.close()
-        await self._arrivals.wait_closed()
+        self._client_router.close()
+        await self._client_router.wait_closed()
 
 
 def _take_socket(transport: asyncio.Transport) -> socket.socket:
@@ -220,16 +220,16 @@ def _take_socket(transport: asyncio.Transport) -> socket.socket:
     return sock
 
 
-class Arrival(asyncio.Protocol):
+class UnroutedClient(asyncio.Protocol):
     """The protocol of a client until its client id has come.
 
     transport: has ``set_protocol``, as those of the event loop, TLS and WebSocket do.
     """
 
     __slots__ = (
-        "_arrivals",
+        "_accepted",
+        "_client_router",
         "_data",
-        "_newcomer",
         "_timer",
         "_transport",
         "congested",
@@ -237,29 +237,31 @@ class Arrival(asyncio.Protocol):
         "peername",
     )
 
-    def __init__(self, arrivals: Arrivals, newcomer: Newcomer, transport: Transport) -> None:
-        self.connection_set = arrivals.connection_set
-        self.peername = newcomer.peername
+    def __init__(
+        self, client_router: ClientRouter, accepted: AcceptedSocket, transport: Transport
+    ) -> None:
+        self.connection_set = client_router.connection_set
+        self.peername = accepted.peername
         self.congested = False
-        self._arrivals = arrivals
-        self._newcomer = newcomer
+        self._client_router = client_router
+        self._accepted = accepted
         self._transport = transport
         self._data: bytearray | None = bytearray()
         """None when the client has gone on, or has left."""
-        self._timer = self.connection_set.loop.call_later(arrivals.timeout_s, self._timed_out)
-        arrivals.unknown.add(self)
+        self._timer = self.connection_set.loop.call_later(client_router.timeout_s, self._timed_out)
+        client_router.unknown.add(self)
 
     def data_received(self, data: bytes) -> None:
         if self._data is None:
             return
         self._data += data
-        head = read_head(self._data, self._arrivals.connect_bytes_max)
+        head = read_head(self._data, self._client_router.connect_bytes_max)
         if head is None:
             self.count_unauthenticated(len(data))
             return
         first = bytes(self._data)
         self._end()
-        successor = self._arrivals.direct(self._transport, self._newcomer, head, first)
+        successor = self._client_router.direct(self._transport, self._accepted, head, first)
         if successor is not None:
             cast("asyncio.Transport", self._transport).set_protocol(successor)
             if self.congested:
@@ -298,5 +300,5 @@ class Arrival(asyncio.Protocol):
     def _end(self) -> None:
         self._data = None
         self._timer.cancel()
-        self._arrivals.unknown.discard(self)
+        self._client_router.unknown.discard(self)
         self.connection_set.unauthenticated.forget(self)

@@ -27,7 +27,7 @@ from broker_ext.shards.directory import (
     MANIFEST,
     NATS,
     WORKSPACE,
-    Label,
+    ShardLabel,
     ShardsManifest,
     has_store,
     read_label,
@@ -56,7 +56,7 @@ from storage.maintenance.files import (
     sidecar_file,
 )
 from storage.rows.kv import WriteTxn
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 from storage.system.files import make_directory, rename, sync_directory, write_file
 
 T = TypeVar("T")
@@ -105,7 +105,7 @@ def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path
 
     def first(txn: WriteTxn) -> None:
         new_identity().write(txn)
-        Ends().write(txn)
+        StoreCounters().write(txn)
         # of no log and no generation, so the shard counts as restored and asks the others
         states.put(txn, POSITION.put(LogPosition(label.index, label.count, "", "")))
 
@@ -117,7 +117,7 @@ def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path
         yield empty
 
 
-def shard_at(data: Path) -> Label | None:
+def shard_at(data: Path) -> ShardLabel | None:
     """Return the shard that belongs in a directory, even if that is gone. None = no shard does.
 
     Raises StoreUnusable.
@@ -133,7 +133,7 @@ def shard_at(data: Path) -> Label | None:
 def restore_shard(
     source: Path,
     data: Path,
-    label: Label,
+    label: ShardLabel,
     *,
     keep_in: Path | None,
     step: Step,
@@ -268,5 +268,5 @@ def _move_store_up(directory: Path) -> None:
         replace(sidecar, path=str(database_file(directory, kind).resolve())).write(file)
 
 
-def _write(file: Path, content: ShardsManifest | Label) -> None:
+def _write(file: Path, content: ShardsManifest | ShardLabel) -> None:
     write_file(file, msgspec.json.encode(content) + b"\n", create=open_own)

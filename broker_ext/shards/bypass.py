@@ -16,7 +16,7 @@ from nats.aio.msg import Msg
 from broker_ext.shards.delivery import LogDelivery
 from broker_ext.shards.records import ONLY_RETAINED, LoggedMessage, RecordCodec, read_header
 from broker_ext.shards.stream import SharedStream
-from broker_ext.shards.writer import MESSAGE_BYTES, SharedLogWriter, Unwritten
+from broker_ext.shards.writer import MESSAGE_BYTES, PendingRecord, SharedLogWriter
 from storage.api import RETAINED
 from storage.api.errors import StoreError
 
@@ -28,7 +28,7 @@ class Bypass:
 
     def __init__(self, codec: RecordCodec, delivery: LogDelivery, writer: SharedLogWriter) -> None:
         self._writer = writer
-        self._wills: dict[tuple[bytes, bytes], Unwritten] = {}
+        self._wills: dict[tuple[bytes, bytes], PendingRecord] = {}
         """(Client id, topic) -> the contents with its last will, until they are read back."""
         self._codec = codec
         self._delivery = delivery
@@ -41,7 +41,7 @@ class Bypass:
         self._stream = stream
         stream.listen(stream.subjects.bypass, self._heard)
 
-    def keep_behind(self, client_id: bytes, topic: bytes, unwritten: Unwritten) -> None:
+    def keep_behind(self, client_id: bytes, topic: bytes, unwritten: PendingRecord) -> None:
         """Let no message of a client on a topic pass its will, which waits for the log (P9)."""
         key = client_id, topic
 

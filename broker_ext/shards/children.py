@@ -54,7 +54,7 @@ class ChildFailed(Exception):
     """A child has refused to start. The text names the child, and says why."""
 
 
-class Report(Enum):
+class ChildStatus(Enum):
     """What a line of a child means. Each is a sign of life.
 
     FAILS: it ends, for a reason that the other children would have too.
@@ -68,7 +68,7 @@ class Report(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
+class LaunchOptions:
     """How a child is started and understood.
 
     command: the program and its arguments, which every user of the machine can read.
@@ -86,7 +86,7 @@ class Launch:
     command: Sequence[str]
     environment: Mapping[str, str] = field(repr=False)
     channel: Literal["stdin", "stderr"]
-    read: Callable[[str], tuple[Report, str]]
+    read: Callable[[str], tuple[ChildStatus, str]]
     given: bytes = field(default=b"", repr=False)
     inherited: Sequence[int] = ()
     silence_s_max: float = HUNG_S
@@ -95,7 +95,7 @@ class Launch:
     after: Callable[[], None] = lambda: None
 
 
-class Child:
+class ChildProcess:
     """Keeps one program running, from ``keep`` to ``stop``.
 
     name: for the log.
@@ -105,7 +105,7 @@ class Child:
     restarts: how often it has.
     """
 
-    def __init__(self, name: str, launch: Launch) -> None:
+    def __init__(self, name: str, launch: LaunchOptions) -> None:
         self.name = name
         self.has_served = asyncio.Event()
         self.has_tried = asyncio.Event()
@@ -115,7 +115,7 @@ class Child:
         self._process: asyncio.subprocess.Process | None = None
         self._stopping = asyncio.Event()
         self._reason = ""
-        self._last_report = Report.NOTHING
+        self._last_report = ChildStatus.NOTHING
         """The last one of this run, other than NOTHING."""
         self._silent_s = 0.0
 
@@ -133,7 +133,7 @@ class Child:
                 return
             reason = self._reason or _ending(code)
             if code not in _NO_FAILURE and not self.has_served.is_set():
-                if self._last_report is Report.FAILS or not self._launch.is_dispensable:
+                if self._last_report is ChildStatus.FAILS or not self._launch.is_dispensable:
                     raise ChildFailed(f"{self.name}: {reason}")
                 self.has_tried.set()
             if loop.time() - begun_s > STEADY_S:
@@ -148,7 +148,7 @@ class Child:
 
     async def _run(self) -> int:
         """Run the program once, and return its exit code; a signal is negative."""
-        self._reason, self._last_report, self._silent_s = "", Report.NOTHING, 0.0
+        self._reason, self._last_report, self._silent_s = "", ChildStatus.NOTHING, 0.0
         try:
             self._launch.before()
             process, channel = await self._spawn()
@@ -195,10 +195,10 @@ class Child:
             while line := await _next_line(reader):
                 self.note_life()
                 report, text = self._launch.read(line.decode(errors="replace").rstrip())
-                if report is Report.NOTHING:
+                if report is ChildStatus.NOTHING:
                     continue
                 self._last_report = report
-                if report is Report.SERVES:
+                if report is ChildStatus.SERVES:
                     log.info("%s runs as process %d", self.name, pid)
                     self.has_served.set()
                     self.has_tried.set()
@@ -218,7 +218,7 @@ class Child:
         while not self._stopping.is_set():
             await asyncio.sleep(LOOK_S)
             self._silent_s += LOOK_S
-            serves = self._last_report is Report.SERVES
+            serves = self._last_report is ChildStatus.SERVES
             most_s = self._launch.silence_s_max if serves else HUNG_AT_START_S
             if self._silent_s > most_s:
                 self.replace(f"it was silent for {most_s:g} s, and was killed")

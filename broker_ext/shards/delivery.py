@@ -28,8 +28,8 @@ from broker_ext.routing.router import Router
 from broker_ext.sessions.groups import Groups
 from broker_ext.shards.dates import date_now_ms, expiry_ms
 from broker_ext.shards.groups import ShardGroups
-from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, LoggedMessage
-from broker_ext.shards.seats import GroupAssignment, SeatTable
+from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, LoggedMessage, RecordContents
+from broker_ext.shards.seats import GroupAssignment, MembershipTable
 from storage.api import RETAINED, Entry
 from storage.rows.names import NameCache
 from storage.topics.filters import matches, unshared
@@ -53,17 +53,22 @@ class LogDelivery:
     """
 
     def __init__(
-        self, router: Router, groups: Groups, table: SeatTable, seats: ShardGroups, index: int
+        self,
+        router: Router,
+        groups: Groups,
+        table: MembershipTable,
+        memberships: ShardGroups,
+        index: int,
     ) -> None:
         self.is_replaying = True
         self._router = router
         self._committer = router.committer
         self._interests: NameCache[bytes, _Interest] = NameCache(TOPICS_MAX, TOPICS_BYTES_MAX)
         self._interests_of = 0, 0
-        """The router's filters and the table of seats that the cache is valid for."""
+        """The router's filters and the table of memberships that the cache is valid for."""
         self._groups = groups.groups
         self._table = table
-        self._shard_groups = seats
+        self._shard_groups = memberships
         self._index = index
         self._read_through_ms = 0
         """The broker time up to which the log is read."""
@@ -71,7 +76,7 @@ class LogDelivery:
         self._ahead_through = 0
         """The last record whose messages with QoS 0 were delivered ahead of the position."""
 
-    def route(self, number: int, contents: Contents, *, are_own: bool) -> None:
+    def route(self, number: int, contents: RecordContents, *, are_own: bool) -> None:
         """Route the messages of the record with this number.
 
         are_own: this shard has written it.
@@ -111,7 +116,7 @@ class LogDelivery:
         """Apply rule 6."""
         self._read_through_ms = max(self._read_through_ms, time_ms)
 
-    def receivers(self, contents: Contents) -> Iterator[Receiver]:
+    def receivers(self, contents: RecordContents) -> Iterator[Receiver]:
         """Yield who may get messages with QoS >= 1 of some contents from memory."""
         interests = self._valid_interests()
         names = {name for name, _ in contents.handed_back}
@@ -138,7 +143,7 @@ class LogDelivery:
         self._interests.keep(topic, interest, len(topic))
         return interest
 
-    def route_ahead(self, number: int, contents: Contents) -> None:
+    def route_ahead(self, number: int, contents: RecordContents) -> None:
         """Route the messages with QoS 0 of a record that is ahead of the position."""
         if number > self._ahead_through:
             self._ahead_through = number

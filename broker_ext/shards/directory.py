@@ -51,7 +51,7 @@ class ShardsManifest(msgspec.Struct, frozen=True):
     format: int = FORMAT
 
 
-class Label(msgspec.Struct, frozen=True):
+class ShardLabel(msgspec.Struct, frozen=True):
     """The content of ``shard.json``."""
 
     id: str
@@ -69,7 +69,7 @@ class _Versioned(msgspec.Struct, frozen=True):
     unfinished: str = ""
 
 
-T = TypeVar("T", ShardsManifest, Label, _Versioned)
+T = TypeVar("T", ShardsManifest, ShardLabel, _Versioned)
 
 
 def shard_directory(data: Path, index: int) -> Path:
@@ -96,9 +96,9 @@ def read_manifest(data: Path) -> ShardsManifest | None:
     return _read(data / MANIFEST, ShardsManifest)
 
 
-def read_label(directory: Path) -> Label | None:
+def read_label(directory: Path) -> ShardLabel | None:
     """Return the label, None = the directory is not that of a shard. Raises StoreUnusable."""
-    return _read(directory / LABEL, Label)
+    return _read(directory / LABEL, ShardLabel)
 
 
 def _read(file: Path, kind: type[T]) -> T | None:
@@ -128,7 +128,7 @@ def check_directory(data: Path, shards: ShardSettings | None) -> None:
         raise _refusal(data, _only_a_shard(label))
     assert shards.index is not None
     around = read_manifest(data.absolute().parent)
-    _compare(data, label, Label(around.id if around else label.id, shards.index, shards.count))
+    _compare(data, label, ShardLabel(around.id if around else label.id, shards.index, shards.count))
 
 
 def check_layout(data: Path, count: int, *, is_replica: bool = False) -> ShardsManifest | None:
@@ -153,7 +153,7 @@ def check_layout(data: Path, count: int, *, is_replica: bool = False) -> ShardsM
 
 
 def _check_shard(data: Path, manifest: ShardsManifest, index: int, *, is_replica: bool) -> None:
-    directory, wanted = shard_directory(data, index), Label(manifest.id, index, manifest.count)
+    directory, wanted = shard_directory(data, index), ShardLabel(manifest.id, index, manifest.count)
     if (label := read_label(directory)) is not None:
         _compare(directory, label, wanted)
     elif directory.is_dir():
@@ -186,7 +186,7 @@ def _check_new(data: Path) -> None:
             raise _refusal(data, f"{directory.name} has a store, but {MANIFEST} is missing")
 
 
-def _compare(directory: Path, found: Label, wanted: Label) -> None:
+def _compare(directory: Path, found: ShardLabel, wanted: ShardLabel) -> None:
     if found.id != wanted.id:
         raise _refusal(
             directory, f"it is a shard of another broker: its id is {found.id}, not {wanted.id}"
@@ -199,7 +199,7 @@ def _compare(directory: Path, found: Label, wanted: Label) -> None:
         )
 
 
-def _only_a_shard(label: Label) -> str:
+def _only_a_shard(label: ShardLabel) -> str:
     return (
         f"it is the directory of shard {label.index} of {label.count}: serve the directory above"
         f" it with `--shards {label.count}`"
@@ -263,8 +263,8 @@ def write_label(data: Path, manifest: ShardsManifest, index: int) -> None:
     """Label the directory of one shard, and create it if it is missing. Raises OSError."""
     directory = shard_directory(data, index)
     make_directory(directory)
-    _write(directory / LABEL, Label(manifest.id, index, manifest.count))
+    _write(directory / LABEL, ShardLabel(manifest.id, index, manifest.count))
 
 
-def _write(file: Path, content: ShardsManifest | Label) -> None:
+def _write(file: Path, content: ShardsManifest | ShardLabel) -> None:
     write_file(file, f"{msgspec.json.encode(content).decode()}\n", create=open_own)

@@ -17,8 +17,8 @@ from broker_ext.shards.groups import ShardGroups
 from broker_ext.shards.outgoing import OutgoingRows
 from broker_ext.shards.passed_over import GIVEN_UP, record_losses
 from broker_ext.shards.polls import Polls
-from broker_ext.shards.records import Contents, RecordCodec, RecordHeader, RetainedLimits
-from broker_ext.shards.seats import SeatTable
+from broker_ext.shards.records import RecordCodec, RecordContents, RecordHeader, RetainedLimits
+from broker_ext.shards.seats import MembershipTable
 from broker_ext.shards.writer import SharedLogWriter
 from storage.api import RETAINED, Advance, Outcome
 
@@ -37,14 +37,14 @@ class RecordEffects:
     own_through: see ``LogPosition``.
     retained_limits: likewise. It is replaced, not changed.
     has_fenced: a record of this process is in the log, so no earlier process can write.
-    on_moved: is called after each record, with whether it has changed the seats.
+    on_moved: is called after each record, with whether it has changed the memberships.
     on_fatal: is called with the reason why the shard cannot go on. Nothing may be committed then.
     """
 
     broker: Broker
     codec: RecordCodec
     writer: SharedLogWriter
-    table: SeatTable
+    table: MembershipTable
     groups: ShardGroups
     delivery: LogDelivery
     outgoing: OutgoingRows
@@ -58,11 +58,11 @@ class RecordEffects:
     on_moved: Callable[[bool], None] = field(init=False)
     on_fatal: Callable[[str], None] = field(init=False)
 
-    async def prepare(self, header: RecordHeader, contents: Contents) -> None:
+    async def prepare(self, header: RecordHeader, contents: RecordContents) -> None:
         if contents.polled and header.shard == self.codec.shard:
             await self.polls.prepare(contents)
 
-    def take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
+    def take(self, number: int, header: RecordHeader, contents: RecordContents | None) -> None:
         with self._applying(number):
             is_own = header.shard == self.codec.shard
             is_unapplied = is_own and self._is_unapplied(number)
@@ -75,7 +75,9 @@ class RecordEffects:
             if changed:
                 self.groups.update(changed)
 
-    def take_ahead(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
+    def take_ahead(
+        self, number: int, header: RecordHeader, contents: RecordContents | None
+    ) -> None:
         """Apply the next record of this shard as its writer. The reader has not come to it."""
         with self._applying(number):
             if self._is_unapplied(number) and not self._ends_shard(header):
@@ -114,16 +116,16 @@ class RecordEffects:
             self.on_fatal("another process writes for it")
         return is_replaced
 
-    def _apply(self, number: int, header: RecordHeader, contents: Contents) -> set[bytes]:
-        """Do what every shard does. Returns the groups whose seats have changed."""
+    def _apply(self, number: int, header: RecordHeader, contents: RecordContents) -> set[bytes]:
+        """Do what every shard does. Returns the groups whose memberships have changed."""
         changed: set[bytes] = set()
         is_own = header.shard == self.codec.shard
         self.joined |= 1 << header.shard
         if (limit := contents.retained_limits) is not None:
             self.limit_retained(self.retained_limits | {header.shard: limit})
-        for shard in contents.given_up if is_own else ():  # a second verdict finds no seats
+        for shard in contents.given_up if is_own else ():  # a second verdict finds no memberships
             record_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)
-        if contents.starts or contents.seats or contents.silent or contents.given_up:
+        if contents.starts or contents.memberships or contents.silent or contents.given_up:
             changed = self.table.apply(header.shard, contents)
         if contents.polled or contents.answers:
             self.polls.take(number, header.shard, contents)
@@ -140,7 +142,7 @@ class RecordEffects:
             self.writer.next()
         return changed
 
-    def _take_own(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
+    def _take_own(self, number: int, header: RecordHeader, contents: RecordContents | None) -> None:
         is_of_this_process = header.mark == self.codec.mark
         self._own_read = number
         if contents is not None:
@@ -157,7 +159,7 @@ class RecordEffects:
         else:
             self.writer.superseded(number)
 
-    def _store_packet_ids(self, contents: Contents) -> None:
+    def _store_packet_ids(self, contents: RecordContents) -> None:
         offline: dict[tuple[int, bytes], dict[int, int]] = {}
         fingerprints = iter(contents.fingerprints)
         for client_id, consumer_id, incarnation, packet_id in contents.packet_ids:

@@ -5,8 +5,8 @@ that cannot write because the log is full.
 
 Rule 1. Only a shard that reads the log gives up another. So a disk that all share and that is full
         loses nothing, as without shards.
-Rule 2. A shard loses its seats when a record that it needs is deleted, and no sooner. If it returns
-        before that, it has lost nothing.
+Rule 2. A shard loses its memberships when a record that it needs is deleted, and no sooner. If it
+        returns before that, it has lost nothing.
 Rule 3. Every reader needs the first fragment of a large message until the last one comes. If their
         writer is down, another shard appends empty contents in its name. So the fragments never
         happened, and a process that only hung ends.
@@ -28,7 +28,7 @@ from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.heartbeats import ShardWatch
 from broker_ext.shards.passed_over import GIVEN_UP, tell_receipts_missing
 from broker_ext.shards.reader import SharedLogReader
-from broker_ext.shards.records import Contents
+from broker_ext.shards.records import RecordContents
 from broker_ext.shards.seats import without_connections
 from broker_ext.shards.stream import SharedStream, SharedStreamState
 
@@ -104,7 +104,9 @@ class AbsentShards:
         """End the fragments of a shard that is down (rule 3), and trim its records as it would."""
         stream = self._stream
         if fragment := self._reader.last_fragment(shard):
-            (end,) = self._effects.codec.pack(Contents(), stream.record_bytes_max, shard=shard)
+            (end,) = self._effects.codec.pack(
+                RecordContents(), stream.record_bytes_max, shard=shard
+            )
             stream.append_for(shard, end, fragment)
         await self._trim_for(shard)
 
@@ -134,17 +136,17 @@ class AbsentShards:
             if found is not None and found[0] < below:
                 self._passed.add(shard)
 
-    def unseat(self) -> None:
+    def remove_from_groups(self) -> None:
         """Have the members of a shard that is down get no more messages of groups (periodic)."""
         table, watch = self._effects.table, self._watch
         self._passed &= watch.given_up
         for shard in self._others:
             if not (watch.is_down(shard) or watch.phase(shard) == "lost"):  # it may refuse to start
                 continue
-            seats = [table.seat(name, shard) for name in table.groups_of(shard)]
-            if seats and shard in self._passed and watch.is_down(shard):
+            memberships = [table.membership(name, shard) for name in table.groups_of(shard)]
+            if memberships and shard in self._passed and watch.is_down(shard):
                 verdicts = self._writer.next().contents.given_up
-            elif any(seat != without_connections(seat) for seat in seats):
+            elif any(membership != without_connections(membership) for membership in memberships):
                 verdicts = self._writer.next().contents.silent
             else:
                 continue

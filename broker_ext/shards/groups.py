@@ -1,7 +1,8 @@
-"""This shard's part in the groups of all shards: it announces its seats, and hands messages back.
+"""This shard's part in the groups of all shards: it announces its memberships, and hands messages
+back.
 
-Rule 1. A group stays here as long as the table has a seat for it, because messages may be assigned
-        to it up to the record that takes the seat away.
+Rule 1. A group stays here as long as the table has a membership for it, because messages may be
+        assigned to it up to the record that takes the membership away.
 Rule 2. A shard that the table gives no more messages hands its backlog back through the log, if
         another shard gets some.
 Rule 3. What is handed back is first stored as deliveries without a member. They are settled in the
@@ -25,9 +26,9 @@ from broker_ext.sessions.groups import Group, Groups
 from broker_ext.sessions.groups.member import GroupDelivery
 from broker_ext.shards.dates import logged
 from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
-from broker_ext.shards.records import QOS_BITS, Contents, LoggedMessage, Seat
-from broker_ext.shards.seats import LEFT, NO_SEAT, SeatTable
-from broker_ext.shards.writer import SharedLogWriter, Unwritten
+from broker_ext.shards.records import QOS_BITS, GroupMembership, LoggedMessage, RecordContents
+from broker_ext.shards.seats import LEFT, NO_MEMBERSHIP, MembershipTable
+from broker_ext.shards.writer import PendingRecord, SharedLogWriter
 from storage.api import Entry
 from storage.api.errors import StoreError
 from storage.system.tasks import Tasks
@@ -48,7 +49,7 @@ class ShardGroups:
     def __init__(
         self,
         groups: Groups,
-        table: SeatTable,
+        table: MembershipTable,
         writer: SharedLogWriter,
         outgoing: OutgoingRows,
         index: int,
@@ -62,9 +63,9 @@ class ShardGroups:
         self._index = index
         self._loop = asyncio.get_running_loop()
         self._is_running = False
-        self._announced: dict[bytes, Seat] = {}
-        """This shard's seats, with those that are on their way through the log."""
-        self._announcing: Unwritten | None = None
+        self._announced: dict[bytes, GroupMembership] = {}
+        """This shard's memberships, with those that are on their way through the log."""
+        self._announcing: PendingRecord | None = None
         self._changed: set[bytes] = set()
         self._blocked_since: dict[bytes, tuple[tuple[int, int], float]] = {}
         """Group -> where its backlog stands, and since when."""
@@ -73,11 +74,15 @@ class ShardGroups:
         self._leaving: dict[tuple[bytes, int], GroupDelivery] = {}
         self._tasks = Tasks()
 
-    def start(self, first: Contents) -> None:
-        """Announce all seats in the first contents of this process."""
-        seats = ((name, self._seat(group)) for name, group in self._groups.groups.items())
-        self._announced = {name: seat for name, seat in seats if seat != NO_SEAT}
-        first.seats.extend(self._announced.items())
+    def start(self, first: RecordContents) -> None:
+        """Announce all memberships in the first contents of this process."""
+        memberships = (
+            (name, self._membership(group)) for name, group in self._groups.groups.items()
+        )
+        self._announced = {
+            name: membership for name, membership in memberships if membership != NO_MEMBERSHIP
+        }
+        first.memberships.extend(self._announced.items())
 
     def run(self) -> None:
         """Begin to act: the shard serves clients."""
@@ -94,13 +99,13 @@ class ShardGroups:
 
     # ------------------------------------------------------------------------ announcing
 
-    def _seat(self, group: Group | None) -> Seat:
+    def _membership(self, group: Group | None) -> GroupMembership:
         if group is None or not (group.members or group.wanted):
-            return NO_SEAT
-        takers = 0 if self.is_stalled or self._is_stuck(group) else len(group.members)
+            return NO_MEMBERSHIP
+        active_members = 0 if self.is_stalled or self._is_stuck(group) else len(group.members)
         # a durable member counts when its group stores what it is assigned
         has_durable = bool(group.wanted) and group.durable
-        return Seat(takers, True, has_durable, group.durable, self.is_stalled)
+        return GroupMembership(active_members, True, has_durable, group.durable, self.is_stalled)
 
     def _is_stuck(self, group: Group) -> bool:
         blocked = self._blocked_since.get(group.name)
@@ -108,7 +113,7 @@ class ShardGroups:
 
     def _note_progress(self, group: Group) -> None:
         """Watch a group whose members have no send quota (rule 4)."""
-        if not group.members or group.turns.has_quota:
+        if not group.members or group.balancer.has_quota:
             self._blocked_since.pop(group.name, None)
             return
         # new deliveries have higher offsets, so any progress changes the sum
@@ -151,9 +156,9 @@ class ShardGroups:
         self.update(groups.keys() | self._announced.keys())
 
     def presumed_down(self) -> None:
-        """Announce all seats again: another shard has changed them."""
+        """Announce all memberships again: another shard has changed them."""
         table = self._table
-        self._announced = {name: table.seat(name, self._index) for name in self._announced}
+        self._announced = {name: table.membership(name, self._index) for name in self._announced}
         self.update(list(self._announced))
 
     def update(self, names: Iterable[bytes]) -> None:
@@ -162,7 +167,7 @@ class ShardGroups:
             return
         for name in names:
             group = self._groups.groups.get(name)
-            self._announce(name, self._seat(group))
+            self._announce(name, self._membership(group))
             if group is None or name in self._busy:
                 continue
             if self._needs_record(name) or self._has_backlog_for_others(group):
@@ -171,18 +176,18 @@ class ShardGroups:
             elif not (group.members or group.wanted or self._is_kept(group)):
                 group.end_if_unused()
 
-    def _announce(self, name: bytes, seat: Seat) -> None:
-        if seat == NO_SEAT and self.is_stalled and name in self._announced:
-            seat = LEFT
-        if seat == self._announced.get(name, NO_SEAT):
+    def _announce(self, name: bytes, membership: GroupMembership) -> None:
+        if membership == NO_MEMBERSHIP and self.is_stalled and name in self._announced:
+            membership = LEFT
+        if membership == self._announced.get(name, NO_MEMBERSHIP):
             return
-        self._announced[name] = seat
-        if seat == NO_SEAT:
+        self._announced[name] = membership
+        if membership == NO_MEMBERSHIP:
             del self._announced[name]
         self._announcing = self._writer.next()
-        seats = self._announcing.contents.seats
+        memberships = self._announcing.contents.memberships
         # only the last one counts, so a member that comes and goes grows no record
-        seats[:] = [*(one for one in seats if one[0] != name), (name, seat)]
+        memberships[:] = [*(one for one in memberships if one[0] != name), (name, membership)]
 
     def keeps(self, group: Group) -> bool:
         if group.has_ended:
@@ -198,9 +203,9 @@ class ShardGroups:
         name = group.name
         if not self._is_running or name in self._announced or name in self._busy:
             return True
-        is_seated = self._table.seat(name, self._index) != NO_SEAT
+        has_membership = self._table.membership(name, self._index) != NO_MEMBERSHIP
         is_announcing = self._announcing is not None and not self._announcing.is_read_back
-        return is_seated or is_announcing or self._has_backlog_for_others(group)
+        return has_membership or is_announcing or self._has_backlog_for_others(group)
 
     def _needs_record(self, name: bytes) -> bool:
         group = self._groups.groups.get(name)
@@ -215,8 +220,8 @@ class ShardGroups:
             return False
         if self.is_stalled and (group.members or group.wanted):
             # its own members may fetch the backlog sooner than offline ones
-            return bool(self._table.seat(group.name, assignment.slots[0]).takers)
-        return not self._seat(group).takers
+            return bool(self._table.membership(group.name, assignment.slots[0]).active_members)
+        return not self._membership(group).active_members
 
     def _has_backlog_for_others(self, group: Group) -> bool:
         return self._is_for_others(group) and (bool(group.unassigned) or self._is_behind(group))
@@ -255,8 +260,8 @@ class ShardGroups:
 
     def _hand_back(
         self, group: Group, inflight: GroupDelivery, message: LoggedMessage
-    ) -> Unwritten:
-        self._announce(group.name, self._seat(group))
+    ) -> PendingRecord:
+        self._announce(group.name, self._membership(group))
         unwritten = self._writer.newest(len(group.name) + len(message[0]) + len(message[1]))
         unwritten.contents.handed_back.append((group.name, message))
         if inflight.offset < 0:
@@ -270,9 +275,9 @@ class ShardGroups:
         return unwritten
 
     def pass_on(self, unwanted: Sequence[tuple[bytes, LoggedMessage]]) -> None:
-        """Have messages of groups assigned again, after this shard's seats are up to date."""
+        """Have messages of groups assigned again, after this shard's memberships are up to date."""
         for name in {name for name, _ in unwanted}:
-            self._announce(name, self._seat(self._groups.groups.get(name)))
+            self._announce(name, self._membership(self._groups.groups.get(name)))
         self._outgoing.add(OutgoingRow(handed_back=list(unwanted)))
 
     def _pass_on_from_memory(self, groups: Iterable[Group]) -> bool:
@@ -292,7 +297,7 @@ class ShardGroups:
         topic, _, flags, origin, _, properties = message
         entry = Entry(0, topic, b"", flags & QOS_BITS, 0, origin, 0, properties)
         returned = InFlightMessage(None, 0, entry, entry.qos, was_returned=True)
-        self._groups.fates.dropped(name, returned, DropReason.SESSION_ENDED)
+        self._groups.outcomes.dropped(name, returned, DropReason.SESSION_ENDED)
 
     def settle(self, handed_back: Iterable[tuple[bytes, int]]) -> None:
         """End the deliveries that the log has now. An earlier process may have handed them back."""

@@ -1,6 +1,7 @@
 """Hands sockets to another shard of this host, over a lasting connection to its Unix socket.
 
-    frame    u32 size of the client, u32 size of its bytes, PassedClient in MessagePack, the bytes
+    frame    u32 size of the client, u32 size of its bytes, HandedOverClient in MessagePack,
+             the bytes
 
 The socket goes with the first byte of its frame (SCM_RIGHTS). Nothing comes back, and a client that
 was handed over does not depend on this connection.
@@ -26,7 +27,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_ext.listeners.acceptor import AT_ONCE, BACKLOG, Acceptor, has_capacity
-from broker_ext.listeners.passed import PassedClient, PassedHandler
+from broker_ext.listeners.passed import HandedOverClient, PassedHandler
 from storage.system.platform import native
 from storage.system.tasks import Tasks
 from storage.system.unix_sockets import address
@@ -42,14 +43,14 @@ DESCRIPTORS_MAX: Final = 16
 
 _SIZES: Final = Struct(">II")
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(PassedClient).decode
+_decode: Final = msgspec.msgpack.Decoder(HandedOverClient).decode
 
 log = logging.getLogger("amqtt_durable.connection")
 
 
 class _Handover(NamedTuple):
     sock: socket.socket
-    client: PassedClient
+    client: HandedOverClient
     first: bytes
     frame: bytes
     due_s: float
@@ -67,7 +68,7 @@ class HomeLink:
         self,
         path: Path,
         wait_s: float,
-        refuse: Callable[[socket.socket, PassedClient, bytes], None],
+        refuse: Callable[[socket.socket, HandedOverClient, bytes], None],
     ) -> None:
         self._path = path
         self._wait_s = wait_s
@@ -84,7 +85,7 @@ class HomeLink:
         self._retry: asyncio.TimerHandle | None = None
         self._is_down = False
 
-    def hand_over(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+    def hand_over(self, sock: socket.socket, client: HandedOverClient, first: bytes) -> None:
         """Take over a socket.
 
         first: the bytes that were read from the socket.
@@ -234,7 +235,7 @@ class HandoverListener:
             loop.remove_reader(link)
             frames.close()
 
-    def _take(self, sock: socket.socket, client: PassedClient, first: bytes) -> None:
+    def _take(self, sock: socket.socket, client: HandedOverClient, first: bytes) -> None:
         if has_capacity(sock):
             self._tasks.spawn(handle_passed(self._handler, sock, client, first))
         else:
@@ -253,7 +254,7 @@ class HandoverListener:
 
 
 async def handle_passed(
-    handler: PassedHandler, sock: socket.socket, client: PassedClient, first: bytes
+    handler: PassedHandler, sock: socket.socket, client: HandedOverClient, first: bytes
 ) -> None:
     """Call a handler, and close the socket if the handler does not take it."""
     try:
@@ -270,7 +271,7 @@ class _Frames:
         self._data = bytearray()
         self._sockets: deque[socket.socket] = deque()
 
-    def read(self, take: Callable[[socket.socket, PassedClient, bytes], None]) -> None:
+    def read(self, take: Callable[[socket.socket, HandedOverClient, bytes], None]) -> None:
         """Pass on the clients that have arrived. Raises OSError, msgspec.DecodeError."""
         for _ in range(AT_ONCE):
             try:
@@ -290,7 +291,7 @@ class _Frames:
             self._data += data
             self._split(take)
 
-    def _split(self, take: Callable[[socket.socket, PassedClient, bytes], None]) -> None:
+    def _split(self, take: Callable[[socket.socket, HandedOverClient, bytes], None]) -> None:
         data = self._data
         while len(data) >= _SIZES.size:
             client_bytes, first_bytes = _SIZES.unpack_from(data)

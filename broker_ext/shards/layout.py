@@ -11,7 +11,7 @@ from pathlib import Path
 
 from broker_ext.shards.directory import (
     MANIFEST,
-    Label,
+    ShardLabel,
     ShardsManifest,
     check_layout,
     read_label,
@@ -37,12 +37,12 @@ def is_unfinished(data: Path, command: str) -> bool:
         return False
 
 
-def label_of(manifest: ShardsManifest, index: int) -> Label:
+def label_of(manifest: ShardsManifest, index: int) -> ShardLabel:
     """Return the label that one shard of a broker has."""
-    return Label(manifest.id, index, manifest.count)
+    return ShardLabel(manifest.id, index, manifest.count)
 
 
-def describe(label: Label) -> str:
+def describe(label: ShardLabel) -> str:
     """Name a shard, for an error."""
     return f"shard {label.index} of {label.count} of the broker {label.id}"
 

@@ -28,7 +28,7 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
-from broker_ext.shards.children import Child, Launch, Report
+from broker_ext.shards.children import ChildProcess, ChildStatus, LaunchOptions
 from broker_ext.shards.log_disk import LARGE_BYTES, file_bytes
 from storage.api.errors import StoreLocked
 from storage.disk.ownership import open_own
@@ -120,7 +120,7 @@ class LocalNats:
         self._password = f"p{secrets.token_hex(24)}"  # with a digit first, NATS reads a number
         self.url = f"nats://{USER}:{self._password}@{HOST}:{self._port}"
 
-    def launch(self, program: str) -> Launch:
+    def launch(self, program: str) -> LaunchOptions:
         """Write the configuration, and return how the server is started. Raises OSError."""
         file = self._directory.absolute() / "nats.conf"
         config = _CONFIG.substitute(
@@ -134,7 +134,7 @@ class LocalNats:
         self._make_room()
         write_file(file, config, create=open_own)
         environment = {**os.environ, _PASSWORD: self._password}
-        return Launch(
+        return LaunchOptions(
             (program, "-c", str(file)),
             environment,
             "stderr",
@@ -176,7 +176,7 @@ class LocalNats:
                     opened.truncate(START_BYTES)
         return self._has_room()
 
-    async def watch(self, server: Child) -> None:
+    async def watch(self, server: ChildProcess) -> None:
         """Look after the server, until this is cancelled."""
         while True:
             if await self._greets():
@@ -202,19 +202,19 @@ class LocalNats:
         self._reservation.close()
         os.close(self._lock)
 
-    def _read(self, line: str) -> tuple[Report, str]:
+    def _read(self, line: str) -> tuple[ChildStatus, str]:
         """Pass a line of the server's log on to ours."""
         found = _LINE.fullmatch(line)
         level, text = found.groups() if found else ("", line)
         if text == "Server is ready":
-            return Report.SERVES, ""
+            return ChildStatus.SERVES, ""
         is_routine = level == "INF" or text.startswith("Plaintext passwords detected")
         log.log(logging.DEBUG if is_routine else logging.WARNING, "%s", text)
         if not self._has_failed and _WRITE_FAILED.search(text):
             self._has_failed = True
             log.error("the shared log cannot be written: it goes on when its disk has room")
         is_fatal = level == "FTL" or text.startswith("nats-server: ")
-        return Report.FAILS if is_fatal else Report.NOTHING, text
+        return ChildStatus.FAILS if is_fatal else ChildStatus.NOTHING, text
 
 
 def _allocate(file: Path, size: int) -> bool:

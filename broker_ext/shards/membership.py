@@ -50,12 +50,12 @@ from broker_ext.shards.passed_over import (
 )
 from broker_ext.shards.position import PositionKeeper, read_position
 from broker_ext.shards.reader import LogGap, SharedLogReader
-from broker_ext.shards.receipt_room import ReceiptRoom
+from broker_ext.shards.receipt_room import ReceiptQuota
 from broker_ext.shards.records import HEADER_BYTES
 from broker_ext.shards.rejoin import StateExchange
 from broker_ext.shards.rows import LogPosition
 from broker_ext.shards.scrubbing import scrub
-from broker_ext.shards.seats import Seats
+from broker_ext.shards.seats import Memberships
 from broker_ext.shards.stream import RESTORE_IT, SharedStream, SharedStreamState
 from broker_ext.shards.subjects import SharedSubjects
 from broker_ext.shards.writer import STUCK_S
@@ -94,7 +94,7 @@ def _connect(settings: Settings, index: int) -> SharedStream:
     return SharedStream(settings.shards.servers, Login(), SharedSubjects("0"), index, disk)
 
 
-async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
+async def until_answered(ask: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request to NATS until it is answered."""
     while True:
         with suppress(StoreUnavailable):
@@ -102,7 +102,7 @@ async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(HEARTBEAT_S)
 
 
-class LogMembership:
+class ShardLifecycle:
     """One process of a shard, as a reader and writer of the log.
 
     keys: those of the states that the store had when it was opened.
@@ -158,14 +158,14 @@ class LogMembership:
     async def load(self) -> None:
         """Read the shard's rows, and connect to the log. Raises StoreError."""
         broker, effects, options = self._broker, self._effects, self._options
-        stored, seats = await read_position(broker.store, self._keys)
+        stored, memberships = await read_position(broker.store, self._keys)
         if stored is not None and (stored.index, stored.count) != (self._index, options.count):
             raise StoreUnusable(
                 f"shard {self._index} of {options.count}",
                 f"its store is that of shard {stored.index} of {stored.count}",
             )
         self._stored = stored
-        effects.table.replace(seats)
+        effects.table.replace(memberships)
         stream = self._stream = _connect(broker.settings, self._index)
         pace = CatchUpPace(broker.settings, effects.delivery.receivers)
         reader = SharedLogReader(stream, effects.codec, broker.committer, effects, pace)
@@ -174,7 +174,7 @@ class LogMembership:
         self._absent = AbsentShards(stream, reader, effects, self.watch, options.give_up_after)
         self._writer.on_stored = reader.note_stored
         self._exchange = StateExchange(stream, effects.codec, broker.retained, self._state)
-        self._receipt_room = ReceiptRoom(broker, stream, reader, effects.outgoing, self.watch)
+        self._receipt_quota = ReceiptQuota(broker, stream, reader, effects.outgoing, self.watch)
         self._bypass.use(stream)
         stream.listen(stream.subjects.pushed, reader.pushed)
         stream.listen(stream.subjects.heartbeat, self.watch.heard)
@@ -220,7 +220,7 @@ class LogMembership:
             try:
                 await self._continue()
             finally:  # no sooner: if all say "lost", the freshest one takes nobody's state
-                self._every(HEARTBEAT_S, self._beat)
+                self._every(HEARTBEAT_S, self._send_heartbeat)
             # these learn only at the end of the log whether they can serve from their position
             is_new = bool(self._not_joined())
             self._reader.may_use_reserve = self._is_restored or self._was_given_up or is_new
@@ -251,11 +251,11 @@ class LogMembership:
         self._every(TICK_S, effects.outgoing.send_left)
         if self._was_given_up:
             await self._keeper.update_needs()  # the next start needs the position, or the mark
-            await _patiently(lambda: stream.clear_given_up(self._index))
+            await until_answered(lambda: stream.clear_given_up(self._index))
         self._phase = "up"
         effects.groups.run()
-        self._tasks.spawn(self._receipt_room.answer())
-        await self._beat()
+        self._tasks.spawn(self._receipt_quota.answer())
+        await self._send_heartbeat()
 
     async def _continue(self) -> None:
         """Go to the stored position. Raises LogGap if it is not one of this log."""
@@ -269,7 +269,9 @@ class LogMembership:
             if stored.log_id != self._log.id:
                 raise LogGap("it is not the log that this shard has read")
             record = (
-                await _patiently(lambda: self._connected.record(stored.at)) if stored.at else b""
+                await until_answered(lambda: self._connected.record(stored.at))
+                if stored.at
+                else b""
             )
             if record is None:
                 raise LogGap(f"it does not have record {stored.at}")
@@ -282,7 +284,7 @@ class LogMembership:
         self._phase = "starting"
 
     async def _last_own(self) -> int:
-        return await _patiently(lambda: self._connected.last_of(self._index))
+        return await until_answered(lambda: self._connected.last_of(self._index))
 
     def _seek(self, position: LogPosition) -> None:
         self._reader.seek(position.at, position.digest, position.read_from)
@@ -290,9 +292,9 @@ class LogMembership:
         self._effects.limit_retained(position.retained_limits)
 
     async def _read_to_end(self) -> None:
-        reader, last = self._reader, (await _patiently(self._connected.state)).last
+        reader, last = self._reader, (await until_answered(self._connected.state)).last
         await reader.read_until(lambda: 0 if reader.lacks_space else last)
-        while reader.at < last and await _patiently(self._ahead.take_own):
+        while reader.at < last and await until_answered(self._ahead.take_own):
             pass
 
     async def _rejoin(self, gap: LogGap) -> None:
@@ -300,13 +302,13 @@ class LogMembership:
         self._phase = "lost"
         self._keeper.forget()
         self._reader.may_use_reserve = True
-        state = await _patiently(self._connected.state)
+        state = await until_answered(self._connected.state)
         is_given_up = self._was_given_up = self._index in state.given_up
         if not (self._is_restored or is_given_up):
             if self._stored is None:  # only a position can show later that the store was restored
                 self._keeper.moved()
                 await self._broker.committer.barrier()
-            await self._beat()  # so that it can be given up at once
+            await self._send_heartbeat()  # so that it can be given up at once
             raise self._connected.unusable(
                 f"{gap}, so shard {self._index} may have missed messages: put its own directory and"
                 f" log back; or {RESTORE_IT}; or run `shards --give-up {self._index}` while the"
@@ -318,12 +320,12 @@ class LogMembership:
             self._broker.losses.missing_sessions.begin()
         while True:
             try:
-                position, seats = await self._fetch_state()
+                position, memberships = await self._fetch_state()
                 if must_reset:  # no sooner: their wills must meet the newer retained messages
                     await self._take_last_own()
                     await self._reset_sessions()
                     must_reset = False
-                await self._take_position(position, seats)
+                await self._take_position(position, memberships)
                 await self._read_to_end()
             except (StoreUnavailable, LogGap) as error:
                 self._phase, self._has_donor = "lost", False
@@ -354,8 +356,8 @@ class LogMembership:
             clients = (one.client_id for one in page if is_client(one.client_id))
             await asyncio.gather(*(broker.registry.reset(one, finding) for one in clients))
 
-    async def _fetch_state(self) -> tuple[LogPosition, Seats]:
-        """Take the retained messages of another shard. Returns its position and seats.
+    async def _fetch_state(self) -> tuple[LogPosition, Memberships]:
+        """Take the retained messages of another shard. Returns its position and memberships.
 
         Raises StoreUnavailable.
         """
@@ -371,12 +373,12 @@ class LogMembership:
 
     async def _found_donor(self) -> None:
         self._has_donor = True
-        await self._beat()
+        await self._send_heartbeat()
 
-    async def _take_position(self, position: LogPosition, seats: Seats) -> None:
+    async def _take_position(self, position: LogPosition, memberships: Memberships) -> None:
         """Raises StoreError."""
         table = self._effects.table
-        table.replace(seats)
+        table.replace(memberships)
         reason = GIVEN_UP if self._was_given_up else RESTORED
         if position.joined >> self._index & 1:
             await record_own_losses(self._broker, table.groups_of(self._index), reason)
@@ -385,7 +387,7 @@ class LogMembership:
         self._seek(position)
         self._effects.own_through = 0
         self._effects.polls.passed_over(position.at)
-        self._keeper.has_new_seats = True
+        self._keeper.has_new_memberships = True
         self._phase = "starting"
 
     def _others(self) -> list[int]:
@@ -427,11 +429,13 @@ class LogMembership:
         is_stopped = self._has_stopped and own_through <= reader.at
         return LogPosition(*names, *place, is_stopped, own_through, self._effects.retained_limits)
 
-    def _state(self) -> tuple[LogPosition, Seats] | None:
-        return None if self._phase == "lost" else (self._position(), self._effects.table.seats)
+    def _state(self) -> tuple[LogPosition, Memberships] | None:
+        return (
+            None if self._phase == "lost" else (self._position(), self._effects.table.memberships)
+        )
 
-    def _moved(self, has_new_seats: bool) -> None:
-        self._keeper.has_new_seats |= has_new_seats
+    def _moved(self, has_new_memberships: bool) -> None:
+        self._keeper.has_new_memberships |= has_new_memberships
         if self._phase != "lost":
             self._keeper.moved()
 
@@ -471,7 +475,7 @@ class LogMembership:
         self._reader.look_again_if_idle()
         self._ahead.look_again()
 
-    async def _beat(self) -> None:
+    async def _send_heartbeat(self) -> None:
         stream, watch, reader = self._connected, self.watch, self._reader
         used = time.process_time(), asyncio.get_running_loop().time()
         load = (used[0] - self._used[0]) / max(used[1] - self._used[1], HEARTBEAT_S)
@@ -503,7 +507,7 @@ class LogMembership:
             self._effects.groups.is_stalled = reader.is_stalled
             self._effects.groups.look()
             self._effects.polls.give_up(filter(watch.is_left_behind, watch.given_up))
-            self._absent.unseat()
+            self._absent.remove_from_groups()
             self._report_trouble()
 
     def _report_trouble(self) -> None:
@@ -598,7 +602,7 @@ class LogMembership:
         """Wait for the log to take all that waits, FLUSH_S at most."""
         if self._phase == "up":
             self._phase = "stopping"
-            await self._beat()
+            await self._send_heartbeat()
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_S):
                 while self._is_writing and (tail := self._writer.tail) is not None:
@@ -616,7 +620,7 @@ class LogMembership:
         self._writer.stop()
         self._phase = "stopped"
         if is_orderly:
-            await self._beat()
+            await self._send_heartbeat()
             # so a broker that was stopped has one position on all shards, and can be split
             await self._wait_for_stops()
             with suppress(TimeoutError, StoreUnavailable, LogGap):

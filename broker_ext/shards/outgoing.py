@@ -30,7 +30,7 @@ log = logging.getLogger("amqtt_durable.shards")
 
 
 class OutgoingRow(msgspec.Struct, omit_defaults=True, gc=False):
-    """Fields of ``Contents``. Release 0.3.0 has stored only the list of messages.
+    """Fields of ``RecordContents``. Release 0.3.0 has stored only the list of messages.
 
     log_id: the log that the answers are about. A store may be restored or split onto another one.
     """

@@ -20,7 +20,7 @@ from broker_ext.config.settings import Settings
 from broker_ext.routing.audience import Receiver
 from broker_ext.sessions.groups import Group
 from broker_ext.sessions.subscriber import Subscriber
-from broker_ext.shards.records import Contents
+from broker_ext.shards.records import RecordContents
 
 PACE: Final = 0.75
 GAP_S_MAX: Final = 1.0
@@ -37,7 +37,7 @@ class CatchUpPace:
     """
 
     def __init__(
-        self, settings: Settings, receivers: Callable[[Contents], Iterable[Receiver]]
+        self, settings: Settings, receivers: Callable[[RecordContents], Iterable[Receiver]]
     ) -> None:
         self._settings = settings
         self._receivers = receivers
@@ -46,7 +46,7 @@ class CatchUpPace:
         self._due_s = 0.0
         """When the last record was due."""
 
-    async def wait(self, contents: Contents) -> None:
+    async def wait(self, contents: RecordContents) -> None:
         """Wait until the next contents may be routed."""
         gap_s = min(max(contents.date_ms - self._date_ms, 0) / 1000, GAP_S_MAX)
         self._date_ms = max(self._date_ms, contents.date_ms)  # the clocks of hosts differ

@@ -30,7 +30,7 @@ def record_losses(broker: Broker, names: Iterable[bytes], reason: str) -> None:
 async def record_own_losses(broker: Broker, groups: Iterable[bytes], reason: str) -> None:
     """Record what all but the sessions of this shard have missed. Raises StoreError.
 
-    groups: those in which it has a seat.
+    groups: those in which it has a membership.
     """
     assert broker.shard is not None
     names = list(groups)
@@ -44,5 +44,5 @@ async def record_own_losses(broker: Broker, groups: Iterable[bytes], reason: str
 def tell_receipts_missing(broker: Broker, shard: int, reason: str) -> None:
     """Publish a ``gap`` for all subscribers of a shard: no other one knows who they are."""
     assert broker.shard is not None
-    if (receipts := broker.announcer.fates.receipts) is not None:
+    if (receipts := broker.event_service.outcomes.receipts) is not None:
         receipts.publisher.gap(b"", reason, shard=shard, shards=broker.shard.count)

@@ -28,8 +28,14 @@ from broker_ext.broker import Broker
 from broker_ext.delivery.ledger import Command
 from broker_ext.events.receipts import NO_SUBSCRIBER, granted_qos
 from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
-from broker_ext.shards.records import ONLY_RETAINED, QOS_BITS, Contents, PollAnswer, RecordCodec
-from broker_ext.shards.seats import SeatTable
+from broker_ext.shards.records import (
+    ONLY_RETAINED,
+    QOS_BITS,
+    PollAnswer,
+    RecordCodec,
+    RecordContents,
+)
+from broker_ext.shards.seats import MembershipTable
 from broker_ext.shards.writer import MESSAGE_BYTES
 from storage.api import NO_LOCAL, DropState, Entry, StateKind
 from storage.api.errors import StoreError
@@ -87,14 +93,14 @@ class Polls:
         self,
         broker: Broker,
         codec: RecordCodec,
-        table: SeatTable,
+        table: MembershipTable,
         outgoing: OutgoingRows,
         count: int,
     ) -> None:
         self._router = broker.router
         self._online = broker.online
         self._committer = broker.committer
-        self._receipts = broker.announcer.fates.receipts
+        self._receipts = broker.event_service.outcomes.receipts
         self._codec = codec
         self._table = table
         self._outgoing = outgoing
@@ -127,7 +133,7 @@ class Polls:
             if poll is not None:
                 self._publish(poll, is_known=not poll.awaited)
 
-    def ask(self, contents: Contents) -> None:
+    def ask(self, contents: RecordContents) -> None:
         """Make a poll of contents that are about to be sent, if some messages have receipts."""
         if self._receipts is not None:
             wants = self._receipts.wants
@@ -137,7 +143,7 @@ class Polls:
                 if flags & QOS_BITS and not flags & ONLY_RETAINED and wants(topic)
             ]
 
-    async def prepare(self, contents: Contents) -> None:
+    async def prepare(self, contents: RecordContents) -> None:
         """Apply rule 4 to a record of this shard. ``take`` follows in the same turn of the loop."""
         messages, found = contents.messages, dict[bytes, list[bytes]]()
         origins = {messages[place][3] for place in contents.polled} - {b""}
@@ -153,7 +159,7 @@ class Polls:
         subscriptions = () if snapshot is None else snapshot.subscriptions
         return [one.filter for one in subscriptions if one.qos and one.options & NO_LOCAL]
 
-    def take(self, number: int, shard: int, contents: Contents) -> None:
+    def take(self, number: int, shard: int, contents: RecordContents) -> None:
         """Take the poll and the answers in a shard's record, before its messages are routed."""
         if shard == self._codec.shard:
             self._begin(number, contents)
@@ -179,7 +185,7 @@ class Polls:
         self._answers.append(answer)
         self._committer.join(self, Wait.BRIEFLY)
 
-    def _subscribers(self, contents: Contents) -> dict[int, int]:
+    def _subscribers(self, contents: RecordContents) -> dict[int, int]:
         found = {}
         for place in contents.polled:
             topic, _, _, origin, _, _ = contents.messages[place]
@@ -192,7 +198,7 @@ class Polls:
 
     # -------------------------------------------------------------------------- open polls
 
-    def _begin(self, number: int, contents: Contents) -> None:
+    def _begin(self, number: int, contents: RecordContents) -> None:
         commands = {}
         for place in contents.polled:
             topic, _, _, origin, _, properties = contents.messages[place]

@@ -1,7 +1,7 @@
 """A shard's position in the shared log, in its store.
 
 Rule 1. The position goes with every commit that follows a record, so the store has exactly the
-        effects of the records up to it. The table of seats goes along when it has changed.
+        effects of the records up to it. The table of memberships goes along when it has changed.
 Rule 2. A position alone causes a commit only by the clock, and only if it has moved.
 Rule 3. The log is kept from the position that is on the disk, not from the one that is committed.
 """
@@ -13,7 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition
-from broker_ext.shards.seats import Seats, SeatTable
+from broker_ext.shards.seats import Memberships, MembershipTable
 from storage.api import Outcome, StateKind, Store
 from storage.api.errors import StoreUnusable
 from storage.commit.committer import Committer
@@ -22,14 +22,14 @@ from storage.commit.policy import Wait
 T = TypeVar("T")
 
 
-async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | None, Seats]:
-    """Return the stored position (None = there is none) and the seats. Raises StoreError.
+async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | None, Memberships]:
+    """Return the stored position (None = there is none) and the memberships. Raises StoreError.
 
     keys: those of the states that the store had when it was opened.
     """
     position = await _read(store, POSITION) if POSITION.among(keys) else None
-    seats = await _read(store, MEMBERS) if MEMBERS.among(keys) else {}
-    return position, seats
+    memberships = await _read(store, MEMBERS) if MEMBERS.among(keys) else {}
+    return position, memberships
 
 
 async def _read(store: Store, kind: StateKind[T]) -> T:
@@ -47,18 +47,18 @@ class PositionKeeper:
     sync: puts all commits on the disk. None = each commit does.
     needs: the first record that has to stay for this shard, 0 = all.
     needs_own: likewise among its own records, for what only their writer does (``effects``).
-    has_new_seats: the table has changed since it was last written.
+    has_new_memberships: the table has changed since it was last written.
     """
 
     def __init__(
         self,
         committer: Committer,
-        table: SeatTable,
+        table: MembershipTable,
         current: Callable[[], LogPosition],
         sync: Callable[[], Awaitable[None]] | None,
     ) -> None:
         self.needs = self.needs_own = 0
-        self.has_new_seats = False
+        self.has_new_memberships = False
         self._committer = committer
         self._table = table
         self._current = current
@@ -79,9 +79,9 @@ class PositionKeeper:
         """Add the position to the batch that is being closed (the committer calls this)."""
         position = self._current()
         self._has_moved = False
-        if self.has_new_seats:
-            self.has_new_seats = False
-            self._committer.submit(MEMBERS.put(self._table.seats))
+        if self.has_new_memberships:
+            self.has_new_memberships = False
+            self._committer.submit(MEMBERS.put(self._table.memberships))
         self._committer.submit(POSITION.put(position), partial(self._saved, position))
 
     def _saved(self, position: LogPosition, outcome: Outcome) -> None:

@@ -16,7 +16,7 @@ from broker_ext.sessions.client import Client
 from broker_ext.sessions.publisher import Publisher, encode_answer
 from broker_ext.shards.dates import shift_ms
 from broker_ext.shards.records import LoggedMessage
-from broker_ext.shards.writer import SharedLogWriter, Unwritten
+from broker_ext.shards.writer import PendingRecord, SharedLogWriter
 from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Publish, Reason
 from storage.api import RETAINED, Snapshot
 
@@ -40,7 +40,7 @@ class ShardPublisher(Publisher):
         self._writer = writer
         self._bypass = bypass
         self._takes = client.parts.settings.allows_name
-        self._answering: Unwritten | None = None
+        self._answering: PendingRecord | None = None
         """The contents that the last answer waits for."""
 
     def receive(

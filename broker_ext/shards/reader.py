@@ -21,8 +21,8 @@ from broker_ext.shards.records import (
     FIRST,
     HEADER_BYTES,
     LAST,
-    Contents,
     RecordCodec,
+    RecordContents,
     RecordHeader,
     read_header,
 )
@@ -47,11 +47,11 @@ class LogGap(Exception):
 class RecordHandler(Protocol):
     """What a reader hands its records to."""
 
-    async def prepare(self, header: RecordHeader, contents: Contents) -> None:
+    async def prepare(self, header: RecordHeader, contents: RecordContents) -> None:
         """Read from the store what ``take`` needs for the next record."""
         ...
 
-    def take(self, number: int, header: RecordHeader, contents: Contents | None) -> None:
+    def take(self, number: int, header: RecordHeader, contents: RecordContents | None) -> None:
         """Apply the next record. The reader's position has moved to it already.
 
         contents: None = the record is a fragment, and not the last one.
@@ -243,7 +243,7 @@ class SharedLogReader:
             self._bytes_in_turn = 0
             await asyncio.sleep(0)
 
-    def _assemble(self, number: int, header: RecordHeader, record: bytes) -> Contents | None:
+    def _assemble(self, number: int, header: RecordHeader, record: bytes) -> RecordContents | None:
         """Return the contents that a record completes, unless they were applied before."""
         records = {number: record}
         if not header.flags & FIRST:

@@ -5,14 +5,14 @@
     u8   the shard that wrote it
     8s   mark of that shard's process, a new one for each start
     u64  serial number within that process
-    ...  a fragment of ``Contents`` in MessagePack, encrypted as a cluster's batches are
+    ...  a fragment of ``RecordContents`` in MessagePack, encrypted as a cluster's batches are
 
 Rule 1. Contents that do not fit in one record go into several, between which other shards may
         write. They count at the last one. If their shard begins others first, they never happened.
 Rule 2. The header names a record uniquely. A shard stores it with its position, and so recognises a
         log that has another record at that number.
-Rule 3. A new field of ``Contents`` has a default, and stands behind the others. So the records of
-        earlier formats are read by the same code.
+Rule 3. A new field of ``RecordContents`` has a default, and stands behind the others. So the
+        records of earlier formats are read by the same code.
 Rule 4. A release that raises FORMAT also raises the store format. Cluster nodes announce their
         store format, and a shard of a newer release does not take over, and so writes no record,
         while an older node runs (``ReplicatedStore.yields_to_older``).
@@ -49,17 +49,17 @@ LoggedMessage: TypeAlias = tuple[bytes, bytes, int, bytes, int, bytes]
 T = TypeVar("T")
 
 
-class Seat(NamedTuple):
+class GroupMembership(NamedTuple):
     """What one shard has of a group.
 
-    takers: its online members, or 0 if they have taken no message for a while.
+    active_members: its online members, or 0 if they have taken no message for a while.
     has_members: it has members, online or durable, and is not known to be down.
     has_durable: it has durable members.
     has_record: its group follows the history.
     is_stalled: it does not read the log.
     """
 
-    takers: int = 0
+    active_members: int = 0
     has_members: bool = False
     has_durable: bool = False
     has_record: bool = False
@@ -85,13 +85,13 @@ class RetainedLimits(NamedTuple):
     bytes: int
 
 
-class Contents(msgspec.Struct, array_like=True, gc=False):
+class RecordContents(msgspec.Struct, array_like=True, gc=False):
     """What a shard says in one go. Every shard applies the fields in this order.
 
-    starts: the shard has started. It has no seats but those that follow.
-    seats: (group, the shard's seat).
+    starts: the shard has started. It has no memberships but those that follow.
+    memberships: (group, the shard's membership).
     silent: shards that seem to be down, so that their members take nothing.
-    given_up: shards that are given up, with all their seats.
+    given_up: shards that are given up, with all their memberships.
     messages: what was published.
     handed_back: (group, a message that the shard has no member for).
     by_topic: the shard has ``shared_order: topic``.
@@ -111,7 +111,7 @@ class Contents(msgspec.Struct, array_like=True, gc=False):
     """
 
     starts: bool = False
-    seats: list[tuple[bytes, Seat]] = []
+    memberships: list[tuple[bytes, GroupMembership]] = []
     silent: list[int] = []
     given_up: list[int] = []
     messages: list[LoggedMessage] = []
@@ -140,7 +140,7 @@ class RecordHeader(NamedTuple):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-CONTENTS: Final = msgspec.msgpack.Decoder(Contents)
+CONTENTS: Final = msgspec.msgpack.Decoder(RecordContents)
 
 
 def read_header(record: bytes) -> RecordHeader:

@@ -1,8 +1,8 @@
 """A shard that cannot continue from its position takes that of another shard.
 
-It was restored, or given up. With the other shard's position it takes the seats as of there, and
-then the retained messages. These may be newer than the position; reading the log from there leaves
-the same ones as on every shard.
+It was restored, or given up. With the other shard's position it takes the memberships as of there,
+and then the retained messages. These may be newer than the position; reading the log from there
+leaves the same ones as on every shard.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broker_ext.routing.shared_log import LOCAL
 from broker_ext.shards.dates import expiry_ms, logged
 from broker_ext.shards.records import FIRST, LAST, QOS_BITS, LoggedMessage, RecordCodec, read_header
 from broker_ext.shards.rows import LogPosition
-from broker_ext.shards.seats import Seats
+from broker_ext.shards.seats import Memberships
 from broker_ext.shards.stream import SharedStream
 from storage.api.errors import StoreError, StoreUnavailable
 
@@ -45,13 +45,13 @@ class _PageAnswer(msgspec.Struct):
     """A page of retained messages, in the order of their topics. An empty one is the last.
 
     position: that of the shard that answers, with the first page.
-    seats: the table at that position.
+    memberships: the table at that position.
     """
 
     nonce: bytes
     retained: list[LoggedMessage]
     position: LogPosition | None = None
-    seats: Seats = {}
+    memberships: Memberships = msgspec.field(default_factory=dict, name="seats")
 
 
 _REQUEST: Final = msgspec.msgpack.Decoder(_PageRequest)
@@ -61,7 +61,7 @@ _PAGE: Final = msgspec.msgpack.Decoder(_PageAnswer)
 class StateExchange:
     """Asks other shards for their state, and answers them.
 
-    state: returns this shard's position and seats, None = it has no position in this log.
+    state: returns this shard's position and memberships, None = it has no position in this log.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class StateExchange:
         stream: SharedStream,
         codec: RecordCodec,
         retained: RetainedStore,
-        state: Callable[[], tuple[LogPosition, Seats] | None],
+        state: Callable[[], tuple[LogPosition, Memberships] | None],
     ) -> None:
         self._stream = stream
         self._codec = codec
@@ -91,7 +91,7 @@ class StateExchange:
             return
         answer = _PageAnswer(question.nonce, self._page(question.after))
         if question.after is None:
-            answer.position, answer.seats = state
+            answer.position, answer.memberships = state
         for record in self._codec.pack(answer, self._stream.record_bytes_max):
             self._stream.tell(self._stream.subjects.answers_to(asker), record)
 
@@ -113,8 +113,9 @@ class StateExchange:
 
     async def take_from(
         self, shard: int, on_position: Callable[[], Awaitable[None]]
-    ) -> tuple[LogPosition, Seats]:
-        """Replace the retained messages with those of a shard. Returns its position and seats.
+    ) -> tuple[LogPosition, Memberships]:
+        """Replace the retained messages with those of a shard. Returns its position and
+        memberships.
 
         The limit of the retained messages is lifted. That of the position holds from then on.
 
@@ -143,7 +144,7 @@ class StateExchange:
             retained.end_previews()
         for topic in outdated:
             retained.keep(topic, b"", 0)
-        return first.position, first.seats
+        return first.position, first.memberships
 
     async def _ask(self, shard: int, after: bytes | None) -> _PageAnswer:
         question = _PageRequest(os.urandom(8), after)

@@ -18,7 +18,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.transport import READ_BYTES, Transport, left_in_socket
 from broker_ext.listeners.passed import is_closed_whole
-from broker_ext.sessions.peer import NODE_LOST, End
+from broker_ext.sessions.peer import NODE_LOST, CloseReason
 from broker_ext.wire import packet_kinds
 from broker_ext.wire.kinds import CONNACK
 
@@ -175,7 +175,7 @@ class Relay(asyncio.Protocol):
 
     # ----------------------------------------------------------------------------------- the end
 
-    def finish(self, end: End) -> None:  # noqa: ARG002 - only the home can tell a client why
+    def finish(self, close_reason: CloseReason) -> None:  # noqa: ARG002 - only the home can tell a client why
         """Disconnect the client. Its home takes this relay for lost, and holds the will back."""
         self.give_way()
 

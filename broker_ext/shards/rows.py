@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from broker_ext.shards.records import RetainedLimits
-from broker_ext.shards.seats import Seats
+from broker_ext.shards.seats import Memberships
 from storage.api import StateKind
 
 
@@ -52,4 +52,4 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
 
 
 POSITION: Final = StateKind[LogPosition](b"\x00shard/position", LogPosition)
-MEMBERS: Final = StateKind[Seats](b"\x00shard/members", Seats)
+MEMBERS: Final = StateKind[Memberships](b"\x00shard/members", Memberships)

@@ -1,15 +1,15 @@
 """Which shard gets a message of a group.
 
-Records announce each shard's *seat* in a group. All shards apply them in the order of the log, so
-all have the same table at each record, and compute the same assignment from nothing local.
+Records announce each shard's *membership* in a group. All shards apply them in the order of the
+log, so all have the same table at each record, and compute the same assignment from nothing local.
 
 Rule 1. Shards get messages in proportion to their members that take messages. If no shard has any,
         the shards with other members take turns, and keep the messages. A shard that is stalled
         gets some only if no other has members. One that is down comes last: it may just be paused,
         or its members are durable.
 Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
-Rule 3. A shard that may not have read all that it was assigned keeps a seat, at least LEFT. So the
-        table names the groups that lose messages with it (``passed_over``).
+Rule 3. A shard that may not have read all that it was assigned keeps a membership, at least LEFT.
+        So the table names the groups that lose messages with it (``passed_over``).
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from typing import Final, NamedTuple, TypeAlias
 
 from broker_ext.routing.private import private_prefix
 from broker_ext.routing.topics import filter_of
-from broker_ext.shards.records import Contents, Seat
+from broker_ext.shards.records import GroupMembership, RecordContents
 from storage.topics.filters import Filters
 
-NO_SEAT: Final = Seat()
-VACATED: Final = Seat(has_record=True)
+NO_MEMBERSHIP: Final = GroupMembership()
+VACATED: Final = GroupMembership(has_record=True)
 """It is not known to have members."""
-LEFT: Final = Seat(has_record=True, is_stalled=True)
+LEFT: Final = GroupMembership(has_record=True, is_stalled=True)
 """It has said that it has none, and gets no more messages."""
 SLOTS_MAX: Final = 1000
 """A shard counts with so many members at most."""
 
-Seats: TypeAlias = dict[bytes, dict[int, Seat]]
-"""Group -> shard -> its seat."""
+Memberships: TypeAlias = dict[bytes, dict[int, GroupMembership]]
+"""Group -> shard -> its membership."""
 
 
 class GroupAssignment(NamedTuple):
@@ -47,41 +47,52 @@ class GroupAssignment(NamedTuple):
     slots: list[int]
 
 
-def _slots(seats: Mapping[int, Seat]) -> list[int]:
-    is_durable = any(seat.has_durable for seat in seats.values())
-    able = sorted((n, seat) for n, seat in seats.items() if seat.has_record or not is_durable)
-    able = [(shard, seat) for shard, seat in able if seat != LEFT]
-    most = min(max((seat.takers for _, seat in able), default=0), SLOTS_MAX)
+def _slots(memberships: Mapping[int, GroupMembership]) -> list[int]:
+    is_durable = any(membership.has_durable for membership in memberships.values())
+    able = sorted(
+        (n, membership)
+        for n, membership in memberships.items()
+        if membership.has_record or not is_durable
+    )
+    able = [(shard, membership) for shard, membership in able if membership != LEFT]
+    most = min(max((membership.active_members for _, membership in able), default=0), SLOTS_MAX)
     # interleaved, so that a few messages in a row go to different shards
-    taking = [shard for turn in range(most) for shard, seat in able if turn < seat.takers]
-    keeping = [shard for shard, seat in able if seat.has_members and not seat.is_stalled]
-    stalled = [shard for shard, seat in able if seat.has_members]
-    absent = [shard for shard, seat in able if seat.has_durable or not is_durable]
+    taking = [
+        shard
+        for turn in range(most)
+        for shard, membership in able
+        if turn < membership.active_members
+    ]
+    keeping = [
+        shard for shard, membership in able if membership.has_members and not membership.is_stalled
+    ]
+    stalled = [shard for shard, membership in able if membership.has_members]
+    absent = [shard for shard, membership in able if membership.has_durable or not is_durable]
     return taking or keeping or stalled or absent
 
 
-class SeatTable:
-    """The seats of all shards in all groups.
+class MembershipTable:
+    """The memberships of all shards in all groups.
 
     changes: how often an assignment has changed.
     """
 
     def __init__(self) -> None:
-        self.seats: Seats = {}
+        self.memberships: Memberships = {}
         self.changes = 0
         self._by_filter: Filters[dict[bytes, GroupAssignment]] = Filters()
         self._by_name: dict[bytes, GroupAssignment] = {}
 
-    def replace(self, seats: Seats) -> None:
+    def replace(self, memberships: Memberships) -> None:
         """Continue from a stored table."""
-        names = self.seats.keys() | seats.keys()
-        self.seats = seats
+        names = self.memberships.keys() | memberships.keys()
+        self.memberships = memberships
         for name in names:
             self._assign(name)
 
-    def seat(self, name: bytes, shard: int) -> Seat:
-        """Return a shard's seat in a group."""
-        return self.seats.get(name, {}).get(shard, NO_SEAT)
+    def membership(self, name: bytes, shard: int) -> GroupMembership:
+        """Return a shard's membership in a group."""
+        return self.memberships.get(name, {}).get(shard, NO_MEMBERSHIP)
 
     def assignment(self, name: bytes) -> GroupAssignment | None:
         """Return where the messages of a group go, None = no shard has members."""
@@ -95,40 +106,42 @@ class SeatTable:
 
     def is_durable(self, name: bytes) -> bool:
         """Return whether a group has a durable member on any shard."""
-        return any(seat.has_durable for seat in self.seats.get(name, {}).values())
+        return any(membership.has_durable for membership in self.memberships.get(name, {}).values())
 
     def groups_of(self, shard: int) -> list[bytes]:
-        """Return the groups in which a shard has a seat."""
-        return [name for name, seats in self.seats.items() if shard in seats]
+        """Return the groups in which a shard has a membership."""
+        return [name for name, memberships in self.memberships.items() if shard in memberships]
 
-    def apply(self, shard: int, contents: Contents) -> set[bytes]:
+    def apply(self, shard: int, contents: RecordContents) -> set[bytes]:
         """Apply what a shard has written. Returns the groups that have changed."""
         changed: set[bytes] = set()
-        for name, number, seat in self._changes(shard, contents):
-            if seat != self.seat(name, number):
+        for name, number, membership in self._changes(shard, contents):
+            if membership != self.membership(name, number):
                 changed.add(name)
-                self._set(name, number, seat)
+                self._set(name, number, membership)
         for name in changed:
             self._assign(name)
         return changed
 
-    def _changes(self, shard: int, contents: Contents) -> Iterable[tuple[bytes, int, Seat]]:
+    def _changes(
+        self, shard: int, contents: RecordContents
+    ) -> Iterable[tuple[bytes, int, GroupMembership]]:
         if contents.starts:
-            yield from ((name, shard, NO_SEAT) for name in self.groups_of(shard))
-        yield from ((name, shard, seat) for name, seat in contents.seats)
+            yield from ((name, shard, NO_MEMBERSHIP) for name in self.groups_of(shard))
+        yield from ((name, shard, membership) for name, membership in contents.memberships)
         for silent in contents.silent:
             for name in self.groups_of(silent):
-                yield name, silent, without_connections(self.seat(name, silent))
+                yield name, silent, without_connections(self.membership(name, silent))
         for gone in contents.given_up:
-            yield from ((name, gone, NO_SEAT) for name in self.groups_of(gone))
+            yield from ((name, gone, NO_MEMBERSHIP) for name in self.groups_of(gone))
 
-    def _set(self, name: bytes, shard: int, seat: Seat) -> None:
-        seats = self.seats.setdefault(name, {})
-        seats[shard] = seat
-        if seat == NO_SEAT:
-            del seats[shard]
-            if not seats:
-                del self.seats[name]
+    def _set(self, name: bytes, shard: int, membership: GroupMembership) -> None:
+        memberships = self.memberships.setdefault(name, {})
+        memberships[shard] = membership
+        if membership == NO_MEMBERSHIP:
+            del memberships[shard]
+            if not memberships:
+                del self.memberships[name]
 
     def _assign(self, name: bytes) -> None:
         topic_filter = filter_of(name)
@@ -136,7 +149,7 @@ class SeatTable:
             return
         self.changes += 1
         groups = self._by_filter.get(topic_filter) or {}
-        if slots := _slots(self.seats.get(name, {})):
+        if slots := _slots(self.memberships.get(name, {})):
             groups[name] = self._by_name[name] = GroupAssignment(name, private_prefix(name), slots)
         else:
             groups.pop(name, None)
@@ -147,6 +160,8 @@ class SeatTable:
             self._by_filter.drop(topic_filter)
 
 
-def without_connections(seat: Seat) -> Seat:
-    """Return the seat of a shard that is down: only its durable members are left."""
-    return seat if seat == LEFT else VACATED._replace(has_durable=seat.has_durable)
+def without_connections(membership: GroupMembership) -> GroupMembership:
+    """Return the membership of a shard that is down: only its durable members are left."""
+    return (
+        membership if membership == LEFT else VACATED._replace(has_durable=membership.has_durable)
+    )

@@ -20,13 +20,13 @@ from broker_ext.shards.delivery import LogDelivery
 from broker_ext.shards.disk_watch import DiskWatch
 from broker_ext.shards.effects import RecordEffects
 from broker_ext.shards.groups import ShardGroups
-from broker_ext.shards.membership import LogMembership
+from broker_ext.shards.membership import ShardLifecycle
 from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
 from broker_ext.shards.polls import Polls
 from broker_ext.shards.publisher import ShardPublisher
 from broker_ext.shards.records import ONLY_RETAINED, RecordCodec
-from broker_ext.shards.seats import SeatTable
-from broker_ext.shards.writer import SharedLogWriter, Unwritten
+from broker_ext.shards.seats import MembershipTable
+from broker_ext.shards.writer import PendingRecord, SharedLogWriter
 from broker_ext.wire import Connect
 from broker_ext.wire.home import FOLLOWER, home_of
 from storage.api import RETAINED, Entry, Snapshot, Will, is_client
@@ -62,7 +62,7 @@ class Shard:
         self._give_way = give_way
         self._is_rekeying = is_rekeying
         self._connects = ConnectOrder()
-        self._membership: LogMembership | None = None
+        self._lifecycle: ShardLifecycle | None = None
 
     def attach(self, broker: Broker) -> None:
         keys = set(broker.opened.states)
@@ -73,7 +73,7 @@ class Shard:
         writer = self._writer = SharedLogWriter(
             self._codec, committer, self.count, by_topic=by_topic
         )
-        table = SeatTable()
+        table = MembershipTable()
         self._outgoing = OutgoingRows(committer, writer, keys, broker.opened.log.boot, self._codec)
         groups = ShardGroups(broker.groups, table, writer, self._outgoing, self.index)
         broker.groups.other_shards = groups
@@ -87,14 +87,14 @@ class Shard:
         )
         cluster = broker.cluster  # its commits wait for NATS
         disk = DiskWatch(lambda: self._is_rekeying() or bool(cluster and cluster.trouble))
-        self._membership = LogMembership(
+        self._lifecycle = ShardLifecycle(
             effects, self._bypass, keys, self._sync, disk, self._give_way
         )
 
     @property
-    def _member(self) -> LogMembership:
-        assert self._membership is not None, "the broker has started"
-        return self._membership
+    def _member(self) -> ShardLifecycle:
+        assert self._lifecycle is not None, "the broker has started"
+        return self._lifecycle
 
     async def load(self) -> None:
         await self._member.load()
@@ -111,15 +111,15 @@ class Shard:
     def reload(self) -> list[str]:
         """Read the certificates and credentials for NATS again. Returns what has failed."""
         try:
-            if self._membership is not None:
-                self._membership.reload()
+            if self._lifecycle is not None:
+                self._lifecycle.reload()
         except StoreUnusable as error:
             return [str(error)]
         return []
 
     # ---------------------------------------------------------------------- the shared log
 
-    def _add(self, message: Entry, flags: int = 0) -> Unwritten:
+    def _add(self, message: Entry, flags: int = 0) -> PendingRecord:
         unwritten = self._writer.newest(message.size)
         if flags & ONLY_RETAINED or self._router.allows_name(message.topic):
             unwritten.contents.messages.append(logged(message, self._committer, flags))
@@ -196,8 +196,8 @@ class Shard:
 
         note_wait: is called now and then with what holds it up, "" = nothing does.
         """
-        if self._membership is not None:
-            await self._membership.scrub_log(note_wait)
+        if self._lifecycle is not None:
+            await self._lifecycle.scrub_log(note_wait)
 
     async def give_up(self, number: int) -> None:
         await self._member.give_up(number)

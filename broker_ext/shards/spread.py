@@ -50,7 +50,7 @@ def next_move(shards: Sequence[Sequence[NodeState]]) -> ShardMove | None:
     return min(moves, key=rank, default=None)
 
 
-class Spread:
+class OwnerPlacement:
     """Decides which shard one host asks for.
 
     node: the host's name in the cluster.

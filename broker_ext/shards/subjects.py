@@ -19,8 +19,8 @@ class SharedSubjects(StreamSubjects):
         self.pushed = f"{self._prefix}.pushed"
         self.heartbeat = f"{self._prefix}.beat"
         self.bypass = f"{self._prefix}.bypass"
-        self.room_question = f"{self._prefix}.room.question"
-        self.room_answer = f"{self._prefix}.room.answer"
+        self.quota_question = f"{self._prefix}.room.question"
+        self.quota_answer = f"{self._prefix}.room.answer"
         api = [self.info, self.get, self.direct, self.create, self.update, self.purge]
         self.published = [f"{self._prefix}.>", *api, QUESTION]
         self.subscribed = [f"{self._prefix}.>", "_INBOX.>"]

@@ -23,7 +23,7 @@ from nats.aio.msg import Msg
 
 from broker_ext.shards.dates import date_now_ms
 from broker_ext.shards.log_disk import REFUSAL
-from broker_ext.shards.records import Contents, RecordCodec
+from broker_ext.shards.records import RecordCodec, RecordContents
 from broker_ext.shards.stream import SharedStream
 from storage.api.errors import StoreUnavailable
 from storage.commit.committer import Committer
@@ -40,7 +40,7 @@ MESSAGE_BYTES: Final = 256
 """About the memory of a message that waits, beside its topic and payload."""
 
 
-class Unwritten:
+class PendingRecord:
     """Contents that are being filled or are in flight, and what waits for them.
 
     answers: (function, its argument) to call in their order when the contents are read back.
@@ -51,7 +51,7 @@ class Unwritten:
     __slots__ = ("_read_back", "answers", "contents", "is_read_back", "publishers", "size")
 
     def __init__(self, *, by_topic: bool) -> None:
-        self.contents = Contents(by_topic=by_topic)
+        self.contents = RecordContents(by_topic=by_topic)
         self.answers: list[tuple[Callable[[bytes], None], bytes]] = []
         self.publishers: set[bytes] = set()
         self.size = 0
@@ -77,7 +77,7 @@ class Unwritten:
         self.contents, self.answers, self.publishers = _NOTHING, [], set()
 
 
-_NOTHING: Final = Contents()
+_NOTHING: Final = RecordContents()
 
 
 class SharedLogWriter:
@@ -98,7 +98,7 @@ class SharedLogWriter:
         self.last = 0
         self.is_slowed = False
         self.on_stored: Callable[[int], None] = lambda _: None
-        self.on_sending: Callable[[Contents], None] = lambda _: None
+        self.on_sending: Callable[[RecordContents], None] = lambda _: None
         self.woke_s: Callable[[], float] = lambda: 0.0
         self._codec = codec
         self._committer = committer
@@ -107,8 +107,8 @@ class SharedLogWriter:
         self._loop = asyncio.get_running_loop()
         self._stream: SharedStream | None = None
         self._bytes_max = 1 << 16
-        self._queue: deque[Unwritten] = deque()
-        self._in_flight: Unwritten | None = None
+        self._queue: deque[PendingRecord] = deque()
+        self._in_flight: PendingRecord | None = None
         self._records: deque[bytes] = deque()
         """The records of ``_in_flight`` that are not read back. The first one is in flight."""
         self._has_room = False
@@ -119,13 +119,13 @@ class SharedLogWriter:
         self._sent_s = 0.0
         self._refusal = ""
 
-    def start(self, stream: SharedStream, last: int) -> Unwritten:
+    def start(self, stream: SharedStream, last: int) -> PendingRecord:
         """Begin to send, with new contents ahead of all that wait. Returns those contents.
 
         last: the number of this shard's last record.
         """
         self._stream, self._bytes_max, self.last = stream, stream.record_bytes_max, last
-        self._queue.appendleft(first := Unwritten(by_topic=self._by_topic))
+        self._queue.appendleft(first := PendingRecord(by_topic=self._by_topic))
         self._send_soon()
         return first
 
@@ -137,7 +137,7 @@ class SharedLogWriter:
 
     # ---------------------------------------------------------------------------- filling
 
-    def newest(self, size: int) -> Unwritten:
+    def newest(self, size: int) -> PendingRecord:
         """Return the contents to add to, behind all that was added before.
 
         size: the bytes that the caller adds.
@@ -145,25 +145,25 @@ class SharedLogWriter:
         queue = self._queue
         size += MESSAGE_BYTES
         if not queue or (queue[-1].size and queue[-1].size + size > self._bytes_max):
-            queue.append(Unwritten(by_topic=self._by_topic))
+            queue.append(PendingRecord(by_topic=self._by_topic))
             self._send_soon()
         unwritten = queue[-1]
         unwritten.size += size
         self._committer.reserve(size)
         return unwritten
 
-    def next(self) -> Unwritten:
+    def next(self) -> PendingRecord:
         """Return the contents that leave next, for what need not wait behind messages."""
         return self._queue[0] if self._queue else self.newest(0)
 
-    def last_of(self, client_id: bytes) -> Unwritten | None:
+    def last_of(self, client_id: bytes) -> PendingRecord | None:
         """Return the last contents that have a message of a client, and are not read back."""
         for unwritten in (*reversed(self._queue), self._in_flight):
             if unwritten is not None and client_id in unwritten.publishers:
                 return unwritten
         return None
 
-    def last_with_packet_id(self, client_id: bytes) -> Unwritten | None:
+    def last_with_packet_id(self, client_id: bytes) -> PendingRecord | None:
         """Like ``last_of``, but only for QoS 2 messages of a persistent session."""
         for unwritten in (*reversed(self._queue), self._in_flight):
             if unwritten is None or client_id not in unwritten.publishers:
@@ -173,12 +173,12 @@ class SharedLogWriter:
         return None
 
     @property
-    def in_flight(self) -> Unwritten | None:
+    def in_flight(self) -> PendingRecord | None:
         """The contents that were sent, and are not read back."""
         return self._in_flight
 
     @property
-    def tail(self) -> Unwritten | None:
+    def tail(self) -> PendingRecord | None:
         """The last contents that are not read back."""
         return self._queue[-1] if self._queue else self._in_flight
 
@@ -265,7 +265,7 @@ class SharedLogWriter:
             return False
         return self._stream is None or self.woke_s() < overdue_s
 
-    async def wait_for(self, unwritten: Unwritten) -> bool:
+    async def wait_for(self, unwritten: PendingRecord) -> bool:
         """Wait until contents are read back, or the writer is stuck. Returns whether they are."""
         read_back = unwritten.read_back()
         while not (unwritten.is_read_back or self.is_stuck):

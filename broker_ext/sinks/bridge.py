@@ -37,7 +37,7 @@ from broker_ext.config.sinks import BridgeSettings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.sessions.connack import IS_BRIDGE
-from broker_ext.sinks.dispatcher import Outgoing, Sent
+from broker_ext.sinks.dispatcher import Outgoing, SendResult
 from broker_ext.wire import (
     FOUR,
     PACKET_ID,
@@ -83,7 +83,7 @@ class _BridgeMessage:
         self.packet_id = 0
         self.is_received = False
         self.is_resent = False
-        self.settled: asyncio.Future[Sent] = asyncio.get_running_loop().create_future()
+        self.settled: asyncio.Future[SendResult] = asyncio.get_running_loop().create_future()
 
 
 class BridgeSinkSender:
@@ -157,7 +157,7 @@ class BridgeSinkSender:
             async with self._dialler.connected(address, connection, settings.timeout) as connack:
                 self._adopt(limits_of(connack, self._wanted))
                 self._connection = connection
-                connection.patience_s = PING_SHARE * self._limits.keep_alive_s
+                connection.answer_timeout_s = PING_SHARE * self._limits.keep_alive_s
                 connection.on_packet = self._handle
                 connection.on_check = partial(self._check_deadline, Deadline(connection))
                 self._resume(session_present=connack.session_present)
@@ -224,7 +224,9 @@ class BridgeSinkSender:
             self._losses = 0
             self._is_new = True
             failed = self._in_flight.pop(next(iter(self._in_flight)))
-            _settle(failed, Sent(Failure.INDETERMINATE, f"{LOSSES_MAX} times in a row: {why}"))
+            _settle(
+                failed, SendResult(Failure.INDETERMINATE, f"{LOSSES_MAX} times in a row: {why}")
+            )
 
     def _set_problem(self, problem: str) -> None:
         if problem != self.problem:
@@ -243,7 +245,7 @@ class BridgeSinkSender:
 
     # ------------------------------------------------------------------------- a message
 
-    async def send(self, outgoing: Outgoing) -> Sent:
+    async def send(self, outgoing: Outgoing) -> SendResult:
         inflight = _BridgeMessage(outgoing)
         self._waiting.append(inflight)
         self._send_waiting()
@@ -262,7 +264,7 @@ class BridgeSinkSender:
             try:
                 data = self._packet(inflight)
             except UnencodablePacket as error:
-                _settle(inflight, Sent(Failure.REJECTED, str(error)))
+                _settle(inflight, SendResult(Failure.REJECTED, str(error)))
                 continue
             self._in_flight[inflight.packet_id] = inflight
             self._write(data)
@@ -318,14 +320,14 @@ class BridgeSinkSender:
         self._losses = 0
         # in a PUBCOMP: the PUBREL had arrived before the connection was lost
         reason = 0 if packet.reason == Reason.PACKET_IDENTIFIER_NOT_FOUND else packet.reason
-        sent = Sent()
+        sent = SendResult()
         if failure := failure_of(reason):
-            sent = Sent(failure, f"reason 0x{reason:02X}, {Reason(reason).text}")
+            sent = SendResult(failure, f"reason 0x{reason:02X}, {Reason(reason).text}")
         _settle(inflight, sent)
         self._set_problem("")
         self._send_waiting()
 
 
-def _settle(inflight: _BridgeMessage, sent: Sent) -> None:
+def _settle(inflight: _BridgeMessage, sent: SendResult) -> None:
     if not inflight.settled.done():  # else its ``send`` was cancelled
         inflight.settled.set_result(sent)

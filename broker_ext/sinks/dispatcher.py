@@ -53,7 +53,7 @@ SETTLE_S: Final = 0.1
 """How long a settlement waits for the next message, to save a commit."""
 PAUSE_MS: Final = (1_000, 60_000)
 """The first and the longest pause of a destination that fails."""
-PATIENCE: Final = 5
+ERRORS_BEFORE_PAUSE: Final = 5
 """Errors in a row that a destination may answer before it gets a pause."""
 
 
@@ -77,7 +77,7 @@ class Outgoing(NamedTuple):
         return f"Outgoing({self.id}, attempt {self.attempt})"
 
 
-class Sent(NamedTuple):
+class SendResult(NamedTuple):
     """The result of a send.
 
     failure: NONE = the receiver has the message; UNAVAILABLE = it certainly took nothing.
@@ -129,7 +129,7 @@ class Destination(Protocol):
         which names a file that cannot be used; then nothing has changed."""
         ...
 
-    async def send(self, outgoing: Outgoing) -> Sent:
+    async def send(self, outgoing: Outgoing) -> SendResult:
         """Send one message and wait for the answer. A sender that keeps order writes before its
         first await. If the call is cancelled, the message may have been sent."""
         ...
@@ -139,12 +139,13 @@ class Destination(Protocol):
         ...
 
 
-class Pauses:
+class CircuitBreaker:
     """Decides when a destination that fails gets no messages. Times are ``now_ms`` of the clock.
 
     A pause begins if the destination cannot be reached, asks for fewer messages, or answers
-    PATIENCE errors in a row. It lasts 1 s, 2 s, 4 s, ... 60 s, or longer if the destination asks
-    for that. After it, one message is sent first; the others follow if that gets an answer.
+    ERRORS_BEFORE_PAUSE errors in a row. It lasts 1 s, 2 s, 4 s, ... 60 s, or longer if the
+    destination asks for that. After it, one message is sent first; the others follow if that gets
+    an answer.
 
     From REJECTIONS_MAX on, each rejection begins the shortest pause: a backlog does not turn into
     dead letters before anybody can react, and a run of bad messages still ends.
@@ -171,7 +172,7 @@ class Pauses:
             return 0
         return min(window, 1) if self.is_failing else window
 
-    def note(self, sent: Sent, now_ms: int) -> bool:
+    def note(self, sent: SendResult, now_ms: int) -> bool:
         """Note the result of a send. True: a pause begins."""
         is_paused = now_ms < self.until_ms  # the send was in flight when the pause began
         if sent.failure in {Failure.NONE, Failure.REJECTED}:
@@ -189,7 +190,7 @@ class Pauses:
             self.is_unclear &= sent.is_unclear
             return False
         self._errors += 1
-        if sent.is_unclear and not self.is_failing and self._errors < PATIENCE:
+        if sent.is_unclear and not self.is_failing and self._errors < ERRORS_BEFORE_PAUSE:
             return False
         self._begin(sent.detail or sent.failure.name.lower(), now_ms, sent.retry_at_ms)
         self.is_unclear = sent.is_unclear
@@ -237,7 +238,7 @@ class Dispatcher:
         drop: Callable[[DropReason, int], None],
     ) -> None:
         self.name = name
-        self.pauses = Pauses()
+        self.pauses = CircuitBreaker()
         self.is_due = True
         """Whether the outbox may have messages to claim."""
         self._sender = sender
@@ -414,7 +415,9 @@ class Dispatcher:
             self._settle(message, sent, now_ms)
         self._dispatch()
 
-    def _note_result(self, message: Message, step: SearchStep, sent: Sent, now_ms: int) -> None:
+    def _note_result(
+        self, message: Message, step: SearchStep, sent: SendResult, now_ms: int
+    ) -> None:
         """Begin or end a pause, and move the search on."""
         is_search = step is not SearchStep.NONE
         if sent.is_unclear:
@@ -434,11 +437,11 @@ class Dispatcher:
             why = sent.failure.name.lower(), sent.detail
             log.debug("sink %r: %s (%s); the next attempt is in %.0f s", self.name, *why, pause_s)
 
-    async def _send(self, message: Message) -> Sent:
+    async def _send(self, message: Message) -> SendResult:
         body = message.message
         assert body is not None, "a claimed message has a body"
         if 0 < body.expires_ms <= self._clock.now_ms():
-            return Sent(Failure.EXPIRED, "its deadline has passed")
+            return SendResult(Failure.EXPIRED, "its deadline has passed")
         number = message.offset or f"m{message.first_id or message.id}"
         event_id = f"{message.generation}-{number}"
         created_ms = self._committer.timeline.date_of(message.created_ms)
@@ -447,9 +450,9 @@ class Dispatcher:
             return await self._sender.send(outgoing)
         except Exception as error:  # noqa: BLE001 - rule 4
             log.error("sink %r: message %d: %s", self.name, message.id, _where(error))  # noqa: TRY400
-            return Sent(Failure.UNEXPECTED, type(error).__name__)
+            return SendResult(Failure.UNEXPECTED, type(error).__name__)
 
-    def _settle(self, message: Message, sent: Sent, now_ms: int) -> None:
+    def _settle(self, message: Message, sent: SendResult, now_ms: int) -> None:
         self._forget(message)
         op = Settle(message.credential, now_ms)
         if sent.failure:
@@ -465,7 +468,7 @@ class Dispatcher:
         for op, done in settlements:
             self._committer.submit(op, done, wait=Wait.BRIEFLY)
 
-    def _settled(self, message: Message, sent: Sent, state: Outcome) -> None:
+    def _settled(self, message: Message, sent: SendResult, state: Outcome) -> None:
         metrics, body = self._metrics, message.message
         assert body is not None, "a claimed message has a body"
         if not isinstance(state, State):

@@ -38,7 +38,7 @@ from yarl import URL
 from broker_ext.access.client_tls import client_context
 from broker_ext.access.http_client import connection_failure, new_session, proxy_url
 from broker_ext.config.sinks import TlsSettings, WebhookSettings, read_secret
-from broker_ext.sinks.dispatcher import Outgoing, Sent
+from broker_ext.sinks.dispatcher import Outgoing, SendResult
 from broker_ext.wire import MalformedPacket, Property, read_forwarded
 from storage.api import RETAINED, Entry
 from storage.api.outbox import SAID_BYTES_MAX, Failure
@@ -218,7 +218,7 @@ class Webhook:
         settings = self._settings
         self._session = new_session(connections=settings.workers, timeout_s=settings.timeout)
 
-    async def send(self, outgoing: Outgoing) -> Sent:
+    async def send(self, outgoing: Outgoing) -> SendResult:
         assert self._session is not None
         body = json_body(outgoing) if self._settings.body == "json" else outgoing.message.payload
         try:
@@ -244,12 +244,16 @@ class Webhook:
             aiohttp.ClientConnectorError,
             aiohttp.ConnectionTimeoutError,
         ) as error:
-            return Sent(Failure.UNAVAILABLE, connection_failure(error))
+            return SendResult(Failure.UNAVAILABLE, connection_failure(error))
         except (aiohttp.ClientError, OSError) as error:
             is_late = isinstance(error, TimeoutError)
             what = "timed out" if is_late else "the connection broke"
-            return Sent(Failure.INDETERMINATE, what)
-        return Sent(failure, f"HTTP {answer.status}", retry_at_ms, said) if failure else Sent()
+            return SendResult(Failure.INDETERMINATE, what)
+        return (
+            SendResult(failure, f"HTTP {answer.status}", retry_at_ms, said)
+            if failure
+            else SendResult()
+        )
 
     def _headers_of(self, outgoing: Outgoing, body: bytes) -> dict[str, str]:
         message = outgoing.message

@@ -15,13 +15,13 @@ StoreError
 +-- EntryGone               410 an entry was deleted
 +-- StoreUnavailable        503 the disk or the database does not work; try again
 |   +-- StoreFull           507 no space (disk, LMDB map)
-|   +-- Ousted              503 another node writes to the log now
+|   +-- LeadershipLost      503 another node writes to the log now
 +-- KeysUnusable            the keys in a file or a variable cannot be read
 +-- StoreUnusable           the store cannot be opened, and trying again does not help
     +-- StoreLocked         another process uses it
     +-- StoreOfOtherVersion written by another version of this program
     +-- StoreCorrupt        the database is damaged
-    +-- CopyUnfit           the store does not fit the log that it is to be a replica of
+    +-- ReplicaMismatch     the store does not fit the log that it is to be a replica of
     +-- SealKeyMissing      403 it is encrypted with a key that was not given
     +-- SealKeyWrong        403 the key of this id is another one
 
@@ -234,7 +234,7 @@ class StoreFull(StoreUnavailable):
     code = 507
 
 
-class Ousted(StoreUnavailable):
+class LeadershipLost(StoreUnavailable):
     """Another node writes to the log now. This one closes its connections."""
 
 
@@ -334,5 +334,10 @@ class StoreCorrupt(StoreUnusable):
     """The database is damaged, or not one of ours."""
 
 
-class CopyUnfit(StoreUnusable):
+class ReplicaMismatch(StoreUnusable):
     """The store does not fit the log that it is to be a replica of."""
+
+
+# the names that earlier releases exported
+Ousted = LeadershipLost
+CopyUnfit = ReplicaMismatch

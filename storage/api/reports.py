@@ -11,7 +11,7 @@ Rule 2. A report is a state of the kind ``REPORTS``. It waits for a batch that p
 Rule 3. A backlog may be too large for a report. So a subscriber that gives one up leaves a
         *dropped backlog*: a consumer that is owed the same messages, and keeps them in the history
         until the broker has read them. ``Consumer.dropped`` describes the backlog, and the
-        subscriptions are those of a ``Debt``.
+        subscriptions are those of a ``PendingMessages``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def backlog_name(consumer_id: int) -> bytes:
     return DROPPED_PREFIX + b"%d" % consumer_id
 
 
-class Debt(NamedTuple):
+class PendingMessages(NamedTuple):
     """What one subscriber was owed.
 
     name: the client id, or the shared subscription of a group.
@@ -86,24 +86,25 @@ class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
     """
 
     messages: Sequence[tuple[Entry, str]]
-    debts: Sequence[Debt]
+    subscribers: Sequence[PendingMessages]
     scope: Scope = Scope.ALL
 
 
-Standing: TypeAlias = tuple[int, tuple[int, ...]]
+ConsumerPosition: TypeAlias = tuple[int, tuple[int, ...]]
 """Where a consumer was when messages ended: its cursor, and those that it had in flight."""
 
 
 class Unresolved(msgspec.Struct, array_like=True, frozen=True):
-    """A ``MessagesDeleted`` whose debts the store has yet to work out (storage.engine.stale).
+    """A ``MessagesDeleted`` whose pending messages the store has yet to work out
+    (storage.engine.stale).
 
-    standings: by id, of the consumers that were online, since these move on.
+    consumer_positions: by id, of the consumers that were online, since these move on.
     """
 
     messages: Sequence[tuple[Entry, str]]
     scope: Scope
     consumer_ids: Sequence[int]
-    standings: Mapping[int, Standing] = {}
+    consumer_positions: Mapping[int, ConsumerPosition] = {}
 
 
 class StoredReport(NamedTuple):

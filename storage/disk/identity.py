@@ -15,9 +15,9 @@ An opening takes these steps, so that a crash between two of them does not look 
 
 So after a crash the sidecar has the same boot, or one less. A backup has a lower boot than the
 sidecar; if it was made since the last opening, its head is lower. The sidecar gets a new head every
-WITNESS_MS and at closing. With durability "os" a power cut also lowers the head, and offsets are
-used again. So after an unclean stop the generation stays only if the database has the exact head
-that was acknowledged last (storage.disk.live_head).
+SIDECAR_UPDATE_MS and at closing. With durability "os" a power cut also lowers the head, and offsets
+are used again. So after an unclean stop the generation stays only if the database has the exact
+head that was acknowledged last (storage.disk.live_head).
 
 If both files are restored together, they agree, and ``storage.disk.marker`` notices the restore.
 Nothing reveals a snapshot of the whole machine or disk (see ``storage.maintenance.generation``).
@@ -47,7 +47,7 @@ T = TypeVar("T")
 SIDECAR_VERSION: Final = 2
 """Version 1 had neither "version" nor "live_head"."""
 
-WITNESS_MS: Final = 10_000
+SIDECAR_UPDATE_MS: Final = 10_000
 """How often the sidecar gets the head: nobody restores a backup that is younger than this."""
 
 RECORD_CHARS_MAX: Final = 1 << 16
@@ -113,7 +113,7 @@ class Sidecar:
         return as_record(values, cls)
 
 
-class Witness:
+class IdentityFile:
     """Keeps the sidecar and the marker of a database current, from one opening to its close.
 
     The constructor reads the sidecar, before the database is touched. It raises StoreUnusable,
@@ -169,7 +169,7 @@ class Witness:
         if self._live is not None:
             self._live.set(head)
         written = self._written
-        if written is None or written.head == head or now_ms - self._written_ms < WITNESS_MS:
+        if written is None or written.head == head or now_ms - self._written_ms < SIDECAR_UPDATE_MS:
             return
         self._written_ms = now_ms
         sidecar = replace(written, head=head)
@@ -220,7 +220,7 @@ def new_identity() -> Identity:
     return Identity(uuid.uuid4().hex, uuid.uuid4().hex, 0)
 
 
-def mint(identity: Identity) -> Identity:
+def with_new_generation(identity: Identity) -> Identity:
     """Return the identity with a new generation, for the next boot."""
     return Identity(identity.db_id, later_generation(), identity.boot + 1)
 

@@ -3,9 +3,10 @@
 While one pass runs, the next one fills. So a lone read waits for nobody, and the more sessions
 return at once, the more of them share each block.
 
-Rule 1. Reads are served in the order in which they came. But in a crowd each lane
+Rule 1. Reads are served in the order in which they came. But in a crowd each priority
         (storage.engine.lanes) has its own order and passes, so a fleet holds up only itself.
-Rule 2. The thread that reads has one pass of a lane at a time, so its other jobs wait for no more.
+Rule 2. The thread that reads has one pass of a priority at a time, so its other jobs wait for no
+        more.
 Rule 3. An error fails only the reads that meet it alone.
 Rule 4. Answers are handed out a few for each commit. Sessions claim, send and settle what they have
         read, and live messages share the loop and the commits with that work.
@@ -19,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from storage.api import HistoryRange, settle
-from storage.engine.lanes import FEW_ENTRIES, Lane
+from storage.engine.lanes import FEW_ENTRIES, ReadPriority
 from storage.engine.passes import Answer
 from storage.engine.reading import Query
 from storage.system.tasks import spawn
@@ -29,9 +30,9 @@ FILTERS_MAX: Final = 2048
 """Reads in one pass, and their filters: each filter keeps a cursor of the database open. Twice as
 many reads share blocks better, and lose that again in the processor's caches."""
 CROWD_MIN: Final = 32
-"""Fewer reads hold each other up too little to be worth sorting into lanes."""
+"""Fewer reads hold each other up too little to be worth sorting into priorities."""
 TURN_ENTRIES_MAX: Final = 100
-"""Entries of a lane that are handed out after a commit: about a millisecond of work."""
+"""Entries of a priority that are handed out after a commit: about a millisecond of work."""
 TURN_S_MAX: Final = 0.002
 TURNS_WITHOUT_COMMIT: Final = 2
 """If no commit comes in this time, so many turns are due at once. A slow disk thus gets larger
@@ -50,16 +51,18 @@ class WaitingReaders:
     """The reads of one store that have no answer yet.
 
     one_pass: answers queries in one transaction.
-    lanes_of: returns the lane of each query.
+    priorities_of: returns the priority of each query.
     """
 
     def __init__(
-        self, one_pass: _OnePass, lanes_of: Callable[[Sequence[Query]], Awaitable[list[Lane]]]
+        self,
+        one_pass: _OnePass,
+        priorities_of: Callable[[Sequence[Query]], Awaitable[list[ReadPriority]]],
     ) -> None:
-        self._lanes_of = lanes_of
-        self._lanes = {lane: _Passes(one_pass) for lane in Lane}
+        self._priorities_of = priorities_of
+        self._priorities = {priority: _ScanQueue(one_pass) for priority in ReadPriority}
         self._unsorted = _ReadQueue(self._sort)
-        self._queues = (self._unsorted, *self._lanes.values())
+        self._queues = (self._unsorted, *self._priorities.values())
 
     def read(self, query: Query, *, is_first: bool = False) -> asyncio.Future[HistoryRange]:
         """Return the future answer to a query. Cancel it to withdraw the query.
@@ -68,10 +71,10 @@ class WaitingReaders:
         """
         answer: asyncio.Future[HistoryRange] = asyncio.get_running_loop().create_future()
         if sum(queue.count for queue in self._queues) < CROWD_MIN:
-            self._lanes[Lane.FLEET].add(_WaitingRead(query, answer))
+            self._priorities[ReadPriority.FLEET].add(_WaitingRead(query, answer))
         elif is_first:
             few = query._replace(entries_max=min(query.entries_max, FEW_ENTRIES))
-            self._lanes[Lane.FIRST].add(_WaitingRead(few, answer))
+            self._priorities[ReadPriority.FIRST].add(_WaitingRead(few, answer))
         else:
             self._unsorted.add(_WaitingRead(query, answer))
         return answer
@@ -83,16 +86,16 @@ class WaitingReaders:
 
     def committed(self) -> None:
         """Note a commit, after which the next answers are due (rule 4)."""
-        for passes in self._lanes.values():
-            passes.committed()
+        for scans in self._priorities.values():
+            scans.committed()
 
     async def _sort(self, readers: list[_WaitingRead]) -> None:
         try:
-            lanes = await self._lanes_of([reader.query for reader in readers])
+            priorities = await self._priorities_of([reader.query for reader in readers])
         except Exception:  # noqa: BLE001 - a pass finds the reads that meet the error (rule 3)
-            lanes = [Lane.FLEET] * len(readers)
-        for reader, lane in zip(readers, lanes, strict=True):
-            self._lanes[lane].add(reader)
+            priorities = [ReadPriority.FLEET] * len(readers)
+        for reader, priority in zip(readers, priorities, strict=True):
+            self._priorities[priority].add(reader)
 
 
 class _ReadQueue:
@@ -134,8 +137,8 @@ class _ReadQueue:
         return readers
 
 
-class _Passes(_ReadQueue):
-    """The reads of one lane."""
+class _ScanQueue(_ReadQueue):
+    """The reads of one priority."""
 
     def __init__(self, one_pass: _OnePass) -> None:
         super().__init__(self._answer)

@@ -40,7 +40,7 @@ from storage.api.errors import (
     StoreUnusable,
 )
 from storage.api.outbox import OutboxReads
-from storage.disk.identity import Witness, mint, new_identity
+from storage.disk.identity import IdentityFile, new_identity, with_new_generation
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.readers import WaitingReaders
@@ -51,24 +51,31 @@ from storage.encryption.keys import Keyring
 from storage.encryption.rekey import RekeyStep, reencrypt
 from storage.engine import batch as engine
 from storage.engine import candidates, losses, passes, reading, records, states
-from storage.engine.backlogs import TURN_EFFORT, BacklogCount, Rests, Turn, backlog_owners, tally_of
+from storage.engine.backlogs import (
+    TURN_EFFORT,
+    BacklogCount,
+    CountCache,
+    CountContext,
+    backlog_owners,
+    counter_of,
+)
 from storage.engine.block_ranges import UnindexedBlocks
 from storage.engine.check import findings
 from storage.engine.consumers import take_all_offline
 from storage.engine.history import WriterState
 from storage.engine.journal import Journal
-from storage.engine.lanes import Lane, lanes_of
+from storage.engine.lanes import ReadPriority, priorities_of
 from storage.outbox.reads import Reads
 from storage.rows.kv import Database, ReadTxn, WriteTxn
 from storage.rows.meta import (
     FORMAT,
     Applied,
-    Ends,
     MetaDamaged,
+    StoreCounters,
     check_format,
     log_state,
     read_applied,
-    read_ends,
+    read_counters,
     read_format,
     read_timeline,
     write_format,
@@ -130,7 +137,7 @@ class DurableStore(ABC):
     """
 
     name: str
-    _witness: Witness
+    _identity_file: IdentityFile
 
     def __init__(
         self, directory: Path, *, durability: Durability = "fsync", keyring: Keyring | None = None
@@ -148,7 +155,7 @@ class DurableStore(ABC):
         self._lock = DirectoryLock(directory)
         self._history: WriterState | None = None
         self._journal, self._unindexed = Journal(), UnindexedBlocks()
-        self._rests = Rests()
+        self._count_cache = CountCache()
         """Caches of the thread that reads."""
         self._inodes: dict[Path, int] = {}
         """Inodes of the open files."""
@@ -161,7 +168,7 @@ class DurableStore(ABC):
         self._is_replica = False
         self._writer: StoreThread | None = None
         self._reader: StoreThread | None = None
-        self._readers = WaitingReaders(self._pass, self._lanes_of)
+        self._readers = WaitingReaders(self._pass, self._priorities_of)
         self.outbox: OutboxReads = Reads(self._read)
 
     # -------------------------------------------------------------------------------- threads
@@ -209,7 +216,7 @@ class DurableStore(ABC):
             is_new = self._must_be_created()
             if is_new:
                 await self._create()
-            self._witness = self._new_witness()
+            self._identity_file = self._new_identity_file()
             own(self.directory.glob(f"{self._file.name}*"))
             await self._connect_upgraded()
             opened = await self._in_writer(partial(boot, is_new))
@@ -221,7 +228,7 @@ class DurableStore(ABC):
             if isinstance(error, OSError):
                 raise StoreUnavailable.of(error) from error
             raise
-        self._rests = Rests()
+        self._count_cache = CountCache()
         self._journal, self._unindexed = (
             Journal(),
             UnindexedBlocks(),
@@ -229,8 +236,8 @@ class DurableStore(ABC):
         self._is_open = True
         return opened
 
-    def _new_witness(self) -> Witness:
-        return Witness(self._file, self._sidecar, is_synced=self.durability == "fsync")
+    def _new_identity_file(self) -> IdentityFile:
+        return IdentityFile(self._file, self._sidecar, is_synced=self.durability == "fsync")
 
     async def _connect_upgraded(self) -> None:
         try:
@@ -242,7 +249,7 @@ class DurableStore(ABC):
             return
         await self._disconnect()
         await self.upgrade(self)
-        self._witness = self._new_witness()  # the upgrade has replaced the sidecar
+        self._identity_file = self._new_identity_file()  # the upgrade has replaced the sidecar
         await self._connect(self._file, create=False)
 
     def _must_be_created(self) -> bool:
@@ -285,7 +292,7 @@ class DurableStore(ABC):
 
         def first(txn: WriteTxn) -> None:
             identity.write(txn)
-            Ends().write(txn)
+            StoreCounters().write(txn)
 
         await self._in_writer(lambda database: database.write(first))
         await self._in_writer(lambda database: database.sync())
@@ -321,41 +328,47 @@ class DurableStore(ABC):
         """Open a replica, in the thread that writes."""
         database, history = self._unlock(is_new, database)
         self._remember_files()
-        return database.read(read_applied), history.ends.log(history.identity)
+        return database.read(read_applied), history.counters.log(history.identity)
 
     def _boot(
         self, now_ms: int, clocks: ClockReading | None, is_new: bool, database: Database
     ) -> Opened:
         """Take the steps of an opening (storage.disk.identity), in the thread that writes."""
         database, history = self._unlock(is_new, database)
-        identity, ends = history.identity, history.ends
+        identity, counters = history.identity, history.counters
         if database.read(read_applied).sequence:  # other nodes may have more records
             reason = (
                 "it belongs to a cluster: start it with the option `cluster`; or have a copy of it"
                 " go on by itself, with `amqtt-durable backup` and `restore`"
             )
             raise StoreUnusable(str(self.directory), reason)
-        minted = self._witness.compare(identity, ends.head)
+        minted = self._identity_file.compare(identity, counters.head)
         is_other = minted not in {"", CREATED}
-        identity = mint(identity) if is_other else replace(identity, boot=identity.boot + 1)
+        identity = (
+            with_new_generation(identity) if is_other else replace(identity, boot=identity.boot + 1)
+        )
         timeline = database.read(read_timeline)
         if clocks is not None:
-            timeline = timeline.resumed(clocks, ends.seen_ms)
+            timeline = timeline.resumed(clocks, counters.seen_ms)
             now_ms = timeline.now_ms
-        bytes_max = DiskSpace.of(self.directory).limit(ends.bytes_max, ends.bytes)
+        bytes_max = DiskSpace.of(self.directory).limit(counters.bytes_max, counters.bytes)
         opening = TakeOver(
-            **asdict(identity), head=ends.head, now_ms=now_ms, bytes_max=bytes_max, minted=minted
+            **asdict(identity),
+            head=counters.head,
+            now_ms=now_ms,
+            bytes_max=bytes_max,
+            minted=minted,
         )
 
         def work(txn: WriteTxn) -> list[Outcome]:
-            history.ends.bytes_max = bytes_max  # a takeover keeps the stored one
+            history.counters.bytes_max = bytes_max  # a takeover keeps the stored one
             if clocks is not None:
                 write_timeline(timeline, txn)
             return engine.apply(txn, history, Batch([], [opening]))
 
         # a full disk must not stop the opening, because only an open store can delete
         (opened,) = history.change(database, work, frees=True)
-        self._witness.opened(identity, ends.head, now_ms)
+        self._identity_file.opened(identity, counters.head, now_ms)
         self._looked_ms = now_ms
         self._remember_files()
         self._look_at_space(database, now_ms)
@@ -370,7 +383,7 @@ class DurableStore(ABC):
     async def timeline(self, clocks: ClockReading, known_ms: int) -> Timeline:
         """Return the timeline for a takeover of this replica. See ``Timeline.resumed``."""
         return await self._read(
-            lambda txn: read_timeline(txn).resumed(clocks, read_ends(txn).seen_ms, known_ms)
+            lambda txn: read_timeline(txn).resumed(clocks, read_counters(txn).seen_ms, known_ms)
         )
 
     def _look_at_space(self, database: Database, now_ms: int) -> None:
@@ -414,7 +427,7 @@ class DurableStore(ABC):
     def _write_sidecar(self) -> None:
         """Write the head to the sidecar."""
         if self._history is not None:
-            self._witness.close(self._history.ends.head)
+            self._identity_file.close(self._history.counters.head)
 
     # -------------------------------------------------------------------------------- writes
 
@@ -485,7 +498,7 @@ class DurableStore(ABC):
             return error
         except Exception as error:  # noqa: BLE001 - the caller gets every error
             return error
-        self._witness.committed(writer.ends.head, batch.stored_ms)
+        self._identity_file.committed(writer.counters.head, batch.stored_ms)
         if self._is_space_short or batch.stored_ms - self._space_seen_ms >= LOOK_MS:
             self._look_at_space(database, batch.stored_ms)
         batch.is_nearly_full = self._is_nearly_full
@@ -609,19 +622,19 @@ class DurableStore(ABC):
     async def _pass(self, queries: Sequence[reading.Query]) -> list[passes.Answer]:
         return await self._read(partial(passes.read, queries=queries, unindexed=self._unindexed))
 
-    async def _lanes_of(self, queries: Sequence[reading.Query]) -> list[Lane]:
-        return await self._read(partial(lanes_of, queries=queries, unindexed=self._unindexed))
+    async def _priorities_of(self, queries: Sequence[reading.Query]) -> list[ReadPriority]:
+        return await self._read(partial(priorities_of, queries=queries, unindexed=self._unindexed))
 
     def _current_journal(self, txn: ReadTxn) -> Journal:
-        return self._journal.follow(txn, read_ends(txn))
+        return self._journal.follow(txn, read_counters(txn))
 
-    async def _in_turns(self, take: Callable[[Turn], bool]) -> None:
+    async def _in_turns(self, take: Callable[[CountContext], bool]) -> None:
         """Count, one transaction for each turn. Other reads take theirs in between."""
 
         def work(txn: ReadTxn) -> bool:
-            ends = read_ends(txn)
-            journal = self._journal.follow(txn, ends)
-            return take(Turn(txn, ends, journal, self._unindexed, TURN_EFFORT))
+            counters = read_counters(txn)
+            journal = self._journal.follow(txn, counters)
+            return take(CountContext(txn, counters, journal, self._unindexed, TURN_EFFORT))
 
         while not await self._read(work):
             pass
@@ -635,15 +648,17 @@ class DurableStore(ABC):
         through: int | None = None,
     ) -> ConsumerBacklog:
         """See storage.api.Store."""
-        tally = await self._tally_of(client_id, now_ms, only, through, rests=self._rests)
-        if tally is None:
+        counter = await self._counter_of(
+            client_id, now_ms, only, through, count_cache=self._count_cache
+        )
+        if counter is None:
             return ConsumerBacklog()
-        await self._in_turns(tally.take)
-        return tally.owed()
+        await self._in_turns(counter.take)
+        return counter.owed()
 
     async def backlogs(self, consumer_ids: Sequence[int], now_ms: int) -> list[CountedBacklog]:
         """See storage.api.Store."""
-        count = BacklogCount(consumer_ids, now_ms, self._rests)
+        count = BacklogCount(consumer_ids, now_ms, self._count_cache)
         await self._in_turns(count.take)
         return count.counted
 
@@ -656,7 +671,7 @@ class DurableStore(ABC):
             pass
         return [search.found.get(topic, 0) for topic in topics]
 
-    _tally_of = _with_journal(tally_of)
+    _counter_of = _with_journal(counter_of)
     losses = _reading(losses.read)
     fetch = _reading(reading.fetch)
     stored_ms = _reading(reading.stored_ms)

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from storage.encryption.database import DatabaseKeys
 from storage.rows.kv import Database, Space, WriteTxn
-from storage.rows.meta import read_ends
+from storage.rows.meta import read_counters
 
 STEP_BYTES: Final = 1 << 20
 STEP_ROWS: Final = 500
@@ -86,5 +86,7 @@ def reencrypt(database: Database, database_keys: DatabaseKeys) -> tuple[RekeySte
 def _through(database: Database, space: Space, key: bytes) -> float:
     if space is not Space.HISTORY:  # only its keys tell, and it is nearly all there is
         return 0.5
-    ends = database.read(read_ends)
-    return max(int.from_bytes(key, "big") - ends.floor, 0) / max(ends.head - ends.floor, 1)
+    counters = database.read(read_counters)
+    return max(int.from_bytes(key, "big") - counters.floor, 0) / max(
+        counters.head - counters.floor, 1
+    )

@@ -57,7 +57,7 @@ from storage.rows.index import (
     IndexSums,
 )
 from storage.rows.kv import MAX_OFFSET, U64, ReadTxn, Space
-from storage.rows.meta import Ends, read_ends
+from storage.rows.meta import StoreCounters, read_counters
 from storage.rows.names import NameCache
 from storage.rows.records import ConsumerRow, sound
 from storage.topics.filters import Filters, covers, is_wild, overlap
@@ -75,27 +75,28 @@ CONSUMER_EFFORT: Final = 64
 """The same, to read a consumer."""
 COMPARED_MAX: Final = 12
 """So many filters with wildcards are compared with the others. With more, all rows are merged."""
-RESTS_MAX: Final = 16_384
-RESTS_LATEST_MAX: Final = 32_768
-"""Rows whose ``_Rest`` is remembered, and their entries under ``keep: latest``: some 15 MB."""
+CACHED_COUNTS_MAX: Final = 16_384
+CACHED_LATEST_MAX: Final = 32_768
+"""Rows whose ``_CachedCount`` is remembered, and their entries under ``keep: latest``: some 15
+MB."""
 
 _Latest: TypeAlias = dict[tuple[bytes, int], tuple[int, IndexEntry | None]]
 """(topic, QOS0 or 0) -> the offset of its newest entry, and that entry if it is owed."""
 
 
-class _Rest(NamedTuple):
+class _CachedCount(NamedTuple):
     """What earlier filters leave of a row. ``owed`` is without the entries in ``latest``."""
 
     owed: ConsumerBacklog
     latest: _Latest
 
 
-class Rests(NameCache[tuple[tuple[bytes, ...], IndexSums, bool, bool], _Rest]):
+class CountCache(NameCache[tuple[tuple[bytes, ...], IndexSums, bool, bool], _CachedCount]):
     """(a filter and its earlier ones, a row of it, whether QoS 0 counts, whether superseded entries
     do) -> the rest of the row."""
 
     def __init__(self) -> None:
-        super().__init__(RESTS_MAX, RESTS_LATEST_MAX)
+        super().__init__(CACHED_COUNTS_MAX, CACHED_LATEST_MAX)
 
 
 def backlog_owners(
@@ -135,14 +136,14 @@ def backlog_owner_of(
 
 
 @dataclass(slots=True)
-class Turn:
+class CountContext:
     """What all counts of one transaction share.
 
     effort: what they may still spend.
     """
 
     txn: ReadTxn
-    ends: Ends
+    counters: StoreCounters
     journal: Journal
     unindexed: UnindexedBlocks
     effort: int
@@ -155,38 +156,40 @@ class BacklogCount:
     counted: the result so far. Consumers that are gone or damaged are left out.
     """
 
-    def __init__(self, consumer_ids: Iterable[int], now_ms: int, rests: Rests) -> None:
+    def __init__(self, consumer_ids: Iterable[int], now_ms: int, count_cache: CountCache) -> None:
         self._waiting = deque(consumer_ids)
         self._now_ms = now_ms
-        self._tally: Tally | None = None
-        self._rests = rests
+        self._counter: BacklogCounter | None = None
+        self._count_cache = count_cache
         self.counted: list[CountedBacklog] = []
 
-    def take(self, turn: Turn) -> bool:
+    def take(self, turn: CountContext) -> bool:
         """Go on counting. Returns whether the count is complete."""
-        while turn.effort > 0 and (self._tally or self._waiting):
-            self._tally = tally = self._tally or self._begin(turn, self._waiting.popleft())
-            if tally is not None and tally.take(turn):
-                record, self._tally = tally.record, None
+        while turn.effort > 0 and (self._counter or self._waiting):
+            self._counter = counter = self._counter or self._begin(turn, self._waiting.popleft())
+            if counter is not None and counter.take(turn):
+                record, self._counter = counter.record, None
                 deadline_ms = record.deadline_ms or 0
                 self.counted.append(
-                    CountedBacklog(record.client_id, record.id, tally.owed(), deadline_ms)
+                    CountedBacklog(record.client_id, record.id, counter.owed(), deadline_ms)
                 )
-        return not (self._tally or self._waiting)
+        return not (self._counter or self._waiting)
 
-    def _begin(self, turn: Turn, consumer_id: int) -> Tally | None:
+    def _begin(self, turn: CountContext, consumer_id: int) -> BacklogCounter | None:
         turn.effort -= CONSUMER_EFFORT
         with suppress(RecordDamaged):  # check reports it
             if (record := load(turn.txn, consumer_id)) is not None:
                 progress = progress_of(turn.txn, turn.journal, record)
                 subs = subscriptions_of(turn.txn, consumer_id)
                 turn.effort -= ROW_EFFORT * len(subs)
-                head = turn.ends.head
-                return Tally(record, progress, subs, head, self._now_ms, rests=self._rests)
+                head = turn.counters.head
+                return BacklogCounter(
+                    record, progress, subs, head, self._now_ms, count_cache=self._count_cache
+                )
         return None
 
 
-def tally_of(
+def counter_of(
     txn: ReadTxn,
     journal: Journal,
     client_id: bytes,
@@ -194,15 +197,24 @@ def tally_of(
     only: Collection[bytes],
     through: int | None,
     *,
-    rests: Rests,
-) -> Tally | None:
+    count_cache: CountCache,
+) -> BacklogCounter | None:
     """Begin the count of storage.api.Store.backlog, None = there is no such consumer. Raises
     RecordDamaged."""
     record = find(txn, client_id)
     if record is None:
         return None
     progress, subs = progress_of(txn, journal, record), subscriptions_of(txn, record.id)
-    return Tally(record, progress, subs, read_ends(txn).head, now_ms, only, through, rests=rests)
+    return BacklogCounter(
+        record,
+        progress,
+        subs,
+        read_counters(txn).head,
+        now_ms,
+        only,
+        through,
+        count_cache=count_cache,
+    )
 
 
 def _without_covered(subs: Iterable[Subscription]) -> list[Subscription]:
@@ -245,10 +257,10 @@ class _Queued:
         return self._rows[one][1]
 
 
-class Tally:
+class BacklogCounter:
     """The count of one backlog. now_ms, only, through: as in storage.api.Store.backlog.
 
-    rests: is shared with the counts of other backlogs.
+    count_cache: is shared with the counts of other backlogs.
     """
 
     def __init__(
@@ -261,10 +273,10 @@ class Tally:
         only: Collection[bytes] = (),
         through: int | None = None,
         *,
-        rests: Rests | None = None,
+        count_cache: CountCache | None = None,
     ) -> None:
         self.record = record
-        self._rests = Rests() if rests is None else rests
+        self._count_cache = CountCache() if count_cache is None else count_cache
         self._now_ms = now_ms
         self._through = head if through is None else min(through, head)
         self._subs: Filters[Subscription] = Filters()
@@ -301,9 +313,9 @@ class Tally:
         self._messages = self._bytes = self._qos0_messages = self._qos0_bytes = 0
         self._oldest = MAX_OFFSET
 
-    def take(self, turn: Turn) -> bool:
+    def take(self, turn: CountContext) -> bool:
         """Go on counting, by one step at least. Returns whether the count is complete."""
-        for effort in self._steps(turn, BlockFinder(turn.txn, turn.ends)):
+        for effort in self._steps(turn, BlockFinder(turn.txn, turn.counters)):
             turn.effort -= effort
             if turn.effort <= 0:
                 return False
@@ -331,7 +343,7 @@ class Tally:
         queued = max(shares, default=0) if self._overlaps else sum(shares)
         return max(len(self._unacknowledged) + queued, self.owed().messages)
 
-    def _steps(self, turn: Turn, blocks: BlockFinder) -> Iterator[int]:
+    def _steps(self, turn: CountContext, blocks: BlockFinder) -> Iterator[int]:
         """Count, and yield the effort of each step. The count may be left after any of them."""
         while self._uncounted:
             if found := blocks.entry_at(self._uncounted.pop()):
@@ -353,9 +365,9 @@ class Tally:
             if max(start, least) < through
         ]
 
-    def _count_indexed(self, turn: Turn, blocks: BlockFinder) -> Iterator[int]:
+    def _count_indexed(self, turn: CountContext, blocks: BlockFinder) -> Iterator[int]:
         """Raises IndexDamaged."""
-        txn, through = turn.txn, min(self._through, turn.ends.indexed)
+        txn, through = turn.txn, min(self._through, turn.counters.indexed)
         if self._merges:
             yield from self._count_merged(txn, blocks, self._behind(through), through)
             return
@@ -407,12 +419,12 @@ class Tally:
         )
         key = (one.filter, *(w.filter for w in earlier)), row.summary, counts_qos0, self._is_sink
         effort = 0
-        if (known := self._rests.get(key)) is None:
+        if (known := self._count_cache.get(key)) is None:
             counted = _Queued(txn, earlier)
             left = [entry for entry in row.entries() if entry.offset not in counted]
             known = self._rest_of(blocks, left, counts_qos0=counts_qos0)
             effort = counted.effort + row.summary.messages + ROW_EFFORT * len(known.latest)
-            self._rests.keep(key, known, len(known.latest))
+            self._count_cache.keep(key, known, len(known.latest))
         rest = known.owed
         self._latest.update(known.latest)
         self._messages += rest.messages
@@ -424,7 +436,7 @@ class Tally:
 
     def _rest_of(
         self, blocks: BlockFinder, entries: list[IndexEntry], *, counts_qos0: bool
-    ) -> _Rest:
+    ) -> _CachedCount:
         latest: _Latest = {}
         left: list[IndexEntry] = []
         for entry in entries:
@@ -436,7 +448,7 @@ class Tally:
                 left.append(entry)
         qos0 = [entry.bytes for entry in left if entry.kind & QOS0]
         size, oldest = sum(entry.bytes for entry in left), left[0].offset if left else OPEN
-        return _Rest(ConsumerBacklog(len(left), size, len(qos0), sum(qos0), oldest), latest)
+        return _CachedCount(ConsumerBacklog(len(left), size, len(qos0), sum(qos0), oldest), latest)
 
     def _count_merged(
         self, txn: ReadTxn, blocks: BlockFinder, subs: list[Subscription], through: int
@@ -483,20 +495,20 @@ class Tally:
             self._oldest = min(self._oldest, first)
         return ROW_EFFORT if is_mixed else 0
 
-    def _count_blocks(self, turn: Turn, blocks: BlockFinder) -> Iterator[int]:
+    def _count_blocks(self, turn: CountContext, blocks: BlockFinder) -> Iterator[int]:
         """Count in the unindexed blocks, or in all if the index is damaged."""
         behind: Filters[Subscription] = Filters()
         for one in self._behind(self._through):
             behind[one.filter] = one
         if not behind:
             return
-        txn, ends, prefilter = turn.txn, turn.ends, Prefilter(behind)
+        txn, counters, prefilter = turn.txn, turn.counters, Prefilter(behind)
         after = min(one.from_offset for one in behind.values())
         subs_of: Callable[[bytes], list[Subscription]] = cache(behind.match)
         if self._uses_index:
-            block_ranges = turn.unindexed.block_ranges(txn, ends, after, prefilter)
+            block_ranges = turn.unindexed.block_ranges(txn, counters, after, prefilter)
         else:
-            block_ranges = block_ranges_after(txn, ends, after)
+            block_ranges = block_ranges_after(txn, counters, after)
         for first, last, _, block in block_ranges:
             if first > self._through:
                 break

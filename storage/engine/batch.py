@@ -30,9 +30,9 @@ from storage.rows.names import topic_key
 from storage.rows.records import decode_will, encode_will, sound
 
 
-def _retain(txn: WriteTxn, history: WriterState, op: api.Retain) -> None:
+def _retain(txn: WriteTxn, writer: WriterState, op: api.Retain) -> None:
     key = topic_key(txn, op.message.topic)
-    if history.lends:
+    if writer.lends:
         keep_lent(txn, key)
     if op.message.payload:
         txn.put(Space.RETAINED, key, encode_message(op.message, op.message.offset))
@@ -73,16 +73,16 @@ def _save_timeline(txn: WriteTxn, _: WriterState, op: api.SaveTimeline) -> None:
     write_timeline(op.timeline, txn)
 
 
-def _take_over(txn: WriteTxn, history: WriterState, op: api.TakeOver) -> Opened:
-    identity = history.identity = Identity(op.db_id, op.generation, op.boot)
+def _take_over(txn: WriteTxn, writer: WriterState, op: api.TakeOver) -> Opened:
+    identity = writer.identity = Identity(op.db_id, op.generation, op.boot)
     identity.write(txn)
-    ends = history.ends
-    ends.bytes_max = ends.bytes_max or op.bytes_max
-    now_ms = max(op.now_ms, ends.seen_ms)
-    consumers.detach_all(txn, history, now_ms)
-    log = ends.log(identity)
-    filters = {one.filter: one.subscribers for one in history.filter_states.by_id.values()}
-    limits = ends.bytes_max, read_headroom(txn)
+    counters = writer.counters
+    counters.bytes_max = counters.bytes_max or op.bytes_max
+    now_ms = max(op.now_ms, counters.seen_ms)
+    consumers.detach_all(txn, writer, now_ms)
+    log = counters.log(identity)
+    filters = {one.filter: one.subscribers for one in writer.filter_states.by_id.values()}
+    limits = counters.bytes_max, read_headroom(txn)
     return Opened(log, filters, wills(txn), op.minted, now_ms, *limits, states=states.keys(txn))
 
 
@@ -162,31 +162,29 @@ SEEN_MS: Final = 1000
 
 
 def apply(
-    txn: WriteTxn, history: WriterState, batch: Batch, *, keeps_blocks: bool = False
+    txn: WriteTxn, writer: WriterState, batch: Batch, *, keeps_blocks: bool = False
 ) -> list[Outcome]:
     """Apply a batch in a transaction of ``WriterState.change``. Returns the outcomes.
 
     keeps_blocks: set ``Batch.blocks``, for the log of a cluster.
     """
-    ends = history.ends
-    if batch.stored_ms >= ends.seen_ms + SEEN_MS and not _only_polls(batch):
-        ends.seen_ms = batch.stored_ms
+    counters = writer.counters
+    if batch.stored_ms >= counters.seen_ms + SEEN_MS and not _only_polls(batch):
+        counters.seen_ms = batch.stored_ms
     if batch.entries:
-        batch.blocks = history.append(
-            txn, batch.entries, batch.stored_ms, keeps_blocks=keeps_blocks
-        )
+        batch.blocks = writer.append(txn, batch.entries, batch.stored_ms, keeps_blocks=keeps_blocks)
     else:
         for block in batch.blocks:
-            history.append_block(txn, block)
-    batch.reports = history.reports = []
-    history.effort = 0
-    history.asked_to_end.clear()
-    outcomes = _outcomes(txn, history, batch)
+            writer.append_block(txn, block)
+    batch.reports = writer.reports = []
+    writer.effort = 0
+    writer.asked_to_end.clear()
+    outcomes = _outcomes(txn, writer, batch)
     if batch.older_format:
-        succession.after(txn, history)
+        succession.after(txn, writer)
         if batch.sent_qos0:
-            succession.pass_sent_qos0(txn, history, batch.sent_qos0)
-    history.save(txn)
+            succession.pass_sent_qos0(txn, writer, batch.sent_qos0)
+    writer.save(txn)
     return outcomes
 
 
@@ -194,7 +192,7 @@ def _only_polls(batch: Batch) -> bool:
     return not (batch.entries or batch.blocks) and all(isinstance(op, _POLLING) for op in batch.ops)
 
 
-def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome]:
+def _outcomes(txn: WriteTxn, writer: WriterState, batch: Batch) -> list[Outcome]:
     outcomes: list[Outcome] = []
     tables: Tables | None = None  # shared by operations of the outbox that follow each other
     is_translated = 0 < batch.older_format <= succession.LAST_TRANSLATED_FORMAT
@@ -203,15 +201,15 @@ def _outcomes(txn: WriteTxn, history: WriterState, batch: Batch) -> list[Outcome
         work = _OUTBOX.get(type(op))
         try:
             if work is not None:
-                tables = tables or Tables(txn, history.ends)
+                tables = tables or Tables(txn, writer.counters)
                 outcomes.append(work(tables, op))
                 continue
             if tables is not None:
                 tables.close()
                 tables = None
             if batch.older_format:
-                succession.before(txn, history, op, batch.older_format)
-            outcomes.append(operations[type(op)](txn, history, op))
+                succession.before(txn, writer, op, batch.older_format)
+            outcomes.append(operations[type(op)](txn, writer, op))
         except StoreRefusal as refusal:
             outcomes.append(refusal)
     if tables is not None:

@@ -16,7 +16,7 @@ from sortedcontainers import SortedDict
 from storage.engine.block_ranges import BlockRange, block_range_at
 from storage.rows.blocks import Block, UnreadBodies
 from storage.rows.kv import U64, ReadTxn, Space
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 
 BLOCK_BYTES_MIN: Final = 64 << 10
 """A smaller block is read quickly."""
@@ -50,7 +50,7 @@ class BlockHeads:
             head, _ = self._heads.pop(first)
             self._memory_bytes -= len(head) + OVERHEAD_BYTES
 
-    def range_at(self, txn: ReadTxn, ends: Ends, offset: int) -> BlockRange:
+    def range_at(self, txn: ReadTxn, counters: StoreCounters, offset: int) -> BlockRange:
         """As ``block_range_at``, but a block with a known head reads its bodies only on demand.
 
         The caller must not ask for a body after changing the history.
@@ -60,12 +60,14 @@ class BlockHeads:
             block = Block(first, head, UnreadBodies(size, partial(self._read, txn, first, head)))
             if offset <= block.last:
                 return BlockRange(first, block.last, head, block)
-        return block_range_at(txn, ends, offset)
+        return block_range_at(txn, counters, offset)
 
-    def ranges_after(self, txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRange]:
+    def ranges_after(
+        self, txn: ReadTxn, counters: StoreCounters, after: int
+    ) -> Iterator[BlockRange]:
         """As ``block_ranges_after``, with the blocks of ``range_at``."""
-        while (after := max(after, ends.floor)) < ends.head:
-            block_range = self.range_at(txn, ends, after + 1)
+        while (after := max(after, counters.floor)) < counters.head:
+            block_range = self.range_at(txn, counters, after + 1)
             yield block_range
             after = block_range.last
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from storage.rows.blocks import PICK_PART, Block, Damage
 from storage.rows.index import IndexEntry
 from storage.rows.kv import U64, ReadTxn, Space
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 from storage.rows.names import NameCache
 from storage.topics.prefilter import Prefilter
 
@@ -56,7 +56,9 @@ def _decode(first: int, raw: bytes, *, is_shared: bool) -> Block:
     return (_shared if is_shared and len(raw) <= SHARED_BYTES_MAX else Block)(first, raw)
 
 
-def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = False) -> BlockRange:
+def block_range_at(
+    txn: ReadTxn, counters: StoreCounters, offset: int, *, is_shared: bool = False
+) -> BlockRange:
     """Return the block range with an offset above the floor.
 
     is_shared: other readers may want the block, too.
@@ -72,12 +74,12 @@ def block_range_at(txn: ReadTxn, ends: Ends, offset: int, *, is_shared: bool = F
         if offset <= block.last:
             return BlockRange(first, block.last, raw, block)
         first, raw = block.last + 1, b""
-    key, _ = next(txn.scan(Space.HISTORY, stop), (U64.pack(ends.head + 1), b""))
-    return BlockRange(first, min(int.from_bytes(key, "big") - 1, ends.head), raw, None)
+    key, _ = next(txn.scan(Space.HISTORY, stop), (U64.pack(counters.head + 1), b""))
+    return BlockRange(first, min(int.from_bytes(key, "big") - 1, counters.head), raw, None)
 
 
 def indexed_block_range(
-    txn: ReadTxn, ends: Ends, offset: int, first: int, *, is_shared: bool = False
+    txn: ReadTxn, counters: StoreCounters, offset: int, first: int, *, is_shared: bool = False
 ) -> BlockRange:
     """As ``block_range_at``, at half the cost in SQLite, whose scans read one row ahead.
 
@@ -88,13 +90,13 @@ def indexed_block_range(
             block = _decode(first, raw, is_shared=is_shared)
             if offset <= block.last:
                 return BlockRange(first, block.last, raw, block)
-    return block_range_at(txn, ends, offset)
+    return block_range_at(txn, counters, offset)
 
 
-def block_ranges_after(txn: ReadTxn, ends: Ends, after: int) -> Iterator[BlockRange]:
+def block_ranges_after(txn: ReadTxn, counters: StoreCounters, after: int) -> Iterator[BlockRange]:
     """Yield the block ranges with offsets above ``after``. The history may change in between."""
-    while (after := max(after, ends.floor)) < ends.head:
-        block_range = block_range_at(txn, ends, after + 1)
+    while (after := max(after, counters.floor)) < counters.head:
+        block_range = block_range_at(txn, counters, after + 1)
         yield block_range
         after = block_range.last
 
@@ -109,17 +111,17 @@ class FoundEntry(NamedTuple):
 class BlockFinder:
     """Finds entries by their offsets, in one transaction. Ascending offsets cost least."""
 
-    def __init__(self, txn: ReadTxn, ends: Ends) -> None:
+    def __init__(self, txn: ReadTxn, counters: StoreCounters) -> None:
         self._txn = txn
-        self._ends = ends
+        self._counters = counters
         self._range = BlockRange(0, 0, b"", None)
 
     def entry_at(self, offset: int) -> FoundEntry | None:
         """Describe an entry, None = it is deleted, or its block is damaged."""
-        if not self._ends.floor < offset <= self._ends.head:
+        if not self._counters.floor < offset <= self._counters.head:
             return None
         if not self._range.first <= offset <= self._range.last:
-            self._range = block_range_at(self._txn, self._ends, offset, is_shared=True)
+            self._range = block_range_at(self._txn, self._counters, offset, is_shared=True)
         block = self._range.block
         if block is None or (position := block.position_of(offset)) is None:
             return None
@@ -145,14 +147,14 @@ class UnindexedBlocks:
         self._decoded_through = 0
 
     def block_ranges(
-        self, txn: ReadTxn, ends: Ends, after: int, prefilter: Prefilter
+        self, txn: ReadTxn, counters: StoreCounters, after: int, prefilter: Prefilter
     ) -> Iterator[BlockRange]:
         """Yield the unindexed block ranges above ``after`` that may have matching entries."""
-        after = max(after, ends.indexed, ends.floor)
-        if self._decoded_through <= max(ends.indexed, ends.floor):
+        after = max(after, counters.indexed, counters.floor)
+        if self._decoded_through <= max(counters.indexed, counters.floor):
             self._decoded.clear()
         texts: list[bytes] = []  # of the blocks from ``run_first`` through ``after``
-        while after < ends.head:
+        while after < counters.head:
             if (run := self._runs.get(after + 1)) is not None:
                 texts = []
                 if prefilter.sift(run[1]) == set():
@@ -162,7 +164,7 @@ class UnindexedBlocks:
                 run_first = after + 1
             known = self._known.get(after + 1)
             if known is None or prefilter.sift(known[1]) != set():
-                block_range = block_range_at(txn, ends, after + 1, is_shared=True)
+                block_range = block_range_at(txn, counters, after + 1, is_shared=True)
                 if known is not None:  # it is not its first reader
                     block_range = self._kept(block_range)
                 if block_range.block is None:  # damaged: no reader may pass over it

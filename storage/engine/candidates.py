@@ -26,7 +26,7 @@ from storage.engine.filter_state import BUCKET, offsets_in_row
 from storage.engine.index import Measure
 from storage.engine.journal import Journal
 from storage.rows.kv import U64, ReadTxn, Space
-from storage.rows.meta import read_ends
+from storage.rows.meta import read_counters
 
 WIDE_MIN: Final = 16
 """A search for all backlogs above a size looks at each consumer with so many subscriptions."""
@@ -124,7 +124,7 @@ def _most_in_flight(
     if order is not BacklogOrder.BYTES or len(amounts) <= limit:
         return [number for number, _ in amounts.most_common(limit)]
     # sizes need a look at the blocks: whoever is left after LOOKS_MAX is a candidate in any case
-    blocks, sizes = BlockFinder(txn, read_ends(txn)), Counter[int]()
+    blocks, sizes = BlockFinder(txn, read_counters(txn)), Counter[int]()
     listed.sort(key=lambda delivery: (amounts[delivery[0]], delivery[0]))
     for number, offset in sorted(listed[:LOOKS_MAX], key=lambda delivery: delivery[1]):
         if found := blocks.entry_at(offset):

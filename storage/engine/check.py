@@ -35,9 +35,9 @@ from storage.outbox.check import check_outbox, missing, surplus
 from storage.rows.blocks import Block, Damage, decode_message
 from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import (
-    Ends,
     MetaDamaged,
-    read_ends,
+    StoreCounters,
+    read_counters,
     read_format,
     read_headroom,
     read_identity,
@@ -61,52 +61,59 @@ def check(txn: ReadTxn) -> list[str]:
         read_format(txn)
         read_identity(txn)
         read_headroom(txn)
-        ends = read_ends(txn)
+        counters = read_counters(txn)
     except MetaDamaged as damage:
         return [f"the database cannot be used: {damage}"]
     faults = [] if txn.is_in_order() else ["a page is in the place of another one"]
     try:
-        journal, filter_states = _state(txn, ends)
+        journal, filter_states = _state(txn, counters)
     except MetaDamaged as damage:
         return [*faults, f"the database cannot be used: {damage}"]
     return [
         *faults,
-        *_ends(txn, ends),
-        *_history(txn, ends, filter_states),
-        *_marks(txn, ends),
-        *_consumers(txn, ends, journal, filter_states),
+        *_counters(txn, counters),
+        *_writer(txn, counters, filter_states),
+        *_watermarks(txn, counters),
+        *_consumers(txn, counters, journal, filter_states),
         *_messages(txn),
         *lent_faults(txn),
-        *check_outbox(txn, ends),
+        *check_outbox(txn, counters),
     ]
 
 
-def _state(txn: ReadTxn, ends: Ends) -> tuple[Journal, FilterStates | None]:
+def _state(txn: ReadTxn, counters: StoreCounters) -> tuple[Journal, FilterStates | None]:
     """Read what the writer has in memory. None = filters are encrypted, and no key was given."""
     if any(is_encrypted(raw) for _, raw in islice(txn.scan(Space.SUBSCRIPTION), 1)) and key_rows(
         txn
     ):
-        return Journal().follow(txn, ends), None
-    history = WriterState.of(txn)
-    return history.journal, history.filter_states
+        return Journal().follow(txn, counters), None
+    writer = WriterState.of(txn)
+    return writer.journal, writer.filter_states
 
 
-def _ends(txn: ReadTxn, ends: Ends) -> Iterator[str]:
-    if not max(ends.coarse, ends.floor) <= ends.head:
-        yield f"coarse {ends.coarse}, floor {ends.floor} and head {ends.head} are out of order"
-    if not ends.cleaned <= ends.indexed <= ends.head:
-        yield f"the index goes to {ends.indexed} (cleaned: {ends.cleaned}) of {ends.head}"
-    if (marked := CompactionTask.ENDED.next(txn, ends.ended + 1)) is not None:
-        yield f"entry {marked} is marked as ended, and none above {ends.ended} should be"
-    rows = Counter({Space.JOURNAL: ends.journal_next - ends.journal_first})
+def _counters(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
+    if not max(counters.coarse, counters.floor) <= counters.head:
+        yield (
+            f"coarse {counters.coarse}, floor {counters.floor} and head {counters.head}"
+            " are out of order"
+        )
+    if not counters.cleaned <= counters.indexed <= counters.head:
+        yield (
+            f"the index goes to {counters.indexed} (cleaned: {counters.cleaned}) of {counters.head}"
+        )
+    if (marked := CompactionTask.ENDED.next(txn, counters.ended + 1)) is not None:
+        yield f"entry {marked} is marked as ended, and none above {counters.ended} should be"
+    rows = Counter({Space.JOURNAL: counters.journal_next - counters.journal_first})
     yield from surplus(txn, rows, rows, "the ends")
 
 
 # ---------------------------------------------------------------------------------- history
 
 
-def _history(txn: ReadTxn, ends: Ends, filter_states: FilterStates | None) -> Iterator[str]:
-    blocks = _HistoryCheck(txn, ends, filter_states or FilterStates())
+def _writer(
+    txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates | None
+) -> Iterator[str]:
+    blocks = _HistoryCheck(txn, counters, filter_states or FilterStates())
     for key, raw in txn.scan(Space.HISTORY):
         yield from blocks.add(int.from_bytes(key, "big"), raw)
     yield from blocks.totals()
@@ -117,9 +124,9 @@ def _history(txn: ReadTxn, ends: Ends, filter_states: FilterStates | None) -> It
 class _HistoryCheck:
     """The check of all blocks."""
 
-    def __init__(self, txn: ReadTxn, ends: Ends, filter_states: FilterStates) -> None:
-        self.index = IndexCheck(txn, ends, filter_states)
-        self.ends = ends
+    def __init__(self, txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates) -> None:
+        self.index = IndexCheck(txn, counters, filter_states)
+        self.counters = counters
         self.begin = self.expected = self.blocks = self.bytes = self.messages = 0
         self.is_sound = True
 
@@ -143,26 +150,26 @@ class _HistoryCheck:
             return
         self.expected = block.last + 1
         self.messages += block.count
-        if block.last <= self.ends.floor:
-            yield f"the block of {first} is below the floor {self.ends.floor}"
+        if block.last <= self.counters.floor:
+            yield f"the block of {first} is below the floor {self.counters.floor}"
         yield from entry_faults(block)
         yield from self.index.add(block)
 
     def totals(self) -> Iterator[str]:
         """Compare the counts."""
-        ends = self.ends
-        if self.blocks == 0 and ends.floor != ends.head:
-            yield f"history is empty, the floor is {ends.floor} and the head {ends.head}"
-        if self.blocks and not self.begin <= ends.floor + 1:
-            yield f"history begins with {self.begin}, above the floor {ends.floor}"
-        if self.blocks and self.is_sound and self.expected != ends.head + 1:
-            yield f"history ends with {self.expected - 1}, the head is {ends.head}"
-        if self.blocks != ends.blocks:
-            yield f"there are {self.blocks} blocks, {ends.blocks} are counted"
-        if self.bytes != ends.bytes:
-            yield f"the blocks have {self.bytes} bytes, {ends.bytes} are counted"
-        if self.is_sound and self.messages != ends.messages:
-            yield f"there are {self.messages} entries, {ends.messages} are counted"
+        counters = self.counters
+        if self.blocks == 0 and counters.floor != counters.head:
+            yield f"history is empty, the floor is {counters.floor} and the head {counters.head}"
+        if self.blocks and not self.begin <= counters.floor + 1:
+            yield f"history begins with {self.begin}, above the floor {counters.floor}"
+        if self.blocks and self.is_sound and self.expected != counters.head + 1:
+            yield f"history ends with {self.expected - 1}, the head is {counters.head}"
+        if self.blocks != counters.blocks:
+            yield f"there are {self.blocks} blocks, {counters.blocks} are counted"
+        if self.bytes != counters.bytes:
+            yield f"the blocks have {self.bytes} bytes, {counters.bytes} are counted"
+        if self.is_sound and self.messages != counters.messages:
+            yield f"there are {self.messages} entries, {counters.messages} are counted"
 
 
 def entry_faults(block: Block) -> Iterator[str]:
@@ -174,24 +181,24 @@ def entry_faults(block: Block) -> Iterator[str]:
             yield f"entry {damage.offset} is damaged"
 
 
-def _marks(txn: ReadTxn, ends: Ends) -> Iterator[str]:
+def _watermarks(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
     count = 0
     for key, raw in txn.scan(Space.MARK):
         if is_encrypted(raw):
             return
         found = marks.unpack(key, raw)
         count += marks.weight(found)
-        if b"" in found or max(found.values()) > ends.head:
+        if b"" in found or max(found.values()) > counters.head:
             yield f"the marks up to {int.from_bytes(key, 'big')} are damaged"
-    if count != ends.marks:
-        yield f"there are {count} marks, {ends.marks} are counted"
+    if count != counters.marks:
+        yield f"there are {count} marks, {counters.marks} are counted"
 
 
 # -------------------------------------------------------------------------------- consumers
 
 
 def _consumers(
-    txn: ReadTxn, ends: Ends, journal: Journal, filter_states: FilterStates | None
+    txn: ReadTxn, counters: StoreCounters, journal: Journal, filter_states: FilterStates | None
 ) -> Iterator[str]:
     """Check each consumer. Then look for rows that belong to none, and compare the counts."""
     rows: Counter[Space] = Counter()
@@ -212,7 +219,7 @@ def _consumers(
         leading = indexes(record, is_online=is_online)
         if filter_states is not None and not is_online:
             leading |= filter_states.waiting_rows(progress, subs or ())
-        if number >= ends.next_consumer:
+        if number >= counters.next_consumer:
             faults.append("its id would be used again")
         yield from (f"consumer {number}: {fault}" for fault in (*faults, *missing(txn, leading)))
         rows.update(space for space, _ in leading)
@@ -225,7 +232,7 @@ def _consumers(
     )
     if filter_states is not None:
         yield from surplus(txn, (Space.POSITION, Space.IN_FLIGHT), rows, "consumers")
-        yield from _filter_states(txn, ends, filters)
+        yield from _filter_states(txn, counters, filters)
 
 
 def _nested_shares(txn: ReadTxn) -> Iterator[str]:
@@ -241,14 +248,14 @@ def _nested_shares(txn: ReadTxn) -> Iterator[str]:
             yield f"consumer {number}: the shared subscription {name!r} is nested, and is ignored"
 
 
-def _filter_states(txn: ReadTxn, ends: Ends, filters: Counter[bytes]) -> Iterator[str]:
+def _filter_states(txn: ReadTxn, counters: StoreCounters, filters: Counter[bytes]) -> Iterator[str]:
     counted: Counter[bytes] = Counter()
     for key, raw in txn.scan(Space.FILTER):
         filter_state = FilterState.unpack(raw)
         counted[filter_state.filter] = filter_state.subscribers
         if key != topic_key(txn, filter_state.filter):
             yield "a filter is counted under another name"
-        if filter_state.id >= ends.next_filter:
+        if filter_state.id >= counters.next_filter:
             yield f"the id of filter {filter_state.id} would be used again"
     if counted != filters:
         yield f"{len(counted)} filters are counted, consumers have {len(filters)}"

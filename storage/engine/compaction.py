@@ -1,9 +1,9 @@
 """Prune: compacts the history, so that its size follows what consumers are owed.
 
-A block passes two frontiers. At ``Ends.indexed`` its needed entries are indexed. At
-``Ends.cleaned``, when it is old enough, it loses the entries that nobody is owed: those that are
-acknowledged, expired or superseded, and a subscriber's own under No Local. Most blocks pass both
-at once and are deleted whole. A block that survives is cleaned again only for a task
+A block passes two frontiers. At ``StoreCounters.indexed`` its needed entries are indexed. At
+``StoreCounters.cleaned``, when it is old enough, it loses the entries that nobody is owed: those
+that are acknowledged, expired or superseded, and a subscriber's own under No Local. Most blocks
+pass both at once and are deleted whole. A block that survives is cleaned again only for a task
 (storage.engine.tasks).
 
 Rule 1. Only the limits of the operation delete an entry that is owed, or is in flight.
@@ -28,7 +28,7 @@ from storage.engine.history import WriterState
 from storage.engine.index import FilterIndex
 from storage.engine.records import client_id_of
 from storage.engine.removal import Matches, Removal
-from storage.engine.skippers import Skippers
+from storage.engine.skippers import SinkLosses
 from storage.engine.stale import DeletionReports
 from storage.engine.tasks import CompactionTask
 from storage.rows.blocks import Block
@@ -60,9 +60,9 @@ operation copies so many entries: 500 sessions that return one by one do not rew
 500 times."""
 
 
-def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
+def prune(txn: WriteTxn, writer: WriterState, op: Prune) -> Pruned:
     """See storage.api.Prune."""
-    pruning = _Pruning(txn, history, op)
+    pruning = _Pruning(txn, writer, op)
     has_tasks = any(txn.scan(Space.CHORE))
     pruning.reports.catch_up(op.now_ms)
     if has_tasks and op.ends_superseded:
@@ -70,12 +70,12 @@ def prune(txn: WriteTxn, history: WriterState, op: Prune) -> Pruned:
     has_more_tasks = has_tasks and pruning.schedule()
     more = pruning.force() or (has_tasks and pruning.revisit()) or pruning.sweep()
     more = pruning.close() or more or has_more_tasks or pruning.reports.has_more
-    ends = history.ends
-    marks.fold(txn, ends, op.marks_max)
+    counters = writer.counters
+    marks.fold(txn, counters, op.marks_max)
     stale = tuple(pruning.expired), tuple(pruning.superseded)
     dropped = len(pruning.expired), len(pruning.superseded), pruning.forced
-    lost = tuple(losses.extend(txn, one) for one in pruning.skippers.lost.values())
-    return Pruned(ends.floor, pruning.removal.blocks, more, *dropped, lost, stale)
+    lost = tuple(losses.extend(txn, one) for one in pruning.sink_losses.lost.values())
+    return Pruned(counters.floor, pruning.removal.blocks, more, *dropped, lost, stale)
 
 
 def _among(positions: Sequence[int], matches: Matches) -> set[int]:
@@ -89,13 +89,13 @@ def _reasons(expired: set[int], superseded: set[int]) -> dict[int, str]:
 class _Pruning:
     """One Prune. Each of its steps returns whether it has left work undone."""
 
-    def __init__(self, txn: WriteTxn, history: WriterState, op: Prune) -> None:
+    def __init__(self, txn: WriteTxn, writer: WriterState, op: Prune) -> None:
         self._txn = txn
-        self._history = history
-        self._filter_states = history.filter_states
-        self._ends = history.ends
+        self._writer = writer
+        self._filter_states = writer.filter_states
+        self._counters = writer.counters
         self._op = op
-        self._upto = self._ends.head if op.upto is None else op.upto
+        self._upto = self._counters.head if op.upto is None else op.upto
         self._topics = self._bytes = self._waste = 0
         self._young_ms = op.young_ms
         self._waits = False
@@ -104,19 +104,19 @@ class _Pruning:
         """The operation has released as much of the index as it may."""
         self._to_revisit: list[int] = []
         self._matched: set[FilterState] = set()
-        self.removal = Removal(txn, history, op.now_ms)
-        self.reports = DeletionReports(txn, history)
-        self.skippers = Skippers(txn, history.journal)
+        self.removal = Removal(txn, writer, op.now_ms)
+        self.reports = DeletionReports(txn, writer)
+        self.sink_losses = SinkLosses(txn, writer.journal)
         self.expired: list[int] = []
         self.superseded: list[int] = []
         self.forced = 0
 
     def close(self) -> bool:
         """Write what the steps have collected."""
-        indexed = self._ends.indexed
+        indexed = self._counters.indexed
         has_scheduled = self._store_revisits()
         self.removal.close()
-        return has_scheduled or self._ends.indexed < indexed
+        return has_scheduled or self._counters.indexed < indexed
 
     @property
     def _is_spent(self) -> bool:
@@ -130,8 +130,8 @@ class _Pruning:
 
     @property
     def _is_near_limit(self) -> bool:
-        op, ends = self._op, self._ends
-        return 0 < op.fit_bytes < ends.bytes or 0 < op.fit_messages < ends.messages
+        op, counters = self._op, self._counters
+        return 0 < op.fit_bytes < counters.bytes or 0 < op.fit_messages < counters.messages
 
     @property
     def _is_postponing(self) -> bool:
@@ -158,7 +158,7 @@ class _Pruning:
         op, removal = self._op, self.removal
         if not (op.through or op.older_than_ms or op.bytes_max or op.messages_max):
             return False
-        for block_range in self._history.heads.ranges_after(self._txn, self._ends, 0):
+        for block_range in self._writer.heads.ranges_after(self._txn, self._counters, 0):
             block = block_range.block
             count, limit = self._forced(block_range)
             if not count or block_range.last > self._upto:
@@ -177,20 +177,20 @@ class _Pruning:
 
     def _forced(self, block_range: BlockRange) -> tuple[int, str]:
         """Return how many entries of the oldest block the limits delete, and the option."""
-        op, ends, block = self._op, self._ends, block_range.block
+        op, counters, block = self._op, self._counters, block_range.block
         offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([block_range.first], 0)
         if stored_ms < op.older_than_ms:
             return len(offsets), "max_age"
-        if 0 < op.bytes_max < ends.bytes:
+        if 0 < op.bytes_max < counters.bytes:
             return len(offsets), "max_bytes"
-        surplus = ends.messages - op.messages_max if op.messages_max else 0
+        surplus = counters.messages - op.messages_max if op.messages_max else 0
         return max(bisect_right(offsets, op.through), min(surplus, len(offsets))), "max_messages"
 
     def _index_all(self) -> bool:
         """Index the young blocks, too: they may supersede what a limit is about to delete. Returns
         whether there were any. Their entries are in the index only after this operation."""
-        indexed, self._young_ms = self._ends.indexed, 0
-        return self._pass(cleans=False) or self._ends.indexed > indexed
+        indexed, self._young_ms = self._counters.indexed, 0
+        return self._pass(cleans=False) or self._counters.indexed > indexed
 
     def _lose(self, block_range: BlockRange, block: Block, count: int, limit: str) -> None:
         """Delete the first entries of a block for a limit."""
@@ -208,10 +208,10 @@ class _Pruning:
         lost = {at for at in queued - expired - superseded if block.qos(at)}
         self.expired += self._without_receipts(block, queued & expired)
         # a sink wants every message, so the limit takes a superseded one from it, too
-        of_sinks = {at for at in queued & superseded if self.skippers.sinks_that_need(block, at)}
+        of_sinks = {at for at in queued & superseded if self.sink_losses.sinks_that_need(block, at)}
         self.superseded += self._without_receipts(block, queued & superseded - of_sinks)
         self.forced += len(self._without_receipts(block, lost | of_sinks))
-        self.skippers.lose(block, lost, superseded, limit, now_ms)
+        self.sink_losses.lose(block, lost, superseded, limit, now_ms)
         removal.lose(block, range(count), matches, superseded)
         removal.keep_only(block_range, block, range(count, block.count), matches)
 
@@ -221,7 +221,7 @@ class _Pruning:
         return [
             block.offsets[at]
             for at in sorted(dropped)
-            if at not in with_receipts or self.skippers.sinks_that_need(block, at)
+            if at not in with_receipts or self.sink_losses.sinks_that_need(block, at)
         ]
 
     # ------------------------------------------------------------------------- tasks that are due
@@ -233,8 +233,9 @@ class _Pruning:
         return any(more)
 
     def _store_revisits(self) -> bool:
-        """Returns whether there were any. The sweep comes to blocks above ``Ends.cleaned``."""
-        floor, cleaned = self._ends.floor, self._ends.cleaned
+        """Returns whether there were any. The sweep comes to blocks above
+        ``StoreCounters.cleaned``."""
+        floor, cleaned = self._counters.floor, self._counters.cleaned
         offsets = [offset for offset in self._to_revisit if floor < offset <= cleaned]
         self._to_revisit = []
         tasks.revisit(self._txn, offsets)
@@ -244,9 +245,9 @@ class _Pruning:
         """Delete the index entries that subscribers have passed."""
         if self._is_postponing:
             return False
-        txn, ends = self._txn, self._ends
+        txn, counters = self._txn, self._counters
         entries_left = max(4 * self._op.topics_max, RELEASE_ENTRIES_MIN)
-        due = list(islice(CompactionTask.RELEASE.scan(txn, ends.released + 1), TASKS_MAX))
+        due = list(islice(CompactionTask.RELEASE.scan(txn, counters.released + 1), TASKS_MAX))
         changed = 0
         for number, _ in due:
             filter_state = self._filter_states.by_id.get(number) or FilterState(number, b"")
@@ -261,15 +262,15 @@ class _Pruning:
                 CompactionTask.RELEASE.delete(txn, number)
             elif not done and index.may_rest(filter_state):
                 CompactionTask.RELEASE.delete(txn, number)
-                self._history.resting.update(progress.id for progress in filter_state.online)
-            ends.released = number
+                self._writer.resting.update(progress.id for progress in filter_state.online)
+            counters.released = number
             changed += bool(released)
             if changed >= RELEASE_MAX:
                 break
         self._is_releasing = entries_left <= 0 or changed >= RELEASE_MAX
         if len(due) < TASKS_MAX and not self._is_releasing:
-            ends.released = 0
-        return self._is_releasing or bool(ends.released)
+            counters.released = 0
+        return self._is_releasing or bool(counters.released)
 
     def _release_filter(self, filter_state: FilterState, limit: int) -> list[int]:
         if self._is_needed(filter_state, filter_state.first_indexed):
@@ -325,7 +326,7 @@ class _Pruning:
 
     def _unpin(self) -> bool:
         """Find the entries that are in flight to no online consumer any more."""
-        pins = self._history.pins
+        pins = self._writer.pins
         if pins.loose:
             self._to_revisit += pins.release(self._txn, self.removal.in_flight_online, TASKS_MAX)
         return bool(pins.loose)
@@ -344,7 +345,7 @@ class _Pruning:
         txn, sink_id, more = self._txn, 0, False
         while (found := CompactionTask.SINK.next(txn, sink_id + 1)) is not None:
             sink_id = found
-            sink = self.skippers.sinks.get(sink_id)
+            sink = self.sink_losses.sinks.get(sink_id)
             bound = sink_id, MAX_OFFSET if sink is None else sink.position
             passed = takewhile(bound.__ge__, CompactionTask.SINK.scan(txn, sink_id))
             due = list(islice(passed, TASKS_MAX))
@@ -358,12 +359,12 @@ class _Pruning:
 
     def revisit(self) -> bool:
         """Clean blocks again, from where the last operation stopped around to there."""
-        txn, ends = self._txn, self._ends
+        txn, counters = self._txn, self._counters
         # an index that is released whole costs far less than one that loses entry after entry
         if self._is_postponing or (self._is_releasing and not self._is_near_limit):
             return False
         while True:
-            bucket = CompactionTask.REVISIT.next(txn, ends.revisited)
+            bucket = CompactionTask.REVISIT.next(txn, counters.revisited)
             if bucket is None and (bucket := CompactionTask.REVISIT.next(txn)) is None:
                 return False
             if self._waste > WASTE_ENTRIES_MAX and not self._is_near_limit:
@@ -372,7 +373,7 @@ class _Pruning:
                 return True
             offsets = tasks.offsets_to_revisit(txn, bucket)
             CompactionTask.REVISIT.delete(txn, bucket)
-            ends.revisited = bucket + 1
+            counters.revisited = bucket + 1
             self._topics += 1
             done = 0
             for number, offset in enumerate(offsets):
@@ -385,18 +386,18 @@ class _Pruning:
 
     def _clean_again(self, offset: int) -> int:
         """Clean the block with an offset. Returns its last offset."""
-        ends = self._ends
-        if not ends.floor < offset <= ends.cleaned:
+        counters = self._counters
+        if not counters.floor < offset <= counters.cleaned:
             return offset
-        block_range = self._history.heads.range_at(self._txn, ends, offset)
+        block_range = self._writer.heads.range_at(self._txn, counters, offset)
         block = block_range.block
         if not self._is_old(block_range) or block_range.last > self._upto:
-            ends.cleaned = block_range.first - 1
+            counters.cleaned = block_range.first - 1
             return block_range.last
-        messages, size = ends.messages, ends.bytes
+        messages, size = counters.messages, counters.bytes
         self._visit(block_range, cleans=True)
-        if block is not None and (size - ends.bytes) * WORTH_PART < block.raw_bytes:
-            self._waste += max(block.count - (messages - ends.messages) * WORTH_PART, 0)
+        if block is not None and (size - counters.bytes) * WORTH_PART < block.raw_bytes:
+            self._waste += max(block.count - (messages - counters.messages) * WORTH_PART, 0)
         return block_range.last
 
     # ------------------------------------------------------------------------- the frontiers
@@ -407,9 +408,9 @@ class _Pruning:
 
     def _pass(self, *, cleans: bool) -> bool:
         """Move one frontier."""
-        ends = self._ends
-        frontier = ends.cleaned if cleans else ends.indexed
-        for block_range in self._history.heads.ranges_after(self._txn, ends, frontier):
+        counters = self._counters
+        frontier = counters.cleaned if cleans else counters.indexed
+        for block_range in self._writer.heads.ranges_after(self._txn, counters, frontier):
             if block_range.last > self._upto or (cleans and not self._is_old(block_range)):
                 break
             if self._is_spent:
@@ -417,10 +418,10 @@ class _Pruning:
             if not self._visit(block_range, cleans=cleans):
                 self._waits = True
                 break
-            ends.indexed = max(ends.indexed, block_range.last)
-            ends.watermark = max(ends.watermark, block_range.last)
+            counters.indexed = max(counters.indexed, block_range.last)
+            counters.watermark = max(counters.watermark, block_range.last)
             if cleans:
-                ends.cleaned = block_range.last
+                counters.cleaned = block_range.last
         return False
 
     def _is_old(self, block_range: BlockRange) -> bool:
@@ -433,7 +434,7 @@ class _Pruning:
         )
 
     def _is_young(self, block: Block) -> bool:
-        op, behind = self._op, self._ends.head - block.last
+        op, behind = self._op, self._counters.head - block.last
         bytes_max = min(YOUNG_BYTES_MAX, op.fit_bytes // 4 or YOUNG_BYTES_MAX)
         entries_max = min(YOUNG_ENTRIES_MAX, op.fit_messages // 4 or YOUNG_ENTRIES_MAX)
         # a block stays young while its readers are at work, but not if there are receipts: it would
@@ -443,7 +444,7 @@ class _Pruning:
             self._young_ms > 0
             and is_new
             and behind <= min(entries_max, YOUNG_BLOCKS_MAX * block.count)
-            and behind * self._ends.bytes <= bytes_max * self._ends.messages
+            and behind * self._counters.bytes <= bytes_max * self._counters.messages
             and not self._is_near_limit
         )
 
@@ -457,7 +458,7 @@ class _Pruning:
         ahead = removal.ahead(block, matches)
         kept: set[int] = set().union(*ahead.values())
         in_flight = removal.in_flight(block) if cleans else set()
-        is_new = block_range.last > self._ends.indexed
+        is_new = block_range.last > self._counters.indexed
         if is_new and (kept or in_flight) and self._is_young(block):
             return False
         if is_new and kept:
@@ -519,7 +520,7 @@ class _Pruning:
         for at in sorted(in_flight - owed):
             # one of an offline consumer gets its task when that consumer returns, or is deleted
             if block.offsets[at] in self.removal.in_flight_online:
-                self._history.pins.add(self._txn, block.offsets[at])
+                self._writer.pins.add(self._txn, block.offsets[at])
         return owed | in_flight
 
     def _superseded(self, block: Block, needed: set[int]) -> set[int]:
@@ -529,7 +530,7 @@ class _Pruning:
         for at in needed.intersection(block.replaceable()):
             topic, offset, qos = block.topics[at], block.offsets[at], block.qos(at)
             if self.removal.latest.supersedes(topic, offset, qos):
-                sinks = self.skippers.sinks_that_need(block, at)
+                sinks = self.sink_losses.sinks_that_need(block, at)
                 waiting_sinks.update(sinks)
                 if not sinks:
                     found.add(at)
@@ -543,7 +544,7 @@ class _Pruning:
         owners = self.removal.owners_of_damaged(block_range)
         if not owners:
             self.removal.drop_damaged(block_range)
-        elif block_range.last > self._ends.indexed:
+        elif block_range.last > self._counters.indexed:
             for filter_state in owners:
                 self.removal.add_to_index(
                     filter_state, [IndexEntry(block_range.last, kind=UNKNOWN)]

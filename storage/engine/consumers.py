@@ -50,7 +50,13 @@ from storage.api.expired_notices import EXPIRED_NOTICES, expired_notice_key
 from storage.api.expiry import APPLIED_EXPIRY, ChangeExpiry, changed_expiry
 from storage.engine import index, losses, reports, states
 from storage.engine.activity import bring_online, go_back, note_dropped, take_offline, wake
-from storage.engine.backlogs import BATCH_EFFORT, OPERATION_EFFORT, Tally, Turn, backlog_owner_of
+from storage.engine.backlogs import (
+    BATCH_EFFORT,
+    OPERATION_EFFORT,
+    BacklogCounter,
+    CountContext,
+    backlog_owner_of,
+)
 from storage.engine.history import WriterState
 from storage.engine.journal import ConsumerProgress
 from storage.engine.owed import start_of
@@ -79,9 +85,9 @@ from storage.rows.records import (
 )
 
 
-def _owned(txn: ReadTxn, history: WriterState, consumer_id: int, incarnation: bytes) -> ConsumerRow:
+def _owned(txn: ReadTxn, writer: WriterState, consumer_id: int, incarnation: bytes) -> ConsumerRow:
     """Return the record for a change, if ``incarnation`` is on it. Raises Fenced, RecordDamaged."""
-    history.acquired.pop(consumer_id, None)
+    writer.acquired.pop(consumer_id, None)
     record = load(txn, consumer_id)
     if record is None or record.incarnation != incarnation:
         raise Fenced(consumer_id)
@@ -99,29 +105,29 @@ def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
 
 @contextmanager
 def _online(
-    txn: WriteTxn, history: WriterState, op: Advance | Subscribe | Unsubscribe | Bind
+    txn: WriteTxn, writer: WriterState, op: Advance | Subscribe | Unsubscribe | Bind
 ) -> Iterator[tuple[ConsumerRow, ConsumerProgress]]:
     """Return the consumer that an operation changes (rule 3). Raises Fenced, RecordDamaged."""
-    record = _owned(txn, history, op.consumer_id, op.incarnation)
-    progress = progress_of(txn, history.journal, record)
-    if record.id in history.journal.online:
-        if history.unresolved:
-            DeletionReports(txn, history).resolve(record.id)
+    record = _owned(txn, writer, op.consumer_id, op.incarnation)
+    progress = progress_of(txn, writer.journal, record)
+    if record.id in writer.journal.online:
+        if writer.unresolved:
+            DeletionReports(txn, writer).resolve(record.id)
         yield record, progress
         return
-    bring_online(txn, history, progress, subscriptions_of(txn, record.id))
+    bring_online(txn, writer, progress, subscriptions_of(txn, record.id))
     try:
         yield record, progress
     except StoreRefusal:
-        _take_offline(txn, history, record, progress)
+        _take_offline(txn, writer, record, progress)
         raise
-    _take_offline(txn, history, record, progress)
+    _take_offline(txn, writer, record, progress)
 
 
 def _take_offline(
-    txn: WriteTxn, history: WriterState, record: ConsumerRow, progress: ConsumerProgress
+    txn: WriteTxn, writer: WriterState, record: ConsumerRow, progress: ConsumerProgress
 ) -> None:
-    take_offline(txn, history, progress, subscriptions_of(txn, record.id))
+    take_offline(txn, writer, progress, subscriptions_of(txn, record.id))
     bring_up_to_date(record, progress)
     _put(txn, record)
 
@@ -130,15 +136,15 @@ def _put(txn: WriteTxn, record: ConsumerRow) -> None:
     txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
 
 
-def _move(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, cursor: int) -> None:
+def _move(txn: WriteTxn, writer: WriterState, progress: ConsumerProgress, cursor: int) -> None:
     """Set the cursor of an online consumer. Raises RecordDamaged."""
     if cursor < progress.position():
-        go_back(txn, history, subscriptions_of(txn, progress.id), cursor)
-    wake(txn, history, progress.id)
-    history.journal.move(progress, cursor)
+        go_back(txn, writer, subscriptions_of(txn, progress.id), cursor)
+    wake(txn, writer, progress.id)
+    writer.journal.move(progress, cursor)
 
 
-def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
+def acquire(txn: WriteTxn, writer: WriterState, op: Acquire) -> Acquired:
     assert len(op.incarnation) == INCARNATION_BYTES, "an incarnation has 16 bytes"
     record = find(txn, op.client_id)
     deadline_ms = record.deadline_ms if record is not None else None
@@ -150,65 +156,65 @@ def acquire(txn: WriteTxn, history: WriterState, op: Acquire) -> Acquired:
     lost = why = None
     if record is not None and (op.clean or is_over):
         why = Cause("expired", 0, "session-expired", op.now_ms) if op.why and is_over else op.why
-        dropped, lost = _delete(txn, history, record, why)
+        dropped, lost = _delete(txn, writer, record, why)
         dropped_id = record.id
         record = None
     existed = record is not None
-    is_online = record is not None and record.id in history.journal.online
+    is_online = record is not None and record.id in writer.journal.online
     before = {} if record is None else presence_rows(record, is_online=is_online)
-    log = history.ends.log(history.identity)
+    log = writer.counters.log(writer.identity)
     if record is None:
         if not op.create:
             return Acquired(False, None, log, dropped, dropped_id, lost)
-        record = _new(history, op.client_id, op.now_ms)
+        record = _new(writer, op.client_id, op.now_ms)
         if op.reset or (is_over and not op.clean):
             record.notice = _notice(why, lost)
     if record.detached_ms == 0:
-        record.qos0_after = min(record.qos0_after, history.ends.head)
+        record.qos0_after = min(record.qos0_after, writer.counters.head)
     record.user, record.login = op.user, op.login
     record.incarnation = op.incarnation
     record.version = op.version
     record.detached_ms, record.expiry_s = 0, op.expiry_s
     record.asked_expiry_s = op.asked_expiry_s
-    if is_online or record.id in history.with_claims:
-        progress = progress_of(txn, history.journal, record)
+    if is_online or record.id in writer.with_claims:
+        progress = progress_of(txn, writer.journal, record)
     else:
         progress = ConsumerProgress.of(record)
     found = read_snapshot(
-        txn, record, progress, history.filter_states.get, history.ends, lent=history.lent
+        txn, record, progress, writer.filter_states.get, writer.counters, lent=writer.lent
     )
     progress.incarnation = op.incarnation
-    if not bring_online(txn, history, progress, found.subscriptions):
+    if not bring_online(txn, writer, progress, found.subscriptions):
         found = read_snapshot(
-            txn, record, progress, history.filter_states.get, history.ends, lent=history.lent
+            txn, record, progress, writer.filter_states.get, writer.counters, lent=writer.lent
         )
     replace_rows(txn, before, {} if existed else indexes(record, is_online=True))
     _put(txn, record)
-    history.acquired.keep(record.id, (record, found.subscriptions), record.subscriptions)
+    writer.acquired.keep(record.id, (record, found.subscriptions), record.subscriptions)
     return Acquired(existed, found, log, dropped, dropped_id, lost)
 
 
-def assign(txn: WriteTxn, history: WriterState, op: Assign) -> bool:
+def assign(txn: WriteTxn, writer: WriterState, op: Assign) -> bool:
     record = find(txn, op.client_id)
     if record is not None:
-        history.acquired.pop(record.id, None)
+        writer.acquired.pop(record.id, None)
         record.user, record.login = op.user, b""
         _put(txn, record)
     return record is not None
 
 
-def _new(history: WriterState, client_id: bytes, now_ms: int) -> ConsumerRow:
+def _new(writer: WriterState, client_id: bytes, now_ms: int) -> ConsumerRow:
     """Make a record without an owner."""
     return ConsumerRow(
-        id=history.ends.take("consumer"),
+        id=writer.counters.take("consumer"),
         client_id=client_id,
         user=UNCLAIMED,
         incarnation=bytes(INCARNATION_BYTES),
-        generation=history.identity.generation,
+        generation=writer.identity.generation,
         expiry_s=None,
-        cursor=history.ends.head,
+        cursor=writer.counters.head,
         created_ms=now_ms,
-        qos0_after=history.ends.head,
+        qos0_after=writer.counters.head,
     )
 
 
@@ -225,50 +231,50 @@ def _notice(why: Cause | None, lost: LostBacklog | None) -> Notice:
 
 
 def _leave_notice(
-    txn: WriteTxn, history: WriterState, gone: ConsumerRow, notice: Notice, now_ms: int
+    txn: WriteTxn, writer: WriterState, gone: ConsumerRow, notice: Notice, now_ms: int
 ) -> None:
     """Put a notice in the place of a deleted session (storage.api.notice_s). The first user who
     connects owns it."""
     expiry_s = notice_s(gone.consumer)
     if not expiry_s:
         return
-    record = _new(history, gone.client_id, now_ms)
+    record = _new(writer, gone.client_id, now_ms)
     record.notice = notice
     record.version = gone.version
     record.detached_ms, record.expiry_s = now_ms, expiry_s
     _save(txn, record, {})
 
 
-def advance(txn: WriteTxn, history: WriterState, op: Advance) -> None:
+def advance(txn: WriteTxn, writer: WriterState, op: Advance) -> None:
     """The usual Advance reads and writes no row of its own."""
-    progress = history.journal.online.get(op.consumer_id)
+    progress = writer.journal.online.get(op.consumer_id)
     if progress is None or op.held or op.unheld or op.retained or op.enqueue or op.dead:
-        _advance_with_rows(txn, history, op)
+        _advance_with_rows(txn, writer, op)
     elif progress.incarnation != op.incarnation:
         raise Fenced(op.consumer_id)
     else:
-        _step(txn, history, progress, op)
+        _step(txn, writer, progress, op)
 
 
-def move_cursors(txn: WriteTxn, history: WriterState, op: MoveCursors) -> bool:
+def move_cursors(txn: WriteTxn, writer: WriterState, op: MoveCursors) -> bool:
     """See storage.api.MoveCursors. The usual move only adds a step to the journal."""
-    journal, cursor = history.journal, op.cursor
+    journal, cursor = writer.journal, op.cursor
     all_moved = True
     for consumer_id, incarnation in op.incarnations.items():
         progress = journal.online.get(consumer_id)
-        is_watched = consumer_id in history.resting or consumer_id in history.awaited
+        is_watched = consumer_id in writer.resting or consumer_id in writer.awaited
         if progress is not None and progress.incarnation == incarnation and not is_watched:
             progress.cursor, progress.unsent_after = cursor, None
             journal.steps.append((consumer_id, cursor, progress.next_packet_id))
             continue
         try:
-            advance(txn, history, Advance(consumer_id, incarnation, cursor))
+            advance(txn, writer, Advance(consumer_id, incarnation, cursor))
         except StoreRefusal:
             all_moved = False
     return all_moved
 
 
-def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: Advance) -> None:
+def _step(txn: WriteTxn, writer: WriterState, progress: ConsumerProgress, op: Advance) -> None:
     """Apply the part of an Advance that goes into the journal. Raises ClaimNotHeld."""
     claims, settled, claims_stored = op.claims, op.settled, progress.claims
     cursor = progress.cursor if op.cursor is None else op.cursor
@@ -282,9 +288,9 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     unsent_after, next_packet_id = op.unsent_after, op.next_packet_id
     position = cursor if unsent_after is None or cursor < unsent_after else unsent_after
     if position < progress.cursor and position < progress.position():
-        go_back(txn, history, subscriptions_of(txn, progress.id), position)
-    if progress.id in history.resting and position != progress.position():
-        wake(txn, history, progress.id)
+        go_back(txn, writer, subscriptions_of(txn, progress.id), position)
+    if progress.id in writer.resting and position != progress.position():
+        wake(txn, writer, progress.id)
     if next_packet_id is None:
         next_packet_id = progress.next_packet_id
     progress.cursor, progress.unsent_after = cursor, unsent_after
@@ -292,27 +298,27 @@ def _step(txn: WriteTxn, history: WriterState, progress: ConsumerProgress, op: A
     received, released = op.received, op.released
     step: tuple[object, ...] = progress.id, cursor, next_packet_id
     if claims or settled or received or released or unsent_after is not None:
-        if history.pins.offsets:
-            history.pins.loosen(map(claims_stored.get, (*settled, *(one.number for one in claims))))
+        if writer.pins.offsets:
+            writer.pins.loosen(map(claims_stored.get, (*settled, *(one.number for one in claims))))
         progress.change(claims, settled, received, released, op.fingerprints)
         step += claims, settled, received, released, unsent_after
         if op.fingerprints:
             step += b"", 0, op.fingerprints
-    history.journal.steps.append(step)
-    if progress.id in history.awaited:
-        DeletionReports(txn, history).follow(progress.id)
+    writer.journal.steps.append(step)
+    if progress.id in writer.awaited:
+        DeletionReports(txn, writer).follow(progress.id)
 
 
-def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None:
-    with _online(txn, history, op) as (record, progress):
+def _advance_with_rows(txn: WriteTxn, writer: WriterState, op: Advance) -> None:
+    with _online(txn, writer, op) as (record, progress):
         subs = [
             sub._replace(retained=due)
             for topic_filter, due in op.retained
             if (sub := _subscription(txn, record, topic_filter)) is not None
         ]
-        _step(txn, history, progress, op)
+        _step(txn, writer, progress, op)
         for number, message in op.held:
-            history.lends |= put_copy(txn, record.id, number, message)
+            writer.lends |= put_copy(txn, record.id, number, message)
             record.next_copy = max(record.next_copy, number + 1)
         if op.held:
             _put(txn, record)
@@ -321,12 +327,12 @@ def _advance_with_rows(txn: WriteTxn, history: WriterState, op: Advance) -> None
         for sub in subs:
             _put_subscription(txn, record, sub)
         if op.enqueue or op.dead:
-            outbox.add(Tables(txn, history.ends), op.enqueue, op.dead, record.client_id)
+            outbox.add(Tables(txn, writer.counters), op.enqueue, op.dead, record.client_id)
 
 
-def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
+def subscribe(txn: WriteTxn, writer: WriterState, op: Subscribe) -> None:
     """The cost does not depend on other subscriptions, unless the cursor moves."""
-    with _online(txn, history, op) as (record, progress):
+    with _online(txn, writer, op) as (record, progress):
         had = {sub.filter: _subscription(txn, record, sub.filter) for sub in op.subscriptions}
         wanted: dict[bytes, Subscription] = {}
         for sub in op.subscriptions:
@@ -348,19 +354,19 @@ def subscribe(txn: WriteTxn, history: WriterState, op: Subscribe) -> None:
         ]
         if position < was_at:
             moved += [sub for sub in subscriptions_of(txn, record.id) if sub.filter not in wanted]
-        reports.replaced(txn, history, record, progress.cursor, had=had, wanted=wanted)
-        wake(txn, history, record.id)
+        reports.replaced(txn, writer, record, progress.cursor, had=had, wanted=wanted)
+        wake(txn, writer, record.id)
         for sub in wanted.values():
-            _replace_subscription(txn, history, progress, had[sub.filter], sub)
+            _replace_subscription(txn, writer, progress, had[sub.filter], sub)
             if sub != had[sub.filter]:
                 _put_subscription(txn, record, sub)
         _count_subscriptions(txn, record, list(had.values()).count(None))
-        go_back(txn, history, moved, position)
-        for filter_state, sub in history.filter_states.of(wanted.values()):
+        go_back(txn, writer, moved, position)
+        for filter_state, sub in writer.filter_states.of(wanted.values()):
             index.watch(txn, filter_state)
             filter_state.join(progress, sub)
         if op.cursor is not None:
-            history.journal.move(progress, op.cursor)
+            writer.journal.move(progress, op.cursor)
 
 
 def _count_subscriptions(txn: WriteTxn, record: ConsumerRow, change: int) -> None:
@@ -372,7 +378,7 @@ def _count_subscriptions(txn: WriteTxn, record: ConsumerRow, change: int) -> Non
 
 def _replace_subscription(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     progress: ConsumerProgress,
     old: Subscription | None,
     new: Subscription,
@@ -381,32 +387,32 @@ def _replace_subscription(
     was_durable = old is not None and old.qos > 0
     if was_durable != (new.qos > 0):
         change = -1 if was_durable else 1
-        history.filter_states.count(txn, history.ends, new.filter, change).leave(progress)
+        writer.filter_states.count(txn, writer.counters, new.filter, change).leave(progress)
 
 
-def unsubscribe(txn: WriteTxn, history: WriterState, op: Unsubscribe) -> tuple[bool, ...]:
+def unsubscribe(txn: WriteTxn, writer: WriterState, op: Unsubscribe) -> tuple[bool, ...]:
     was_there: list[bool] = []
-    with _online(txn, history, op) as (record, progress):
+    with _online(txn, writer, op) as (record, progress):
         subs = {unwanted: _subscription(txn, record, unwanted) for unwanted in op.filters}
         reports.subscriptions_given_up(
-            txn, history, record, progress.cursor, subs, through=op.through
+            txn, writer, record, progress.cursor, subs, through=op.through
         )
-        wake(txn, history, record.id)
+        wake(txn, writer, record.id)
         for unwanted in op.filters:
             before = subs.pop(unwanted, None)
             was_there.append(before is not None)
             if before is not None:
-                _delete_subscription(txn, history, progress, before)
+                _delete_subscription(txn, writer, progress, before)
         _count_subscriptions(txn, record, -sum(was_there))
     return tuple(was_there)
 
 
 def _delete_subscription(
-    txn: WriteTxn, history: WriterState, progress: ConsumerProgress, sub: Subscription
+    txn: WriteTxn, writer: WriterState, progress: ConsumerProgress, sub: Subscription
 ) -> None:
     txn.delete(Space.SUBSCRIPTION, subscription_key(txn, progress.id, sub.filter))
     if sub.qos:
-        history.filter_states.count(txn, history.ends, sub.filter, -1).leave(progress)
+        writer.filter_states.count(txn, writer.counters, sub.filter, -1).leave(progress)
 
 
 def _put_subscription(txn: WriteTxn, record: ConsumerRow, sub: Subscription) -> None:
@@ -419,33 +425,33 @@ def _subscription(txn: ReadTxn, record: ConsumerRow, topic_filter: bytes) -> Sub
     return None if raw is None else decode_subscription(record.id, raw)
 
 
-def bind(txn: WriteTxn, history: WriterState, op: Bind) -> None:
-    with _online(txn, history, op) as (record, progress):
-        _move(txn, history, progress, op.cursor)
-        record.generation = history.identity.generation
+def bind(txn: WriteTxn, writer: WriterState, op: Bind) -> None:
+    with _online(txn, writer, op) as (record, progress):
+        _move(txn, writer, progress, op.cursor)
+        record.generation = writer.identity.generation
         _put(txn, record)
 
 
-def notify(txn: WriteTxn, history: WriterState, op: Notify) -> None:
-    record = _owned(txn, history, op.consumer_id, op.incarnation)
+def notify(txn: WriteTxn, writer: WriterState, op: Notify) -> None:
+    record = _owned(txn, writer, op.consumer_id, op.incarnation)
     record.notice = op.notice
     _put(txn, record)
 
 
-def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
-    record, subs = history.acquired.pop(op.consumer_id, (None, ()))
+def detach(txn: WriteTxn, writer: WriterState, op: Detach) -> None:
+    record, subs = writer.acquired.pop(op.consumer_id, (None, ()))
     if record is None or record.incarnation != op.incarnation:
-        record = _owned(txn, history, op.consumer_id, op.incarnation)
+        record = _owned(txn, writer, op.consumer_id, op.incarnation)
         subs = subscriptions_of(txn, record.id)
-    progress = progress_of(txn, history.journal, record)
-    is_online = record.id in history.journal.online
+    progress = progress_of(txn, writer.journal, record)
+    is_online = record.id in writer.journal.online
     before = presence_rows(record, is_online=is_online)
     if not is_online:
-        bring_online(txn, history, progress, subs)
+        bring_online(txn, writer, progress, subs)
     if op.cursor is not None:
-        _move(txn, history, progress, op.cursor)
+        _move(txn, writer, progress, op.cursor)
         record.cursor = op.cursor
-    take_offline(txn, history, progress, subs)
+    take_offline(txn, writer, progress, subs)
     record.detached_ms = op.now_ms
     if op.qos0_after is not None:
         record.qos0_after = op.qos0_after
@@ -455,18 +461,18 @@ def detach(txn: WriteTxn, history: WriterState, op: Detach) -> None:
     _put(txn, record)
 
 
-def close_backlog(txn: WriteTxn, history: WriterState, op: CloseBacklog) -> None:
+def close_backlog(txn: WriteTxn, writer: WriterState, op: CloseBacklog) -> None:
     record = load(txn, op.consumer_id)
     if record is None or record.dropped is None:
         raise Fenced(op.consumer_id)
     record.dropped = record.dropped._replace(through=op.through)
-    note_dropped(txn, history, record, subscriptions_of(txn, record.id))
+    note_dropped(txn, writer, record, subscriptions_of(txn, record.id))
     _put(txn, record)
 
 
 def restore(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     record: ConsumerRow,
     progress: ConsumerProgress,
     subs: Sequence[Subscription],
@@ -474,38 +480,38 @@ def restore(
     """Write a consumer into a database that is being built, before any block is indexed."""
     record.subscriptions = len(subs)
     for sub in subs:
-        _replace_subscription(txn, history, progress, None, sub)
+        _replace_subscription(txn, writer, progress, None, sub)
         _put_subscription(txn, record, sub)
-    note_dropped(txn, history, record, subs)
-    take_offline(txn, history, progress, subs)
+    note_dropped(txn, writer, record, subs)
+    take_offline(txn, writer, progress, subs)
     _save(txn, record, {})
 
 
-def take_all_offline(txn: WriteTxn, history: WriterState) -> None:
+def take_all_offline(txn: WriteTxn, writer: WriterState) -> None:
     """Move all online consumers to their rows, which empties the journal."""
-    history.acquired.clear()
-    for progress in list(history.journal.online.values()):
+    writer.acquired.clear()
+    for progress in list(writer.journal.online.values()):
         with suppress(RecordDamaged):  # it stays in the journal, and check reports it
             if (record := load(txn, progress.id)) is not None:
-                _take_offline(txn, history, record, progress)
+                _take_offline(txn, writer, record, progress)
                 replace_rows(txn, indexes(record, is_online=True), indexes(record))
 
 
-def detach_all(txn: WriteTxn, history: WriterState, now_ms: int) -> None:
+def detach_all(txn: WriteTxn, writer: WriterState, now_ms: int) -> None:
     """Detach all consumers: their owners ended with the last process."""
-    take_all_offline(txn, history)
+    take_all_offline(txn, writer)
     for record in records(txn, [packed_id for packed_id, _ in txn.scan(Space.ATTACHED)]):
         before = indexes(record)
         # a connection of an earlier release may have been sent all QoS 0 up to its end
-        record.detached_ms, record.qos0_after = now_ms, min(record.qos0_after, history.ends.head)
+        record.detached_ms, record.qos0_after = now_ms, min(record.qos0_after, writer.counters.head)
         _save(txn, record, before)
 
 
-def discard(txn: WriteTxn, history: WriterState, op: Discard) -> LostBacklog | None:
-    record = _owned(txn, history, op.consumer_id, op.incarnation)
-    _, lost = _delete(txn, history, record, op.why, op.through)
+def discard(txn: WriteTxn, writer: WriterState, op: Discard) -> LostBacklog | None:
+    record = _owned(txn, writer, op.consumer_id, op.incarnation)
+    _, lost = _delete(txn, writer, record, op.why, op.through)
     if op.reset_ms:
-        _leave_notice(txn, history, record, _notice(op.why, lost), op.reset_ms)
+        _leave_notice(txn, writer, record, _notice(op.why, lost), op.reset_ms)
     return lost
 
 
@@ -524,13 +530,13 @@ def change_expiry(txn: WriteTxn, _: WriterState, op: ChangeExpiry) -> int:
     return int.from_bytes(packed_ids[-1], "big")
 
 
-def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ...]:
+def expire(txn: WriteTxn, writer: WriterState, op: Expire) -> tuple[Expired, ...]:
     over = islice(txn.scan(Space.EXPIRY, stop=U64.pack(op.now_ms + 1)), op.limit)
     gone: list[Expired] = []
     for key, _value in list(over):
         try:
             record = load(txn, int.from_bytes(key[8:], "big"))
-            deleted = None if record is None else _delete(txn, history, record, op.why)
+            deleted = None if record is None else _delete(txn, writer, record, op.why)
         except RecordDamaged:
             record = None  # check() reports it; its row must not block the others
         if record is None or deleted is None:
@@ -543,36 +549,34 @@ def expire(txn: WriteTxn, history: WriterState, op: Expire) -> tuple[Expired, ..
                 state_key = expired_notice_key(record.client_id, op.now_ms)
                 states.put(txn, EXPIRED_NOTICES.put(value=True, key=state_key))
             else:
-                _leave_notice(txn, history, record, _notice(op.why, lost), op.now_ms)
+                _leave_notice(txn, writer, record, _notice(op.why, lost), op.now_ms)
     return tuple(gone)
 
 
 def _delete(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     record: ConsumerRow,
     why: Cause | None,
     through: int | None = None,
 ) -> tuple[tuple[bytes, ...], LostBacklog | None]:
     """Delete a consumer with all its rows. Returns its durable filters, and what it has lost."""
-    history.acquired.pop(record.id, None)
+    writer.acquired.pop(record.id, None)
     subs = subscriptions_of(txn, record.id)
     try:
-        progress = progress_of(txn, history.journal, record)
+        progress = progress_of(txn, writer.journal, record)
     except RecordDamaged:
         progress = _forget_damaged_claims(txn, record)
-    lost = (
-        None if why is None else _lose(txn, history, record, progress, subs, why, through=through)
-    )
+    lost = None if why is None else _lose(txn, writer, record, progress, subs, why, through=through)
     messages = 0 if lost is None else lost.messages
     reports.consumer_deleted(
-        txn, history, record, progress, subs, why=why, messages=messages, through=through
+        txn, writer, record, progress, subs, why=why, messages=messages, through=through
     )
-    bring_online(txn, history, progress, subs)
-    history.journal.end(progress)
-    history.pins.loosen(progress.claims.values())
+    bring_online(txn, writer, progress, subs)
+    writer.journal.end(progress)
+    writer.pins.loosen(progress.claims.values())
     for sub in subs:
-        _delete_subscription(txn, history, progress, sub)
+        _delete_subscription(txn, writer, progress, sub)
     for number, _ in list(rows_of(txn, Space.HELD, record.id)):
         delete_copy(txn, record.id, int.from_bytes(number, "big"))
     replace_rows(txn, indexes(record), {})
@@ -592,18 +596,18 @@ def _forget_damaged_claims(txn: WriteTxn, record: ConsumerRow) -> ConsumerProgre
     return ConsumerProgress.of(record)
 
 
-def _count(txn: WriteTxn, history: WriterState, tally: Tally) -> int:
+def _count(txn: WriteTxn, writer: WriterState, counter: BacklogCounter) -> int:
     """Return the messages of a backlog: an estimate, if the batch has no effort left for them."""
-    effort = max(BATCH_EFFORT - history.effort, OPERATION_EFFORT)
-    turn = Turn(txn, history.ends, history.journal, history.unindexed, effort)
-    is_complete = tally.take(turn)
-    history.effort += effort - turn.effort
-    return tally.owed().messages if is_complete else tally.estimate(txn)
+    effort = max(BATCH_EFFORT - writer.effort, OPERATION_EFFORT)
+    turn = CountContext(txn, writer.counters, writer.journal, writer.unindexed, effort)
+    is_complete = counter.take(turn)
+    writer.effort += effort - turn.effort
+    return counter.owed().messages if is_complete else counter.estimate(txn)
 
 
 def _lose(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     record: ConsumerRow,
     progress: ConsumerProgress,
     subs: Sequence[Subscription],
@@ -611,8 +615,8 @@ def _lose(
     *,
     through: int | None,
 ) -> LostBacklog | None:
-    last = history.ends.head if through is None else min(through, history.ends.head)
-    messages = _count(txn, history, Tally(record, progress, subs, last, why.at_ms))
+    last = writer.counters.head if through is None else min(through, writer.counters.head)
+    messages = _count(txn, writer, BacklogCounter(record, progress, subs, last, why.at_ms))
     if not (messages or why.code):
         return None
     owner = backlog_owner_of(record, progress, subs)

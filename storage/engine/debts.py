@@ -9,10 +9,10 @@ from storage.api.reports import (
     BRIDGE,
     REPORTING,
     REPORTS,
-    Debt,
+    ConsumerPosition,
     MessagesDeleted,
+    PendingMessages,
     SessionDeleted,
-    Standing,
     StoredReport,
 )
 from storage.engine import states
@@ -30,21 +30,21 @@ def receipt_filters(txn: ReadTxn) -> list[bytes]:
     return [sub.filter for sub in subscriptions_by_name(txn, REPORTING)]
 
 
-def new_key(txn: ReadTxn, history: WriterState, prefix: bytes) -> bytes:
+def new_key(txn: ReadTxn, writer: WriterState, prefix: bytes) -> bytes:
     """Return a key for a new state. It sorts behind the earlier ones."""
     key = b""
     while not key or txn.get(Space.STATE, key) is not None:  # a repair may lower the numbers
-        key = prefix + U64.pack(history.ends.take("consumer"))
+        key = prefix + U64.pack(writer.counters.take("consumer"))
     return key
 
 
 def store_report(
-    txn: WriteTxn, history: WriterState, report: SessionDeleted | MessagesDeleted
+    txn: WriteTxn, writer: WriterState, report: SessionDeleted | MessagesDeleted
 ) -> None:
     """Store a report, and hand it to the broker with the outcomes of the batch."""
-    key = new_key(txn, history, REPORTS.prefix)
+    key = new_key(txn, writer, REPORTS.prefix)
     states.put(txn, REPORTS.put(report, key))
-    history.reports.append(StoredReport(key, report))
+    writer.reports.append(StoredReport(key, report))
 
 
 def name_of(record: ConsumerRow, subs: Iterable[Subscription]) -> bytes:
@@ -60,7 +60,8 @@ def name_of(record: ConsumerRow, subs: Iterable[Subscription]) -> bytes:
 def from_cursor(
     subs: Iterable[Subscription], cursor: int, filters: Collection[bytes]
 ) -> list[Subscription]:
-    """Return the subscriptions that may be owed messages with receipts, as a ``Debt`` has them."""
+    """Return the subscriptions that may be owed messages with receipts, as a ``PendingMessages``
+    has them."""
     return [
         sub._replace(retained=None, downgraded_at=None)
         for sub in at_cursor(subs, cursor)
@@ -68,16 +69,16 @@ def from_cursor(
     ]
 
 
-def debt_of(
+def pending_messages_of(
     txn: ReadTxn,
     journal: Journal,
     consumer_id: int,
     filters: Collection[bytes],
-    standing: Standing | None,
-) -> Debt | None:
+    position: ConsumerPosition | None,
+) -> PendingMessages | None:
     """Return what a consumer is owed, None = it gets no receipts. Raises RecordDamaged.
 
-    standing: None = where it is now.
+    position: None = where it is now.
     """
     record = load(txn, consumer_id)
     if record is None:
@@ -86,14 +87,14 @@ def debt_of(
     name = name_of(record, subs)
     if not name:
         return None
-    if standing is None:
+    if position is None:
         progress = progress_of(txn, journal, record)
-        standing = progress.cursor, tuple(progress.unacknowledged())
-    cursor, in_flight = standing
+        position = progress.cursor, tuple(progress.unacknowledged())
+    cursor, in_flight = position
     owed = from_cursor(subs, cursor, filters)
     if record.dropped is not None:
         # it is owed nothing behind its last offset, as if it had QoS 0 from there on
         owed = [sub._replace(downgraded_at=record.dropped.through) for sub in owed]
         owed += [sub for sub in subs if not sub.qos]
-        return Debt(name, owed, in_flight, record.dropped.reason, record.created_ms)
-    return Debt(name, owed, in_flight)
+        return PendingMessages(name, owed, in_flight, record.dropped.reason, record.created_ms)
+    return PendingMessages(name, owed, in_flight)

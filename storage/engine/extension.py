@@ -12,7 +12,7 @@ from typing import Final
 
 from storage.engine.block_ranges import block_ranges_after
 from storage.rows.kv import ReadTxn
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 from storage.topics.filters import Filters, unshared
 
 EFFORT_MAX: Final = 1 << 17
@@ -29,13 +29,15 @@ class IndexExtension:
     through: the last offset that is covered. The extension ends before a damaged block.
     """
 
-    def __init__(self, txn: ReadTxn, ends: Ends, filters: Iterable[bytes], after: int) -> None:
+    def __init__(
+        self, txn: ReadTxn, counters: StoreCounters, filters: Iterable[bytes], after: int
+    ) -> None:
         self._places: Filters[list[tuple[int, int]]] = Filters()
         for topic_filter in filters:
             self._places[unshared(topic_filter)] = []
-        self.through = max(after, ends.indexed)
+        self.through = max(after, counters.indexed)
         match, effort = self._places.match, 0
-        for first, last, raw, block in block_ranges_after(txn, ends, self.through):
+        for first, last, raw, block in block_ranges_after(txn, counters, self.through):
             if block is None or effort > EFFORT_MAX:
                 break
             effort += BLOCK_EFFORT + len(raw) // BYTES_FOR_EFFORT + block.count

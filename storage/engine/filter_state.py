@@ -36,7 +36,7 @@ from storage.engine.owed import own_through_of, start_of
 from storage.rows.blocks import Block
 from storage.rows.checksum import checked, with_crc
 from storage.rows.kv import MAX_OFFSET, U64, U64_U64, ReadTxn, Rows, Space, WriteTxn
-from storage.rows.meta import Ends, MetaDamaged
+from storage.rows.meta import MetaDamaged, StoreCounters
 from storage.rows.names import NameCache, topic_key
 from storage.topics.filters import Filters, is_shared
 
@@ -160,11 +160,11 @@ class FilterState:
         packed = _FILTER_STATE.pack(*numbers, *map(len, names)) + b"".join(names) + self.filter
         txn.put(Space.FILTER, topic_key(txn, self.filter), with_crc(packed))
 
-    def lose(self, txn: WriteTxn, ends: Ends, loss: Loss, origin: bytes = b"") -> None:
+    def lose(self, txn: WriteTxn, counters: StoreCounters, loss: Loss, origin: bytes = b"") -> None:
         """Note that an entry was deleted which a subscriber had not passed."""
         if (lost := self.lost.plus(loss, origin)) is not self.lost:
             self.lost = lost
-            ends.lost = max(ends.lost, loss.pruned_through)
+            counters.lost = max(counters.lost, loss.pruned_through)
             self.write(txn)
 
     def note_deletion(self, txn: WriteTxn, offset: int) -> None:
@@ -302,10 +302,12 @@ class FilterStates:
         """Return the filter state of a filter."""
         return self._matched.get(topic_filter) or self._shared.get(topic_filter)
 
-    def count(self, txn: WriteTxn, ends: Ends, topic_filter: bytes, change: int) -> FilterState:
+    def count(
+        self, txn: WriteTxn, counters: StoreCounters, topic_filter: bytes, change: int
+    ) -> FilterState:
         """Add or remove a subscriber. A filter state lasts as long as it has one."""
         filter_state = self.get(topic_filter) or self._add(
-            FilterState(ends.take("filter"), topic_filter, is_indexed=False)
+            FilterState(counters.take("filter"), topic_filter, is_indexed=False)
         )
         filter_state.subscribers += change
         if filter_state.subscribers > 0:

@@ -19,7 +19,7 @@ from storage.engine.records import subscriptions_of
 from storage.engine.retained_copies import LentPayloads
 from storage.rows.blocks import Block, encode_block
 from storage.rows.kv import U64, Database, ReadTxn, Space, WriteTxn
-from storage.rows.meta import Ends, Identity, read_ends, read_identity
+from storage.rows.meta import Identity, StoreCounters, read_counters, read_identity
 from storage.rows.names import NameCache
 from storage.rows.records import ConsumerRow
 
@@ -43,9 +43,9 @@ class WriterState:
         Whatever changes one of these rows takes the consumer out.
     """
 
-    def __init__(self, identity: Identity, ends: Ends) -> None:
+    def __init__(self, identity: Identity, counters: StoreCounters) -> None:
         self.identity = identity
-        self.ends = ends
+        self.counters = counters
         self.filter_states = FilterStates()
         self.journal = Journal()
         self.pins = Pins()
@@ -67,22 +67,22 @@ class WriterState:
         """What that batch has spent on counts (storage.engine.backlogs)."""
         self.asked_to_end: set[int] = set()
         """The offsets in its ``EndStale`` so far. Each reader of a broadcast submits one."""
-        self._before = identity, ends.values()
-        self._saved = ends.values()
+        self._before = identity, counters.values()
+        self._saved = counters.values()
         self._is_dirty = False
 
     @classmethod
     def of(cls, txn: ReadTxn) -> WriterState:
         """Read the state from a database. Raises MetaDamaged."""
-        history = cls(read_identity(txn), read_ends(txn))
-        history._load(txn)
-        return history
+        writer = cls(read_identity(txn), read_counters(txn))
+        writer._load(txn)
+        return writer
 
     def _load(self, txn: ReadTxn) -> None:
         self.filter_states = FilterStates(
             FilterState.unpack(raw) for _, raw in txn.scan(Space.FILTER)
         )
-        self.journal = Journal().follow(txn, self.ends)
+        self.journal = Journal().follow(txn, self.counters)
         self.pins = Pins(txn)
         self.unindexed = UnindexedBlocks()
         self.heads = BlockHeads()
@@ -108,7 +108,7 @@ class WriterState:
     ) -> T:
         """Run ``work`` in a transaction and commit it. If anything raises, neither the database nor
         this state changes."""
-        self._before = self.identity, self.ends.values()
+        self._before = self.identity, self.counters.values()
 
         def begin(txn: WriteTxn) -> T:
             if self._is_dirty:  # the last transaction failed, or the database runs ``work`` again
@@ -128,14 +128,14 @@ class WriterState:
         return result
 
     def _undo(self) -> None:
-        self.identity, ends = self._before
-        self.ends = Ends(*ends)
+        self.identity, counters = self._before
+        self.counters = StoreCounters(*counters)
 
     def save(self, txn: WriteTxn) -> None:
         """Write the journal and the ends, if they have changed."""
-        self.journal.save(txn, self.ends)
-        self.ends.write(txn, self._saved)
-        self._saved = self.ends.values()
+        self.journal.save(txn, self.counters)
+        self.counters.write(txn, self._saved)
+        self._saved = self.counters.values()
 
     def append(
         self, txn: WriteTxn, entries: Sequence[Entry], stored_ms: int, *, keeps_blocks: bool = False
@@ -144,7 +144,7 @@ class WriterState:
 
         keeps_blocks: return the blocks, which are a second copy of the payloads.
         """
-        ends = self.ends
+        counters = self.counters
         blocks: list[bytes] = []
         at = 0
         while at < len(entries):
@@ -152,28 +152,28 @@ class WriterState:
             raw, count = encode_block(entries, at, stored_ms)
             at += count
             last = entries[at - 1].offset
-            if first != ends.head + 1 or last != ends.head + count:
-                msg = f"entries {first} to {last} cannot follow the head {ends.head}"
+            if first != counters.head + 1 or last != counters.head + count:
+                msg = f"entries {first} to {last} cannot follow the head {counters.head}"
                 raise AssertionError(msg)
             self.put_block(txn, first, raw)
-            ends.head = last
-            ends.messages += count
+            counters.head = last
+            counters.messages += count
             if keeps_blocks:
                 blocks.append(raw)
         return blocks
 
     def append_block(self, txn: WriteTxn, raw: bytes) -> None:
         """Append a block of another replica. Raises Damage if it does not follow the head."""
-        block = Block(self.ends.head + 1, raw)
+        block = Block(self.counters.head + 1, raw)
         self.put_block(txn, block.first, raw)
-        self.ends.head = block.last
-        self.ends.messages += block.count
+        self.counters.head = block.last
+        self.counters.messages += block.count
 
     def put_block(self, txn: WriteTxn, first: int, raw: bytes) -> None:
         """Add a row to the history."""
         txn.put(Space.HISTORY, U64.pack(first), raw)
-        self.ends.blocks += 1
-        self.ends.bytes += len(raw)
+        self.counters.blocks += 1
+        self.counters.bytes += len(raw)
         self.heads.remember(first, raw)
 
     def delete_block(self, txn: WriteTxn, block_range: BlockRange) -> None:
@@ -181,5 +181,5 @@ class WriterState:
         first, _, raw, block = block_range
         self.heads.forget(first)
         if txn.delete(Space.HISTORY, U64.pack(first)):
-            self.ends.blocks -= 1
-            self.ends.bytes -= len(raw) if block is None else block.raw_bytes
+            self.counters.blocks -= 1
+            self.counters.bytes -= len(raw) if block is None else block.raw_bytes

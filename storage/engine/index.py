@@ -1,13 +1,14 @@
 """The index by filter: one index entry for each message that a subscriber of the filter needs.
 
 Most messages are acknowledged within seconds and deleted before they are indexed. Compaction
-indexes the others, up to ``Ends.indexed``. ``storage.rows.index`` has the layout of the rows.
+indexes the others, up to ``StoreCounters.indexed``. ``storage.rows.index`` has the layout of the
+rows.
 
     RANK        ``Measure`` u8, value u64, filter id u64 -> nothing
     QOS0_INDEX  the key of an index row -> nothing
 
-Rule 1. Up to ``Ends.indexed``, a filter has an index entry for each message that its slowest
-        subscriber has not passed, unless nobody needs it (storage.engine.unneeded).
+Rule 1. Up to ``StoreCounters.indexed``, a filter has an index entry for each message that its
+        slowest subscriber has not passed, unless nobody needs it (storage.engine.unneeded).
 Rule 2. An index entry is deleted with its message, or when the slowest subscriber has passed it.
 Rule 3. A filter with index entries has the task RELEASE if a subscriber has changed since the last
         look. With more than RESTING_MAX online subscribers it always has.

@@ -15,7 +15,7 @@ from storage.outbox.check import missing, surplus
 from storage.rows.blocks import Block
 from storage.rows.index import OPEN, QOS0, IndexDamaged, IndexEntry, IndexSums, key_of_row
 from storage.rows.kv import ReadTxn, Space
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 
 ROWS_MAX: Final = 2048
 """Decoded rows of the index that stay in memory: one for each filter of interleaved backlogs."""
@@ -24,9 +24,9 @@ ROWS_MAX: Final = 2048
 class IndexCheck:
     """Call ``add`` for each sound block, then ``totals``."""
 
-    def __init__(self, txn: ReadTxn, ends: Ends, filter_states: FilterStates) -> None:
+    def __init__(self, txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates) -> None:
         self._txn = txn
-        self._ends = ends
+        self._counters = counters
         self._filter_states = filter_states
         self._slowest = cache(lambda filter_state: filter_state.slowest_reader(txn))
         self._row = lru_cache(maxsize=ROWS_MAX)(self._decode)
@@ -35,7 +35,7 @@ class IndexCheck:
 
     def add(self, block: Block) -> Iterator[str]:
         """Check that the index has the needed entries of a block, as they are."""
-        if block.first > self._ends.watermark:
+        if block.first > self._counters.watermark:
             return
         for filter_state, positions in self._filter_states.in_block(block).items():
             number = filter_state.id
@@ -52,7 +52,7 @@ class IndexCheck:
             ]
             if any(found is not None and not _agree(entry, found) for entry, found in pairs):
                 yield f"the index of filter {number} differs from block {block.first}"
-            elif absent and self._slowest(filter_state) < absent[-1] <= self._ends.indexed:
+            elif absent and self._slowest(filter_state) < absent[-1] <= self._counters.indexed:
                 yield f"the index of filter {number} does not name the block of {block.first}"
 
     def _look_up(self, filter_id: int, offset: int) -> IndexEntry | None:

@@ -4,7 +4,7 @@ The cursor, claims and inbound packet ids of an online consumer are in the journ
 writer's memory (``ConsumerProgress``); those of an offline one are in its rows.
 ``storage.engine.consumers`` moves them between the two.
 
-    key    number u64, from ``Ends.journal_first`` up to ``Ends.journal_next``, without gaps
+    key    number u64, from ``StoreCounters.journal_first`` up to ``journal_next``, without gaps
     value  the steps of one batch in MessagePack, each an array (``Step``); checksum
 
 Rule 1. Replaying the rows gives the state in memory, in the same order. So a replica that restarts
@@ -26,7 +26,7 @@ import msgspec
 from storage.api import RETAINED_COPY, Claim
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
-from storage.rows.meta import Ends, MetaDamaged
+from storage.rows.meta import MetaDamaged, StoreCounters
 from storage.rows.records import ConsumerRow
 
 CAPACITY_BYTES_MIN: Final = 256 << 10
@@ -158,12 +158,12 @@ class Journal:
         self.steps: list[tuple[object, ...]] = []
         self._next = 0
 
-    def follow(self, txn: ReadTxn, ends: Ends) -> Journal:
+    def follow(self, txn: ReadTxn, counters: StoreCounters) -> Journal:
         """Replay the rows that were written since the last call. Raises MetaDamaged."""
-        if self._next <= ends.journal_first:
+        if self._next <= counters.journal_first:
             self.online = {}
-            self._next = ends.journal_first
-        while self._next < ends.journal_next:
+            self._next = counters.journal_first
+        while self._next < counters.journal_next:
             raw = txn.get(Space.JOURNAL, U64.pack(self._next))
             if raw is None or len(raw) <= CRC_BYTES or not is_sound(raw, self._next):
                 raise MetaDamaged("the journal of its connected sessions is damaged")
@@ -207,22 +207,28 @@ class Journal:
             if progress.claims:
                 yield from progress.in_flight()
 
-    def save(self, txn: WriteTxn, ends: Ends) -> None:
+    def save(self, txn: WriteTxn, counters: StoreCounters) -> None:
         """Write the steps of a batch."""
         if not self.steps:
             return
         rows = [_encode(self.steps)]
         self.steps = []
-        ends.journal_capacity -= len(rows[0]) + ROW_BYTES
-        if ends.journal_capacity < 0 or not self.online:
-            for number in range(ends.journal_first, ends.journal_next):
+        counters.journal_capacity -= len(rows[0]) + ROW_BYTES
+        if counters.journal_capacity < 0 or not self.online:
+            for number in range(counters.journal_first, counters.journal_next):
                 txn.delete(Space.JOURNAL, U64.pack(number))
             rows = self._snapshot()
-            ends.journal_first = ends.journal_next
-            ends.journal_capacity = max(CAPACITY_BYTES_MIN, CAPACITY_FACTOR * sum(map(len, rows)))
+            counters.journal_first = counters.journal_next
+            counters.journal_capacity = max(
+                CAPACITY_BYTES_MIN, CAPACITY_FACTOR * sum(map(len, rows))
+            )
         for packed in rows:
-            txn.put(Space.JOURNAL, U64.pack(ends.journal_next), with_crc(packed, ends.journal_next))
-            ends.journal_next += 1
+            txn.put(
+                Space.JOURNAL,
+                U64.pack(counters.journal_next),
+                with_crc(packed, counters.journal_next),
+            )
+            counters.journal_next += 1
 
     def _snapshot(self) -> list[bytes]:
         """Return the rows that have the whole state of all online consumers."""

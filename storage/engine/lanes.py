@@ -1,8 +1,8 @@
 """Tells the reads of a returning fleet from those that must not wait behind it.
 
-The lane of a read decides only when it is served (storage.disk.readers), never what it finds. So it
-is estimated from the first few entries. The index names them without a block; what it does not
-have yet takes a small pass.
+The priority of a read decides only when it is served (storage.disk.readers), never what it finds.
+So it is estimated from the first few entries. The index names them without a block; what it does
+not have yet takes a small pass.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FLEET_MIN: Final = 64
 """A filter is a backend's if it has fewer subscribers, and one in so many entries or more."""
 
 
-class Lane(Enum):
+class ReadPriority(Enum):
     """Reads that wait for each other."""
 
     FIRST = auto()
@@ -38,41 +38,43 @@ class Lane(Enum):
     FLEET = auto()
 
 
-def lanes_of(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> list[Lane]:
-    """Return the lane of each query."""
-    lanes = [_by_index(txn, query) for query in queries]
+def priorities_of(
+    txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks
+) -> list[ReadPriority]:
+    """Return the priority of each query."""
+    priorities = [_by_index(txn, query) for query in queries]
     unknown = [
         query._replace(entries_max=FEW_ENTRIES + 1)
-        for query, lane in zip(queries, lanes, strict=True)
-        if lane is None
+        for query, priority in zip(queries, priorities, strict=True)
+        if priority is None
     ]
     answers = zip(unknown, passes.read(txn, unknown, unindexed) if unknown else (), strict=True)
-    return [lane or _by_answer(txn, *next(answers)) for lane in lanes]
+    return [priority or _by_answer(txn, *next(answers)) for priority in priorities]
 
 
-def _by_index(txn: ReadTxn, query: Query) -> Lane | None:
+def _by_index(txn: ReadTxn, query: Query) -> ReadPriority | None:
     """Return None if the index has only few entries for the query."""
     if not query.subscribed or len(query.filters) >= MANY_FILTERS:
-        return Lane.BACKEND
+        return ReadPriority.BACKEND
     entries = 0
     for state in _filter_states(txn, query):
         try:
             first = list(islice(index.places(txn, state.id, query.after), FEW_ENTRIES + 1))
         except IndexDamaged:
-            return Lane.FLEET
+            return ReadPriority.FLEET
         is_many = len(first) > FEW_ENTRIES
         if is_many and state.subscribers < FLEET_MIN and _are_dense([at for at, _ in first]):
-            return Lane.BACKEND
+            return ReadPriority.BACKEND
         entries += len(first)
-    return None if entries <= FEW_ENTRIES else Lane.FLEET
+    return None if entries <= FEW_ENTRIES else ReadPriority.FLEET
 
 
-def _by_answer(txn: ReadTxn, query: Query, answer: passes.Answer) -> Lane:
+def _by_answer(txn: ReadTxn, query: Query, answer: passes.Answer) -> ReadPriority:
     if not isinstance(answer, HistoryRange) or not answer.entries or answer.through >= answer.head:
-        return Lane.SHORT
+        return ReadPriority.SHORT
     shared = [one.filter for one in _filter_states(txn, query) if one.subscribers >= FLEET_MIN]
     own = [e.offset for e, _ in answer.entries if not any(covers(f, e.topic) for f in shared)]
-    return Lane.BACKEND if _are_dense(own) else Lane.FLEET
+    return ReadPriority.BACKEND if _are_dense(own) else ReadPriority.FLEET
 
 
 def _filter_states(txn: ReadTxn, query: Query) -> list[FilterState]:

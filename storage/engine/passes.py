@@ -27,7 +27,7 @@ from storage.engine.extension import IndexExtension
 from storage.engine.reading import ROW_BYTES, Given, Query, Search, Wanted
 from storage.rows.blocks import PICK_PART
 from storage.rows.kv import ReadTxn
-from storage.rows.meta import Ends, read_ends
+from storage.rows.meta import StoreCounters, read_counters
 from storage.system.clock import let_threads_run
 
 MEMORY_BYTES_MAX: Final = 8 << 20
@@ -52,13 +52,13 @@ def read(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> 
     searches = _Searches(txn)
     memory_bytes, slice_bytes = MEMORY_BYTES_MAX // len(queries), FETCHED_BYTES_MAX // len(queries)
     extension: Callable[[], IndexExtension | None]
-    extension = partial(_extension, txn, searches.ends, queries)
+    extension = partial(_extension, txn, searches.counters, queries)
     if len(queries) >= EXTEND_MIN:  # else there is none, and a cache would cost a lone read 10 us
         extension = cache(extension)
     for number, query in enumerate(queries):
         search = Search(
             txn,
-            searches.ends,
+            searches.counters,
             unindexed,
             query,
             extension=extension,
@@ -70,12 +70,14 @@ def read(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> 
     return [searches.answers[number] for number in range(len(queries))]
 
 
-def _extension(txn: ReadTxn, ends: Ends, queries: Sequence[Query]) -> IndexExtension | None:
+def _extension(
+    txn: ReadTxn, counters: StoreCounters, queries: Sequence[Query]
+) -> IndexExtension | None:
     subscribers = [query for query in queries if query.subscribed]
     if len(subscribers) < EXTEND_MIN:
         return None
     filters = (name for query in subscribers for name in query.filters)
-    return IndexExtension(txn, ends, filters, min(query.after for query in subscribers))
+    return IndexExtension(txn, counters, filters, min(query.after for query in subscribers))
 
 
 class _Searches:
@@ -83,7 +85,7 @@ class _Searches:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self.ends = read_ends(txn)
+        self.counters = read_counters(txn)
         self.answers: dict[int, Answer] = {}
         self._waiting: dict[int, list[_Waiting]] = {}
         self._keys: list[int] = []
@@ -109,7 +111,7 @@ class _Searches:
             self._serve(key, self._waiting.pop(key))
 
     def _serve(self, key: int, waiting: list[_Waiting]) -> None:
-        txn, ends, wanted = self._txn, self.ends, 0
+        txn, counters, wanted = self._txn, self.counters, 0
         for _, _, offsets in waiting:
             wanted += len(offsets or ())
         given: Given | None = None
@@ -118,9 +120,9 @@ class _Searches:
             # the range is the same for all, unless damage has hidden where the block ends
             if given is None or not given[0].first <= offset <= given[0].last:
                 block_range = (
-                    indexed_block_range(txn, ends, offset, key, is_shared=wanted >= SHARED_MIN)
+                    indexed_block_range(txn, counters, offset, key, is_shared=wanted >= SHARED_MIN)
                     if offsets
-                    else block_range_at(txn, ends, offset)
+                    else block_range_at(txn, counters, offset)
                 )
                 block = block_range.block
                 are_few = block is not None and wanted * PICK_PART < block.count

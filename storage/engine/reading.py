@@ -30,7 +30,7 @@ from storage.engine.tasks import CompactionTask, is_ended
 from storage.rows.blocks import PICK_PART, Block, Damage
 from storage.rows.index import IndexDamaged
 from storage.rows.kv import MAX_OFFSET, ReadTxn
-from storage.rows.meta import Ends, read_ends
+from storage.rows.meta import StoreCounters, read_counters
 from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
 
@@ -91,7 +91,7 @@ class Search:
     def __init__(
         self,
         txn: ReadTxn,
-        ends: Ends,
+        counters: StoreCounters,
         unindexed: UnindexedBlocks,
         query: Query,
         *,
@@ -100,7 +100,7 @@ class Search:
         slice_bytes: int,
     ) -> None:
         self._txn = txn
-        self._ends = ends
+        self._counters = counters
         self._unindexed = unindexed
         self._query = query
         self._extension = extension
@@ -110,20 +110,20 @@ class Search:
         self._slice_left = min(slice_bytes, SLICE_BYTES_MAX)
         self._bytes_left = query.bytes_max
         self._entries_max = query.entries_max
-        self._through = max(query.after, ends.floor)
+        self._through = max(query.after, counters.floor)
         self._taken: list[tuple[Entry, int]] = []
         self._stored_ms: list[int] = []
 
     def run(self) -> Generator[Wanted, Given, HistoryRange | EntryDamaged]:
         """Yield each block that it wants, to be sent that block. Returns the outcome."""
-        ends = self._ends
-        if self._query.after >= ends.head:
-            return HistoryRange([], ends.head, ends.head, None)
+        counters = self._counters
+        if self._query.after >= counters.head:
+            return HistoryRange([], counters.head, counters.head, None)
         is_indexed = self._is_indexed()
         loss = self._loss_by_filter() if is_indexed else self._loss_by_topic()
-        through = ends.head
+        through = counters.head
         try:
-            yield from self._as_subscriber() if is_indexed else self._every_block(ends.head)
+            yield from self._as_subscriber() if is_indexed else self._every_block(counters.head)
         except _Full as full:
             through = full.through
         except EntryDamaged as damage:
@@ -131,18 +131,18 @@ class Search:
                 return damage
             through = damage.offset - 1  # the next read reports it
         times = tuple(self._stored_ms)
-        return HistoryRange(self._taken, through, ends.head, loss, self._ended(), times)
+        return HistoryRange(self._taken, through, counters.head, loss, self._ended(), times)
 
     def _ended(self) -> frozenset[int]:
         """Return the offsets of the taken entries that have ended (storage.engine.stale)."""
-        txn, ends, taken = self._txn, self._ends, self._taken
-        if not taken or taken[0][0].offset > ends.ended:
+        txn, counters, taken = self._txn, self._counters, self._taken
+        if not taken or taken[0][0].offset > counters.ended:
             return frozenset()
         first = CompactionTask.ENDED.next(txn, taken[0][0].offset)
         if first is None:
             return frozenset()
         offsets = (entry.offset for entry, _ in taken if entry.offset >= first)
-        return frozenset(at for at in offsets if is_ended(txn, ends, at))
+        return frozenset(at for at in offsets if is_ended(txn, counters, at))
 
     @cached_property
     def _filter_states(self) -> list[FilterState] | None:
@@ -151,7 +151,7 @@ class Search:
     def _is_indexed(self) -> bool:
         """Return whether the index serves this read. A wide one may never open it."""
         query = self._query
-        is_wide = len(query.filters) >= MANY_FILTERS and self._ends.lost <= query.after
+        is_wide = len(query.filters) >= MANY_FILTERS and self._counters.lost <= query.after
         return query.subscribed and (is_wide or self._filter_states is not None)
 
     def _is_missed(self, topic: bytes, offset: int, origin: bytes) -> bool:
@@ -161,7 +161,7 @@ class Search:
 
     def _loss_by_filter(self) -> Loss | None:
         after = self._query.after
-        if self._ends.lost <= after:
+        if self._counters.lost <= after:
             return None
         return highest_loss(
             one
@@ -172,7 +172,7 @@ class Search:
 
     def _loss_by_topic(self) -> Loss | None:
         txn, after, filters = self._txn, self._query.after, self._query.filters
-        coarse = self._ends.coarse
+        coarse = self._counters.coarse
         if filters and coarse > after:
             # the filter states of history_filters note every deletion: a flood elsewhere is no loss
             followed = [
@@ -187,26 +187,26 @@ class Search:
         return marks.loss_after(txn, coarse, after, self._prefilter, self._is_missed)
 
     def _as_subscriber(self) -> Steps:
-        txn, ends, filters = self._txn, self._ends, self._query.filters
+        txn, counters, filters = self._txn, self._counters, self._query.filters
         if len(filters) >= MANY_FILTERS:
             yield from self._first_blocks(len(filters) // FILTERS_FOR_BLOCK)
-        if self._through < ends.indexed and self._filter_states is not None:
+        if self._through < counters.indexed and self._filter_states is not None:
             indexed = [index.places(txn, one.id, self._through) for one in self._filter_states]
             with suppress(IndexDamaged):
-                yield from self._at_places(indexed, ends.indexed)
-        yield from self._every_block(ends.indexed)  # whatever the index has not served
+                yield from self._at_places(indexed, counters.indexed)
+        yield from self._every_block(counters.indexed)  # whatever the index has not served
         extension = self._extension() if filters else None
         if extension is not None and self._through < extension.through:
             noted = [extension.places(name, self._through) for name in filters]
             yield from self._at_places(noted, extension.through)
-        newer = self._unindexed.block_ranges(txn, ends, self._through, self._prefilter)
+        newer = self._unindexed.block_ranges(txn, counters, self._through, self._prefilter)
         for block_range in newer:
             self._take(block_range, None, len(block_range.raw) + ROW_BYTES)
 
     def _first_blocks(self, count: int) -> Steps:
         """See MANY_FILTERS."""
         for _ in range(count):
-            if self._through >= self._ends.indexed:
+            if self._through >= self._counters.indexed:
                 return
             block_range, _, cost = yield self._through + 1, None
             if block_range.block is None:
@@ -314,19 +314,19 @@ def matching(block: Block, after: int, prefilter: Prefilter, accept: Accept) -> 
 
 def fetch(txn: ReadTxn, offsets: Sequence[int], bytes_max: int | None = None) -> list[Entry]:
     """See storage.api.Store.fetch."""
-    ends = read_ends(txn)
+    counters = read_counters(txn)
     found: list[Entry] = []
     size = 0
     block: Block | None = None
     for offset in offsets:
-        if not ends.floor < offset <= ends.head:
-            raise EntryGone(offset, is_loss=not ends.forced < offset <= ends.head)
+        if not counters.floor < offset <= counters.head:
+            raise EntryGone(offset, is_loss=not counters.forced < offset <= counters.head)
         if block is None or not block.first <= offset <= block.last:
-            block = block_range_at(txn, ends, offset, is_shared=True).block
+            block = block_range_at(txn, counters, offset, is_shared=True).block
         if block is None:
             raise EntryDamaged(offset)
         if (position := block.position_of(offset)) is None:
-            raise EntryGone(offset, is_loss=offset <= ends.forced)
+            raise EntryGone(offset, is_loss=offset <= counters.forced)
         try:
             found.append(block.entry(position))
         except Damage:
@@ -356,15 +356,15 @@ class NewestSearch:
     def go_on(self, txn: ReadTxn) -> bool:
         """Search a slice. Returns whether the search is over."""
         wanted, slice_ends_at = self._wanted, self._read_bytes + SLICE_BYTES_MAX
-        ends, filter_states = read_ends(txn), _filter_states(txn, self._filters)
-        for first, _, raw, block in _backwards(txn, ends, filter_states, self._through):
+        counters, filter_states = read_counters(txn), _filter_states(txn, self._filters)
+        for first, _, raw, block in _backwards(txn, counters, filter_states, self._through):
             self._through = first - 1
             self._read_bytes += len(raw) + ROW_BYTES
             if block is not None and not wanted.isdisjoint(block.topics):
                 last = self._last_of_each(block)
                 for topic in wanted & last.keys():
                     # one that has ended stays superseded, although its successor is gone
-                    self.found[topic] = last[topic] + is_ended(txn, ends, last[topic])
+                    self.found[topic] = last[topic] + is_ended(txn, counters, last[topic])
                 wanted.difference_update(last)
             if not wanted or self._read_bytes > NEWEST_BYTES_MAX:
                 break
@@ -379,21 +379,23 @@ class NewestSearch:
 
 
 def _backwards(
-    txn: ReadTxn, ends: Ends, filter_states: list[FilterState] | None, through: int
+    txn: ReadTxn, counters: StoreCounters, filter_states: list[FilterState] | None, through: int
 ) -> Iterator[BlockRange]:
     """Yield block ranges from an offset down.
 
     Of the indexed blocks, only those of these filter states are yielded, if any are given.
     """
-    offset = min(through, ends.head)
-    while offset > max(ends.floor, ends.indexed if filter_states else 0):
-        yield (block_range := block_range_at(txn, ends, offset))
+    offset = min(through, counters.head)
+    while offset > max(counters.floor, counters.indexed if filter_states else 0):
+        yield (block_range := block_range_at(txn, counters, offset))
         offset = block_range.first - 1
-    indexed = [_offsets_backwards(txn, one.id, ends.floor, offset) for one in filter_states or ()]
+    indexed = [
+        _offsets_backwards(txn, one.id, counters.floor, offset) for one in filter_states or ()
+    ]
     with suppress(IndexDamaged):  # an offset may be missing from the answer
         for one in merge(*indexed, reverse=True):
             if one <= offset:
-                yield (block_range := block_range_at(txn, ends, one))
+                yield (block_range := block_range_at(txn, counters, one))
                 offset = block_range.first - 1
 
 
@@ -407,6 +409,10 @@ def _offsets_backwards(txn: ReadTxn, filter_id: int, after: int, through: int) -
 
 def stored_ms(txn: ReadTxn, offset: int) -> int:
     """See storage.api.Store.stored_ms."""
-    ends = read_ends(txn)
-    block = block_range_at(txn, ends, offset).block if ends.floor < offset <= ends.head else None
+    counters = read_counters(txn)
+    block = (
+        block_range_at(txn, counters, offset).block
+        if counters.floor < offset <= counters.head
+        else None
+    )
     return 0 if block is None else block.stored_ms

@@ -23,7 +23,7 @@ from storage.engine.owed import needs, start_of
 from storage.engine.retained_copies import LentPayloads, copies_of
 from storage.rows.blocks import Damage
 from storage.rows.kv import U64, ReadTxn, Space, get_u64
-from storage.rows.meta import Ends, read_ends
+from storage.rows.meta import StoreCounters, read_counters
 from storage.rows.names import key_of
 from storage.rows.records import (
     ConsumerRow,
@@ -138,7 +138,7 @@ def read_snapshot(
     record: ConsumerRow,
     progress: ConsumerProgress,
     filter_state_of: Callable[[bytes], FilterState | None],
-    ends: Ends,
+    counters: StoreCounters,
     *,
     lent: LentPayloads | None = None,
 ) -> Snapshot:
@@ -165,7 +165,7 @@ def read_snapshot(
     if has_others:
         subs = [sub for sub in subs if not is_nested_share(sub.filter)]
     if claims and not lost:
-        deleted_through = min(ends.floor, ends.forced)
+        deleted_through = min(counters.floor, counters.forced)
         lost = [Loss(b"", one) for one in progress.unacknowledged() if one <= deleted_through]
     return Snapshot(
         record.consumer,
@@ -200,5 +200,5 @@ def snapshot(txn: ReadTxn, journal: Journal, client_id: bytes) -> Snapshot | Non
         record,
         progress_of(txn, journal, record),
         partial(read_filter_state, txn),
-        read_ends(txn),
+        read_counters(txn),
     )

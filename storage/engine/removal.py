@@ -35,7 +35,7 @@ from storage.engine.records import (
 )
 from storage.engine.stale import unmark
 from storage.engine.tasks import CompactionTask
-from storage.engine.unneeded import Unneeded
+from storage.engine.unneeded import UnneededEntries
 from storage.rows.blocks import Block, encode_sparse
 from storage.rows.index import IndexDamaged, IndexEntry
 from storage.rows.kv import U64, Space, WriteTxn
@@ -56,29 +56,29 @@ class Removal:
     blocks: how many blocks were changed.
     """
 
-    def __init__(self, txn: WriteTxn, history: WriterState, now_ms: int = 0) -> None:
+    def __init__(self, txn: WriteTxn, writer: WriterState, now_ms: int = 0) -> None:
         self._txn = txn
-        self._history = history
-        self._ends = history.ends
+        self._writer = writer
+        self._counters = writer.counters
         self._now_ms = now_ms
-        self._visited_through = history.ends.watermark
-        self._floor_before = history.ends.floor
+        self._visited_through = writer.counters.watermark
+        self._floor_before = writer.counters.floor
         self._slowest: dict[FilterState, int] = {}
         self._own_entries: dict[FilterState, OwnEntries | None] = {}
         self._in_flight_offline: dict[int, set[int]] = {}
-        self._marks: marks.Marks = {}
+        self._watermarks: marks.TopicWatermarks = {}
         self._to_index: dict[FilterState, list[IndexEntry]] = defaultdict(list)
         self._to_index_again: dict[FilterState, set[IndexEntry]] = defaultdict(set)
         self._to_unindex: dict[FilterState, list[int]] = defaultdict(list)
         self._is_index_damaged = False
         self.latest = LatestOffsets(txn)
-        self.unneeded = Unneeded(txn)
+        self.unneeded = UnneededEntries(txn)
         self.blocks = 0
 
     def close(self) -> None:
         """Store the marks, and the changes of the index: once for each filter."""
         self._raise_floor()
-        marks.add(self._txn, self._ends, self._marks)
+        marks.add(self._txn, self._counters, self._watermarks)
         self.latest.close()
         for filter_state in self._to_index | self._to_index_again | self._to_unindex:
             with self.repairing(filter_state):
@@ -88,7 +88,7 @@ class Removal:
                 changed.remove(self._to_unindex.get(filter_state, ()))
                 changed.save()
         if self._is_index_damaged:
-            self._ends.indexed = self._ends.cleaned = 0
+            self._counters.indexed = self._counters.cleaned = 0
 
     @contextmanager
     def repairing(self, filter_state: FilterState) -> Iterator[None]:
@@ -156,7 +156,7 @@ class Removal:
     def is_passed(self, block: Block, topics: set[bytes]) -> bool:
         """Return whether all subscribers have passed a block, and no filter keeps track of it.
         That is the usual case, and needs no look at single entries."""
-        filter_states = set(chain.from_iterable(self._history.filter_states.of_topics(topics)))
+        filter_states = set(chain.from_iterable(self._writer.filter_states.of_topics(topics)))
         return filter_states.isdisjoint(self._followed) and all(
             self.slowest(one) >= block.last and not index.is_indexed(self._txn, one)
             for one in filter_states
@@ -176,21 +176,21 @@ class Removal:
     @cached_property
     def in_flight_online(self) -> set[int]:
         """The offsets that are in flight to online consumers."""
-        return set(self._history.journal.in_flight())
+        return set(self._writer.journal.in_flight())
 
     @cached_property
     def _followed(self) -> set[FilterState]:
         subs = subscriptions_by_name(self._txn, HISTORY_CLIENT_ID)
-        return {filter_state for filter_state, _ in self._history.filter_states.of(subs)}
+        return {filter_state for filter_state, _ in self._writer.filter_states.of(subs)}
 
     def owners_of_damaged(self, block_range: BlockRange) -> dict[FilterState, list[int]]:
         """Return the filters that may need entries of a damaged block, with the offsets. An
         unindexed block counts as its last offset. This looks at all filters."""
         found: dict[FilterState, list[int]] = {}
         first, last, _, _ = block_range
-        for filter_state in self._history.filter_states.match(b""):
+        for filter_state in self._writer.filter_states.match(b""):
             slowest = self.slowest(filter_state)
-            offsets = [last] if max(self._ends.indexed, slowest) < last else []
+            offsets = [last] if max(self._counters.indexed, slowest) < last else []
             try:
                 for offset, _ in index.places(self._txn, filter_state.id, max(first - 1, slowest)):
                     if offset > last:
@@ -206,7 +206,7 @@ class Removal:
 
     def mark(self, block: Block, going: Sequence[int], matches: Matches) -> None:
         """Note the deletion of these entries for readers whose position is not stored."""
-        marks.merge_into(self._marks, block.last_promised(going, self._now_ms))
+        marks.merge_into(self._watermarks, block.last_promised(going, self._now_ms))
         followed = {one: matches[one] for one in self._followed if one in matches}
         for filter_state, loss in self._highest(block, going, followed):
             filter_state.note_deletion(self._txn, loss.pruned_through)
@@ -216,7 +216,7 @@ class Removal:
     ) -> None:
         """Note that these entries are deleted whoever needs them."""
         self.mark(block, going, matches)
-        self._ends.forced = max(self._ends.forced, block.offsets[going[-1]])
+        self._counters.forced = max(self._counters.forced, block.offsets[going[-1]])
         lost = {at for at in going if at not in superseded and block.is_promised(at, self._now_ms)}
         for filter_state, positions in self.ahead(block, matches).items():
             last_first = (at for at in reversed(positions) if at in lost)
@@ -224,7 +224,7 @@ class Removal:
             for origin, run in islice(groupby(last_first, block.origin), 2):
                 at = next(run)
                 loss = Loss(block.topics[at], block.offsets[at])
-                filter_state.lose(self._txn, self._ends, loss, origin)
+                filter_state.lose(self._txn, self._counters, loss, origin)
 
     def _highest(
         self, block: Block, going: Sequence[int], matches: Matches
@@ -240,7 +240,7 @@ class Removal:
     ) -> None:
         """Delete all other entries of a sound block."""
         staying = set(kept)
-        if block.first <= self._ends.ended:
+        if block.first <= self._counters.ended:
             unmark(self._txn, block, staying)
         if block_range.first <= self._visited_through:
             self._forget(block, staying, matches)
@@ -250,9 +250,9 @@ class Removal:
         if not staying:
             self._leave_gap(block_range, block.stored_ms)
             return
-        self._history.put_block(self._txn, block_range.first, rewritten)
-        if block_range.first <= self._ends.floor + 1:
-            self._ends.floor = block.offsets[min(staying)] - 1
+        self._writer.put_block(self._txn, block_range.first, rewritten)
+        if block_range.first <= self._counters.floor + 1:
+            self._counters.floor = block.offsets[min(staying)] - 1
 
     def _forget(self, block: Block, staying: set[int], matches: Matches) -> None:
         """Delete the rows that lead to the other entries of a block."""
@@ -264,7 +264,7 @@ class Removal:
         for at in block.replaceable():
             if at not in staying:
                 self.latest.forget(block.topics[at], offsets[at])
-        if block.last <= self._ends.cleaned:
+        if block.last <= self._counters.cleaned:
             self._move_expiry(CompactionTask.EXPIRE, block, staying)
         self._move_expiry(CompactionTask.END, block, staying)
 
@@ -282,12 +282,12 @@ class Removal:
         """Delete a damaged block. Nobody knows its topics."""
         first, last, _, _ = block_range
         for filter_state, offsets in self.owners_of_damaged(block_range).items():
-            filter_state.lose(self._txn, self._ends, Loss(b"", max(offsets)))
+            filter_state.lose(self._txn, self._counters, Loss(b"", max(offsets)))
             self._to_unindex[filter_state] += offsets
         for filter_state in self._followed:
             filter_state.note_deletion(self._txn, last)
-        self._ends.coarse = max(self._ends.coarse, last)
-        self._ends.forced = max(self._ends.forced, last)
+        self._counters.coarse = max(self._counters.coarse, last)
+        self._counters.forced = max(self._counters.forced, last)
         self._take_out(block_range, min(last - first + 1, BLOCK_ENTRIES_MAX))
         self._leave_gap(block_range, 0)
 
@@ -298,16 +298,16 @@ class Removal:
 
         of: those stay that a subscriber of another filter than these has yet to read.
         """
-        ends, unwanted, done = self._ends, set(offsets), 0
+        counters, unwanted, done = self._counters, set(offsets), 0
         for offset in offsets:
-            if not max(done, ends.floor) < offset <= ends.head:
+            if not max(done, counters.floor) < offset <= counters.head:
                 continue
-            block_range = self._history.heads.range_at(self._txn, ends, offset)
+            block_range = self._writer.heads.range_at(self._txn, counters, offset)
             done, block = block_range.last, block_range.block
             if block is None or unwanted.isdisjoint(block.offsets):
                 continue
             going = [at for at, one in enumerate(block.offsets) if one in unwanted]
-            matches = self._history.filter_states.in_block(block)
+            matches = self._writer.filter_states.in_block(block)
             if of is not None:
                 others = {one: matches[one] for one in matches if one not in of}
                 going = sorted(set(going).difference(*self.ahead(block, others).values()))
@@ -319,78 +319,78 @@ class Removal:
 
     def sent_qos0(self, offsets: Sequence[int]) -> int:
         """Return how many of some entries with QoS 0, in ascending order, no session waits for."""
-        unneeded = Unneeded(self._txn, self._online_cursor)
+        unneeded = UnneededEntries(self._txn, self._online_cursor)
         needed, done = set[int](), 0
         for offset in offsets:
-            if not max(done, self._ends.floor) < offset <= self._ends.head:
+            if not max(done, self._counters.floor) < offset <= self._counters.head:
                 continue
-            block_range = self._history.heads.range_at(self._txn, self._ends, offset)
+            block_range = self._writer.heads.range_at(self._txn, self._counters, offset)
             done, block = block_range.last, block_range.block
             if block is None:
                 needed.update(one for one in offsets if offset <= one <= done)
                 continue
-            for filter_state, positions in self._history.filter_states.in_block(block).items():
+            for filter_state, positions in self._writer.filter_states.in_block(block).items():
                 wanted = unneeded.others(filter_state, block, positions)
                 needed.update(block.offsets[at] for at in wanted)
         return len(set(offsets) - needed)
 
     def _online_cursor(self, consumer_id: int) -> int:
-        progress = self._history.journal.online.get(consumer_id)
+        progress = self._writer.journal.online.get(consumer_id)
         return 0 if progress is None else progress.cursor
 
     def _take_out(self, block_range: BlockRange, messages: int) -> None:
         # also before a rewrite: a database merges thin pages only when a row is deleted
-        self._history.delete_block(self._txn, block_range)
-        self._ends.messages = max(self._ends.messages - messages, 0)
-        self._ends.watermark = max(self._ends.watermark, block_range.last)
+        self._writer.delete_block(self._txn, block_range)
+        self._counters.messages = max(self._counters.messages - messages, 0)
+        self._counters.watermark = max(self._counters.watermark, block_range.last)
         self.blocks += 1
 
     def _leave_gap(self, block_range: BlockRange, stored_ms: int) -> None:
         """Raise the floor, or cover a deleted block and its empty neighbours with one row."""
-        txn, ends = self._txn, self._ends
+        txn, counters = self._txn, self._counters
         first, last = block_range.first, block_range.last
-        if last < ends.watermark and (gap := self._take_gap(last + 1)):
+        if last < counters.watermark and (gap := self._take_gap(last + 1)):
             last = gap.last
-        if first > ends.floor + 1 and (gap := self._take_gap(first - 1)):
+        if first > counters.floor + 1 and (gap := self._take_gap(first - 1)):
             first, stored_ms = gap.first, gap.stored_ms
-        if first > ends.floor + 1:
-            self._history.put_block(txn, first, encode_sparse(first, last, (), stored_ms))
+        if first > counters.floor + 1:
+            self._writer.put_block(txn, first, encode_sparse(first, last, (), stored_ms))
         else:
-            ends.floor = last
+            counters.floor = last
 
     def _raise_floor(self) -> None:
         """Pass the entries that the new oldest block has lost at its beginning."""
-        ends = self._ends
-        if self._floor_before < ends.floor < ends.watermark:
-            block = self._history.heads.range_at(self._txn, ends, ends.floor + 1).block
+        counters = self._counters
+        if self._floor_before < counters.floor < counters.watermark:
+            block = self._writer.heads.range_at(self._txn, counters, counters.floor + 1).block
             if block is not None and block.count:
-                ends.floor = block.offsets[0] - 1
+                counters.floor = block.offsets[0] - 1
 
     def _take_gap(self, offset: int) -> Block | None:
         """Delete the block with an offset and return it, if it is empty."""
-        block_range = self._history.heads.range_at(self._txn, self._ends, offset)
+        block_range = self._writer.heads.range_at(self._txn, self._counters, offset)
         if block_range.block is None or block_range.block.count:
             return None
-        self._history.delete_block(self._txn, block_range)
+        self._writer.delete_block(self._txn, block_range)
         return block_range.block
 
 
-def erase(txn: WriteTxn, history: WriterState, op: Erase) -> int:
+def erase(txn: WriteTxn, writer: WriterState, op: Erase) -> int:
     """See storage.api.Erase."""
-    before, removal = history.ends.messages, Removal(txn, history)
+    before, removal = writer.counters.messages, Removal(txn, writer)
     removal.erase(op.offsets, is_loss=op.is_marked)
     removal.close()
-    return before - history.ends.messages
+    return before - writer.counters.messages
 
 
-def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0, *, by_count: bool = False) -> int:
+def drop_qos0(txn: WriteTxn, writer: WriterState, op: DropQos0, *, by_count: bool = False) -> int:
     """See storage.api.DropQos0.
 
     by_count: rank the filters only by their number of messages, as store formats up to 15 did.
     """
     if op.client_id:
-        return _drop_qos0_of_session(txn, history, op)
-    before, removal = history.ends.messages, Removal(txn, history)
+        return _drop_qos0_of_session(txn, writer, op)
+    before, removal = writer.counters.messages, Removal(txn, writer)
     fullest = _fullest(txn, Measure.QOS0)
     if fullest and op.bytes and not by_count:
         # Dropping many small messages frees little space. The ranking by count still follows,
@@ -401,7 +401,7 @@ def drop_qos0(txn: WriteTxn, history: WriterState, op: DropQos0, *, by_count: bo
     sent = removal.sent_qos0(offsets)
     removal.erase(offsets, is_loss=False)
     removal.close()
-    return max(before - history.ends.messages - sent, 0)
+    return max(before - writer.counters.messages - sent, 0)
 
 
 def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
@@ -409,24 +409,24 @@ def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
     return {filter_id: size for size, filter_id in islice(index.ranked(txn, measure), DROP_MAX)}
 
 
-def _drop_qos0_of_session(txn: WriteTxn, history: WriterState, op: DropQos0) -> int:
+def _drop_qos0_of_session(txn: WriteTxn, writer: WriterState, op: DropQos0) -> int:
     if (record := find(txn, op.client_id)) is None:
         return 0
-    cursor = progress_of(txn, history.journal, record).cursor
+    cursor = progress_of(txn, writer.journal, record).cursor
     starts = {
         filter_state: max(start_of(sub, cursor), record.qos0_after)
-        for filter_state, sub in history.filter_states.of(subscriptions_of(txn, record.id))
+        for filter_state, sub in writer.filter_states.of(subscriptions_of(txn, record.id))
     }
     offsets = _enough(merge(*(_queued_qos0(txn, one.id, starts[one]) for one in starts)), op)
     if not offsets:
         return 0
     record.qos0_after = offsets[-1]
-    history.acquired.pop(record.id, None)
+    writer.acquired.pop(record.id, None)
     txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
-    before, removal = history.ends.messages, Removal(txn, history)
+    before, removal = writer.counters.messages, Removal(txn, writer)
     removal.erase(offsets, is_loss=False, of=starts)
     removal.close()
-    if before - history.ends.messages < len(offsets):
+    if before - writer.counters.messages < len(offsets):
         for filter_state in starts:
             CompactionTask.RELEASE.add(txn, filter_state.id)
     return len(offsets)

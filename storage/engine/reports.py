@@ -23,8 +23,8 @@ from storage.api.reports import (
     DROPPED_INCARNATION,
     REPORTING,
     UNSUBSCRIBED,
-    Debt,
     MessagesDeleted,
+    PendingMessages,
     SessionDeleted,
     backlog_name,
 )
@@ -45,7 +45,7 @@ _DELETION_REASONS: Final = {"reset": "session_reset", "expired": "session_expire
 
 def consumer_deleted(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     record: ConsumerRow,
     progress: ConsumerProgress,
     subs: Sequence[Subscription],
@@ -66,17 +66,21 @@ def consumer_deleted(
     is_notice = record.notice.is_reset and not (subs or progress.claims)
     if not name or is_notice or record.dropped:
         return
-    why = why or Cause("expired", 0, "session-expired", history.ends.seen_ms)
+    why = why or Cause("expired", 0, "session-expired", writer.counters.seen_ms)
     if is_client(record.client_id):
-        store_report(txn, history, SessionDeleted(name, record.user, why, messages))
+        store_report(txn, writer, SessionDeleted(name, record.user, why, messages))
     filters = receipt_filters(txn)
-    debt = Debt(name, from_cursor(subs, progress.cursor, filters), dropped_ms=why.at_ms)
+    pending = PendingMessages(
+        name, from_cursor(subs, progress.cursor, filters), dropped_ms=why.at_ms
+    )
     claims = _unacknowledged(progress) if filters else []
     reason = "session_reset" if why.code else _DELETION_REASONS.get(why.kind, "session_ended")
     if filters and (copies := _copies_of_groups(txn, progress)):
         messages_of = [(entry._replace(payload=b""), reason) for entry in copies]
-        store_report(txn, history, MessagesDeleted(messages_of, [Debt(name, (), in_flight=(0,))]))
-    _drop_backlog(txn, history, debt, reason, claims=claims, through=through)
+        store_report(
+            txn, writer, MessagesDeleted(messages_of, [PendingMessages(name, (), in_flight=(0,))])
+        )
+    _drop_backlog(txn, writer, pending, reason, claims=claims, through=through)
 
 
 def _copies_of_groups(txn: WriteTxn, progress: ConsumerProgress) -> list[Entry]:
@@ -103,7 +107,7 @@ def _unacknowledged(progress: ConsumerProgress) -> list[Claim]:
 
 def subscriptions_given_up(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     record: ConsumerRow,
     cursor: int,
     names: Collection[bytes],
@@ -130,12 +134,12 @@ def subscriptions_given_up(
         for sub in subs
     ]
     if name:
-        _drop_backlog(txn, history, Debt(name, subs), reason, through=through)
+        _drop_backlog(txn, writer, PendingMessages(name, subs), reason, through=through)
 
 
 def replaced(
     txn: WriteTxn,
-    history: WriterState,
+    writer: WriterState,
     record: ConsumerRow,
     cursor: int,
     *,
@@ -151,7 +155,7 @@ def replaced(
     ]
     if local:
         subscriptions_given_up(
-            txn, history, record, cursor, local, through=history.ends.head, options=OWN_ONLY
+            txn, writer, record, cursor, local, through=writer.counters.head, options=OWN_ONLY
         )
     starts = {
         name: new.from_offset
@@ -164,48 +168,48 @@ def replaced(
     if starts:
         through = max(starts.values())
         subscriptions_given_up(
-            txn, history, record, cursor, starts, through=through, reason="forbidden"
+            txn, writer, record, cursor, starts, through=through, reason="forbidden"
         )
 
 
 def _drop_backlog(
     txn: WriteTxn,
-    history: WriterState,
-    debt: Debt,
+    writer: WriterState,
+    pending: PendingMessages,
     reason: str,
     *,
     claims: Sequence[Claim] = (),
     through: int | None,
 ) -> None:
     """Make a dropped backlog. The subscriber still needs the same messages, so the index fits."""
-    ends, subs = history.ends, debt.subscriptions
+    counters, subs = writer.counters, pending.subscriptions
     starts = [sub.from_offset for sub in subs if sub.qos]
     if not (starts or claims):
         return
-    number = ends.take("consumer")
+    number = counters.take("consumer")
     record = ConsumerRow(
         id=number,
         client_id=backlog_name(number),
         user=b"",
-        generation=history.identity.generation,
+        generation=writer.identity.generation,
         expiry_s=None,
         incarnation=DROPPED_INCARNATION,
-        cursor=min(starts, default=ends.head),
+        cursor=min(starts, default=counters.head),
         next_claim=claims[-1].number + 1 if claims else 1,
-        detached_ms=max(ends.seen_ms, 1),
-        created_ms=debt.dropped_ms or ends.seen_ms,
+        detached_ms=max(counters.seen_ms, 1),
+        created_ms=pending.dropped_ms or counters.seen_ms,
         subscriptions=len(subs),
-        dropped=DroppedBacklog(debt.name, reason, through),
+        dropped=DroppedBacklog(pending.name, reason, through),
     )
     progress = ConsumerProgress.of(record)
     progress.claims = {claim.number: claim for claim in claims}
     for sub in subs:
         if sub.qos:
-            history.filter_states.count(txn, ends, sub.filter, 1)
+            writer.filter_states.count(txn, counters, sub.filter, 1)
         key = subscription_key(txn, number, sub.filter)
         txn.put(Space.SUBSCRIPTION, key, encode_subscription(number, sub))
-    note_dropped(txn, history, record, subs)
-    take_offline(txn, history, progress, subs)
+    note_dropped(txn, writer, record, subs)
+    take_offline(txn, writer, progress, subs)
     replace_rows(txn, {}, indexes(record))
     txn.put(Space.CONSUMER, U64.pack(number), record.pack())
-    history.reports.append(Snapshot(record.consumer, tuple(subs), tuple(claims), {}, frozenset()))
+    writer.reports.append(Snapshot(record.consumer, tuple(subs), tuple(claims), {}, frozenset()))

@@ -19,7 +19,7 @@ from storage.rows.kv import MAX_OFFSET, ReadTxn, Space
 from storage.topics.filters import Filters
 
 
-class Skipper(NamedTuple):
+class SinkConsumer(NamedTuple):
     """A sink or a bridge.
 
     subscriptions: each needs its entries above ``from_offset``.
@@ -41,7 +41,7 @@ class Skipper(NamedTuple):
         return is_owed(matching, block.offsets[at], is_own=block.origin(at) == self.client_id)
 
 
-class Skippers:
+class SinkLosses:
     """The sinks and bridges during one operation.
 
     lost: client id -> what it has lost in this operation.
@@ -53,15 +53,15 @@ class Skippers:
         self.lost: dict[bytes, LostBacklog] = {}
 
     @cached_property
-    def sinks(self) -> dict[int, Skipper]:
+    def sinks(self) -> dict[int, SinkConsumer]:
         """By consumer id."""
         return self._read(ConsumerKind.SINK)
 
     @cached_property
-    def _all(self) -> list[Skipper]:
+    def _all(self) -> list[SinkConsumer]:
         return [*self.sinks.values(), *self._read(ConsumerKind.BRIDGE).values()]
 
-    def _read(self, kind: ConsumerKind) -> dict[int, Skipper]:
+    def _read(self, kind: ConsumerKind) -> dict[int, SinkConsumer]:
         txn, found = self._txn, {}
         names = txn.scan(Space.CLIENT, kind.value, kind.value + b"\xff")
         for record in records(txn, [packed_id for _, packed_id in names]):
@@ -72,7 +72,7 @@ class Skippers:
                     subs[sub.filter] = sub
             except RecordDamaged:
                 continue  # it cannot resume, and check reports it
-            found[record.id] = Skipper(record.client_id, subs)
+            found[record.id] = SinkConsumer(record.client_id, subs)
         return found
 
     def sinks_that_need(self, block: Block, at: int) -> list[int]:

@@ -8,8 +8,8 @@ Rule 2. A stale message may stay in the history: for ``retain_for``, or because 
 Rule 3. An online consumer ends its deliveries itself, also those whose messages a limit deletes. A
         report of these is *awaited*, until the consumer has ended them, has given them back
         unsent, or is offline.
-Rule 4. One operation looks at DEBTS_MAX subscribers. The others stay *unresolved* for later ones,
-        an online one with its *standing* from the writer's memory. Whatever else changes of a
+Rule 4. One operation looks at SUBSCRIBERS_MAX subscribers. The others stay *unresolved* for later
+        ones, an online one with its *position* from the writer's memory. Whatever else changes of a
         consumer, it is resolved first. So each is judged as it was.
 
 Such reports are states of the kinds AWAITED and UNRESOLVED. The broker never sees them.
@@ -33,15 +33,15 @@ from storage.api.errors import RecordDamaged
 from storage.api.reports import (
     AWAITED,
     UNRESOLVED,
-    Debt,
+    ConsumerPosition,
     MessagesDeleted,
+    PendingMessages,
     Scope,
-    Standing,
     Unresolved,
 )
 from storage.engine import states
 from storage.engine.block_ranges import block_range_at
-from storage.engine.debts import debt_of, new_key, receipt_filters, store_report
+from storage.engine.debts import new_key, pending_messages_of, receipt_filters, store_report
 from storage.engine.filter_state import BUCKET, FilterState, offsets_in_row
 from storage.engine.history import WriterState
 from storage.engine.tasks import CompactionTask, is_ended, mark_ended
@@ -49,9 +49,9 @@ from storage.rows.blocks import Block, Damage
 from storage.rows.kv import U64, Space, WriteTxn
 from storage.topics.filters import matches
 
-DEBTS_MAX: Final = 256
+SUBSCRIBERS_MAX: Final = 256
 """After so many subscribers, an operation looks at no further one: some 10 ms."""
-REPORT_DEBTS_MAX: Final = 64
+REPORT_SUBSCRIBERS_MAX: Final = 64
 """Subscribers in one report. The broker writes a report again after each page of its receipts."""
 UNRESOLVED_MAX: Final = 64
 """Subscribers in one unresolved report, which is written again when one of them changes."""
@@ -61,10 +61,10 @@ EXPIRING_MAX: Final = 256
 _Messages = Sequence[tuple[Entry, str]]
 
 
-def end_stale(txn: WriteTxn, history: WriterState, op: EndStale) -> None:
+def end_stale(txn: WriteTxn, writer: WriterState, op: EndStale) -> None:
     """See storage.api.EndStale."""
     reasons = dict.fromkeys(op.expired, "expired") | dict.fromkeys(op.superseded, "superseded")
-    DeletionReports(txn, history).end_in_place(reasons)
+    DeletionReports(txn, writer).end_in_place(reasons)
 
 
 def unmark(txn: WriteTxn, block: Block, staying: Collection[int]) -> None:
@@ -81,16 +81,18 @@ class DeletionReports:
     has_more: the operation has left work that need not wait.
     """
 
-    def __init__(self, txn: WriteTxn, history: WriterState) -> None:
+    def __init__(self, txn: WriteTxn, writer: WriterState) -> None:
         self._txn = txn
-        self._history = history
-        self._debts: dict[tuple[int, Standing | None], Debt | None] = {}
+        self._writer = writer
+        self._pending_by_subscriber: dict[
+            tuple[int, ConsumerPosition | None], PendingMessages | None
+        ] = {}
         self.has_more = False
 
     @property
     def is_spent(self) -> bool:
         """Whether the operation has looked at as many subscribers as it may."""
-        return len(self._debts) >= DEBTS_MAX
+        return len(self._pending_by_subscriber) >= SUBSCRIBERS_MAX
 
     @property
     def are_wanted(self) -> bool:
@@ -114,13 +116,13 @@ class DeletionReports:
 
     def catch_up(self, now_ms: int) -> None:
         """Go on with unresolved reports, and end what has expired."""
-        for key, consumer_ids in sorted(self._history.unresolved.items()):
+        for key, consumer_ids in sorted(self._writer.unresolved.items()):
             if not (taken := self._take(sorted(consumer_ids))):
                 break
             self._resolve(key, taken)
-        for consumer_id in sorted(self._history.awaited.difference(self._history.journal.online)):
+        for consumer_id in sorted(self._writer.awaited.difference(self._writer.journal.online)):
             self.follow(consumer_id)  # a repair or a split has taken it offline
-        ends, tasks = self._history.ends, CompactionTask.END.scan(self._txn)
+        counters, tasks = self._writer.counters, CompactionTask.END.scan(self._txn)
         due = list(islice(takewhile(lambda task: task[0] <= now_ms, tasks), EXPIRING_MAX))
         self.has_more |= len(due) == EXPIRING_MAX
         for expires_ms, last in due:
@@ -128,7 +130,9 @@ class DeletionReports:
                 self.has_more = True
                 return
             CompactionTask.END.delete(self._txn, expires_ms, last)
-            block = block_range_at(self._txn, ends, last).block if last > ends.floor else None
+            block = (
+                block_range_at(self._txn, counters, last).block if last > counters.floor else None
+            )
             if block is not None:
                 expired = [at for at, ms in block.deadlines().items() if expires_ms <= ms <= now_ms]
                 self.end(block, dict.fromkeys(expired, "expired"), staying=set(expired))
@@ -155,14 +159,14 @@ class DeletionReports:
 
     def end_in_place(self, reasons: Mapping[int, str]) -> None:
         """End the stale entries at some offsets. The entries stay in the history."""
-        ends, asked = self._history.ends, self._history.asked_to_end
-        done, offsets = ends.floor, sorted(reasons)
+        counters, asked = self._writer.counters, self._writer.asked_to_end
+        done, offsets = counters.floor, sorted(reasons)
         for offset in sorted(reasons.keys() - asked):
             asked.add(offset)
-            if not done < offset <= ends.head:
+            if not done < offset <= counters.head:
                 continue
             # each device of a fleet asks for its own entry of the same blocks
-            _, done, _, block = block_range_at(self._txn, ends, offset, is_shared=True)
+            _, done, _, block = block_range_at(self._txn, counters, offset, is_shared=True)
             if block is not None:
                 inside = offsets[bisect_left(offsets, block.first) : bisect_right(offsets, done)]
                 theirs = {
@@ -175,7 +179,7 @@ class DeletionReports:
         messages = [one for one in self._messages(block, reasons) if not self._is_ended(one[0])]
         for entry, _ in messages:
             if block.position_of(entry.offset) in staying:
-                mark_ended(self._txn, self._history.ends, entry.offset)
+                mark_ended(self._txn, self._writer.counters, entry.offset)
         self._add(messages, Scope.QUEUED)
 
     def forced(self, block: Block, reasons: Mapping[int, str]) -> None:
@@ -194,7 +198,7 @@ class DeletionReports:
         return any(matches(one, block.topics[at]) for one in self._filters)
 
     def _is_ended(self, entry: Entry) -> bool:
-        return is_ended(self._txn, self._history.ends, entry.offset)
+        return is_ended(self._txn, self._writer.counters, entry.offset)
 
     def _messages(self, block: Block, reasons: Mapping[int, str]) -> _Messages:
         """Return those of some entries that get receipts, without their payloads."""
@@ -230,25 +234,25 @@ class DeletionReports:
     def _await(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
         """Leave some messages to these consumers (rule 3)."""
         for consumer_id in consumer_ids:
-            key = new_key(self._txn, self._history, AWAITED.prefix + U64.pack(consumer_id))
+            key = new_key(self._txn, self._writer, AWAITED.prefix + U64.pack(consumer_id))
             states.put(self._txn, AWAITED.put(Unresolved(messages, scope, [consumer_id]), key))
-        self._history.awaited.update(consumer_ids)
+        self._writer.awaited.update(consumer_ids)
 
     def _put_off(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
         """Leave these consumers unresolved (rule 4)."""
-        online, offsets = self._history.journal.online, {entry.offset for entry, _ in messages}
+        online, offsets = self._writer.journal.online, {entry.offset for entry, _ in messages}
         for begin in range(0, len(consumer_ids), UNRESOLVED_MAX):
             some = consumer_ids[begin : begin + UNRESOLVED_MAX]
-            standings = {
+            consumer_positions = {
                 one.id: (one.cursor, tuple(at for at in one.unacknowledged() if at in offsets))
                 for one in filter(None, map(online.get, some))
             }
-            key = new_key(self._txn, self._history, UNRESOLVED.prefix)
-            self._put(key, Unresolved(messages, scope, some, standings))
+            key = new_key(self._txn, self._writer, UNRESOLVED.prefix)
+            self._put(key, Unresolved(messages, scope, some, consumer_positions))
 
     def _take(self, consumer_ids: Sequence[int]) -> Sequence[int]:
         """Return the first of some consumers, as many as this operation may look at (rule 4)."""
-        count = max(DEBTS_MAX - len(self._debts), 0)
+        count = max(SUBSCRIBERS_MAX - len(self._pending_by_subscriber), 0)
         self.has_more |= len(consumer_ids) > count
         return consumer_ids[:count]
 
@@ -258,7 +262,7 @@ class DeletionReports:
         last_of: dict[FilterState, int] = {
             filter_state: entry.offset
             for entry in entries
-            for filter_state in self._history.filter_states.match(entry.topic)
+            for filter_state in self._writer.filter_states.match(entry.topic)
         }
         for filter_state, last in last_of.items():
             online.update(
@@ -285,14 +289,14 @@ class DeletionReports:
     def _in_flight_online(self) -> dict[int, list[int]]:
         """Offset -> the ids of the online consumers that have not acknowledged it."""
         found = defaultdict(list)
-        for progress in self._history.journal.online.values():
+        for progress in self._writer.journal.online.values():
             for offset in progress.unacknowledged():
                 found[offset].append(progress.id)
         return found
 
     def _left_to(self, consumer_id: int, scope: Scope) -> set[int]:
         """Return the offsets of the deliveries whose end an online consumer has yet to decide."""
-        progress = self._history.journal.online.get(consumer_id)
+        progress = self._writer.journal.online.get(consumer_id)
         if progress is None:
             return set()
         sent_through = 0 if Scope.IN_FLIGHT in scope else progress.position()
@@ -303,61 +307,69 @@ class DeletionReports:
         messages: _Messages,
         scope: Scope,
         consumer_ids: Sequence[int],
-        standings: Mapping[int, Standing] = MappingProxyType({}),
+        consumer_positions: Mapping[int, ConsumerPosition] = MappingProxyType({}),
     ) -> None:
         """Store the reports of some messages for these consumers: as they are now, if they have no
-        standing."""
+        position."""
         if not messages:
             return
-        debts = list(filter(None, (self._debt(one, standings.get(one)) for one in consumer_ids)))
-        match = self._history.filter_states.match
-        for begin in range(0, len(debts), REPORT_DEBTS_MAX):
-            some = debts[begin : begin + REPORT_DEBTS_MAX]
-            names = {sub.filter for debt in some for sub in debt.subscriptions}
-            in_flight = {offset for debt in some for offset in debt.in_flight}
+        subscribers = list(
+            filter(
+                None, (self._pending_of(one, consumer_positions.get(one)) for one in consumer_ids)
+            )
+        )
+        match = self._writer.filter_states.match
+        for begin in range(0, len(subscribers), REPORT_SUBSCRIBERS_MAX):
+            some = subscribers[begin : begin + REPORT_SUBSCRIBERS_MAX]
+            names = {sub.filter for pending in some for sub in pending.subscriptions}
+            in_flight = {offset for pending in some for offset in pending.in_flight}
             theirs = [
                 (entry, reason)
                 for entry, reason in messages
                 if entry.offset in in_flight or any(s.filter in names for s in match(entry.topic))
             ]
             if theirs:
-                store_report(self._txn, self._history, MessagesDeleted(theirs, some, scope))
+                store_report(self._txn, self._writer, MessagesDeleted(theirs, some, scope))
 
-    def _debt(self, consumer_id: int, standing: Standing | None) -> Debt | None:
-        if (key := (consumer_id, standing)) not in self._debts:
-            self._debts[key] = None
+    def _pending_of(
+        self, consumer_id: int, position: ConsumerPosition | None
+    ) -> PendingMessages | None:
+        if (key := (consumer_id, position)) not in self._pending_by_subscriber:
+            self._pending_by_subscriber[key] = None
             with suppress(RecordDamaged):  # its CONNECT is refused, and check reports it
-                journal = self._history.journal
-                self._debts[key] = debt_of(self._txn, journal, consumer_id, self._filters, standing)
-        return self._debts[key]
+                journal = self._writer.journal
+                self._pending_by_subscriber[key] = pending_messages_of(
+                    self._txn, journal, consumer_id, self._filters, position
+                )
+        return self._pending_by_subscriber[key]
 
     # ---------------------------------------------------------------------- unresolved reports
 
     def resolve(self, consumer_id: int) -> None:
         """Report all that is unresolved for a consumer, before it changes (rule 4)."""
-        for key in sorted(k for k, ids in self._history.unresolved.items() if consumer_id in ids):
+        for key in sorted(k for k, ids in self._writer.unresolved.items() if consumer_id in ids):
             self._resolve(key, [consumer_id])
 
     def follow(self, consumer_id: int, *, has_left: bool = False) -> None:
         """Report the awaited messages that are not left to their consumer any more (rule 3)."""
         left_to = cache(partial(self._left_to, consumer_id))
-        self._history.awaited.discard(consumer_id)
+        self._writer.awaited.discard(consumer_id)
         for key, report in states.of_kind(self._txn, AWAITED, U64.pack(consumer_id)):
             awaited, others = _split(report.messages, () if has_left else left_to(report.scope))
             self._report(others, report.scope, [consumer_id])
             if not awaited:
                 states.drop(self._txn, key)
                 continue
-            self._history.awaited.add(consumer_id)
+            self._writer.awaited.add(consumer_id)
             if others:
                 states.put(self._txn, AWAITED.put(replace(report, messages=awaited), key))
 
     def _resolve(self, key: bytes, consumer_ids: Sequence[int]) -> None:
         resolved, report = set(consumer_ids), UNRESOLVED.decode(states.read(self._txn, key))
-        del self._history.unresolved[key]
+        del self._writer.unresolved[key]
         if report is None:
             return  # it is damaged, and check reports it
-        self._report(report.messages, report.scope, consumer_ids, report.standings)
+        self._report(report.messages, report.scope, consumer_ids, report.consumer_positions)
         if left := [one for one in report.consumer_ids if one not in resolved]:
             self._put(key, replace(report, consumer_ids=left))
         else:
@@ -365,7 +377,7 @@ class DeletionReports:
 
     def _put(self, key: bytes, report: Unresolved) -> None:
         states.put(self._txn, UNRESOLVED.put(report, key))
-        self._history.unresolved[key] = frozenset(report.consumer_ids)
+        self._writer.unresolved[key] = frozenset(report.consumer_ids)
 
 
 def _split(messages: _Messages, offsets: Container[int]) -> tuple[_Messages, _Messages]:

@@ -80,43 +80,43 @@ def translated(ops: Iterable[Op]) -> Iterator[Op]:
             yield DropState(op.incarnation)
 
 
-def before(txn: WriteTxn, history: WriterState, op: Op, owner_format: int) -> None:
+def before(txn: WriteTxn, writer: WriterState, op: Op, owner_format: int) -> None:
     """Prepare the records for an operation of the owner. Raises Fenced, RecordDamaged."""
-    ends = history.ends
-    if ends.next_consumer < FIRST_ID:
+    counters = writer.counters
+    if counters.next_consumer < FIRST_ID:
         if txn.get(Space.CLIENT, key_of(REPORTING)) is not None:
-            ends.next_consumer = FIRST_ID
+            counters.next_consumer = FIRST_ID
     elif isinstance(op, _FENCED) and txn.get(Space.CONSUMER, U64.pack(op.consumer_id)) is None:
-        _renumber(txn, history, op.incarnation, op.consumer_id)
+        _renumber(txn, writer, op.incarnation, op.consumer_id)
     if owner_format <= LAST_TRANSLATED_FORMAT and isinstance(op, Advance) and op.next_packet_id:
         record = load(txn, op.consumer_id)
         if record is not None and record.notice.is_reset:
-            consumers.notify(txn, history, Notify(op.consumer_id, op.incarnation, NO_NOTICE))
+            consumers.notify(txn, writer, Notify(op.consumer_id, op.incarnation, NO_NOTICE))
 
 
-def _renumber(txn: WriteTxn, history: WriterState, incarnation: bytes, consumer_id: int) -> None:
+def _renumber(txn: WriteTxn, writer: WriterState, incarnation: bytes, consumer_id: int) -> None:
     # the oldest first: all groups have one incarnation
-    new = (one for one in history.journal.online.values() if one.id >= FIRST_ID)
+    new = (one for one in writer.journal.online.values() if one.id >= FIRST_ID)
     progress = next((one for one in new if one.incarnation == incarnation), None)
     if progress is None or (record := load(txn, progress.id)) is None:
         return
-    history.journal.end(progress)
-    history.acquired.pop(record.id, None)
+    writer.journal.end(progress)
+    writer.acquired.pop(record.id, None)
     replace_rows(txn, indexes(record, is_online=True), {})
     txn.delete(Space.CONSUMER, U64.pack(record.id))
     record.id = progress.id = consumer_id
     replace_rows(txn, {}, indexes(record, is_online=True))
     txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
-    history.journal.begin(progress)
+    writer.journal.begin(progress)
 
 
-def after(txn: WriteTxn, history: WriterState) -> None:
+def after(txn: WriteTxn, writer: WriterState) -> None:
     """Undo the reports of a batch, and store ``UNREPORTED`` if any could have had receipts."""
     had_receipts = False
-    while history.reports:
-        made = history.reports.pop()
+    while writer.reports:
+        made = writer.reports.pop()
         if isinstance(made, Snapshot):
-            consumers.discard(txn, history, Discard(made.consumer.id, DROPPED_INCARNATION))
+            consumers.discard(txn, writer, Discard(made.consumer.id, DROPPED_INCARNATION))
             had_receipts = True
         else:
             states.drop(txn, made.key)
@@ -124,18 +124,18 @@ def after(txn: WriteTxn, history: WriterState) -> None:
     for key, _ in (*states.of_kind(txn, UNRESOLVED), *states.of_kind(txn, AWAITED)):
         states.drop(txn, key)
         had_receipts = True
-    history.unresolved.clear()
+    writer.unresolved.clear()
     if had_receipts:
         states.put(txn, UNREPORTED.put(value=True))
 
 
-def pass_sent_qos0(txn: WriteTxn, history: WriterState, sent: Mapping[bytes, int]) -> None:
+def pass_sent_qos0(txn: WriteTxn, writer: WriterState, sent: Mapping[bytes, int]) -> None:
     """Store how far the owner may have sent QoS 0 to the sessions that are still online.
 
     sent: the offsets by incarnation. A session that has left has its offset from ``Detach``.
     """
-    online = history.journal.online.values()
+    online = writer.journal.online.values()
     for record in records(txn, [U64.pack(one.id) for one in online if one.incarnation in sent]):
         record.qos0_after = sent[record.incarnation]
-        history.acquired.pop(record.id, None)
+        writer.acquired.pop(record.id, None)
         txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())

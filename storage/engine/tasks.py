@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Final
 
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 
 BUCKET: Final = 512
 """Offsets that share one REVISIT task."""
@@ -63,15 +63,15 @@ class CompactionTask(IntEnum):
         return next((number for number, _ in self.scan(txn, start)), None)
 
 
-def mark_ended(txn: WriteTxn, ends: Ends, offset: int) -> None:
+def mark_ended(txn: WriteTxn, counters: StoreCounters, offset: int) -> None:
     """Give an entry the mark ENDED."""
     CompactionTask.ENDED.add(txn, offset)
-    ends.ended = max(ends.ended, offset)
+    counters.ended = max(counters.ended, offset)
 
 
-def is_ended(txn: ReadTxn, ends: Ends, offset: int) -> bool:
+def is_ended(txn: ReadTxn, counters: StoreCounters, offset: int) -> bool:
     """Return whether an entry has the mark ENDED."""
-    if offset > ends.ended:
+    if offset > counters.ended:
         return False
     return txn.get(Space.CHORE, CompactionTask.ENDED.key(offset)) is not None
 

@@ -26,7 +26,7 @@ READERS_MAX: Final = 16
 _QUEUE_QOS0: Final = {ConsumerKind.SESSION, ConsumerKind.BRIDGE}
 
 
-class Unneeded:
+class UnneededEntries:
     """The unneeded entries during one operation, in which no consumer moves.
 
     taken: returns the offset up to which a consumer id is being sent QoS 0. It may give those

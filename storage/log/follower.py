@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from storage.api import Batch, LogState, TakeOver
-from storage.api.errors import CopyUnfit, SealKeyMissing, StoreUnavailable, StoreUnusable
+from storage.api.errors import ReplicaMismatch, SealKeyMissing, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
 from storage.log import snapshot
 from storage.log.api import Log
@@ -18,14 +18,14 @@ from storage.log.records import FORMAT, Head, digest, read_head, unpack
 from storage.rows import meta
 from storage.rows.meta import Applied
 
-UNFIT_LOOKS: Final = 50
+MISMATCH_CHECKS: Final = 50
 """How often a log may seem to end before a replica does, while its engine chooses another
 leader."""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-class Outdated(Exception):
+class ReplicaOutdated(Exception):
     """The log cannot bring this replica up to date. Its text says why."""
 
 
@@ -78,13 +78,14 @@ class LogFollower:
         self._batches.clear()
 
     async def compare(self) -> None:
-        """Raise CopyUnfit if the log has another record in the place of the last one applied."""
+        """Raise ReplicaMismatch if the log has another record in the place of the last one
+        applied."""
         at = self.at
         if not at.sequence:
             return
         found = await self._log.entry(at.sequence)
         if found is not None and digest(found) != at.digest:
-            raise self.unfit(f"the log has another record {at.sequence}")
+            raise self.mismatch(f"the log has another record {at.sequence}")
         self.upgrades = True  # unless the record is there to say otherwise
         with suppress(ValueError):
             self.upgrades = read_head(found or b"").store_format < meta.FORMAT
@@ -119,7 +120,7 @@ class LogFollower:
             await self._apply()
 
     async def read_to_the_end(self) -> None:
-        """Apply every record there is now. Raises CopyUnfit where that cannot be."""
+        """Apply every record there is now. Raises ReplicaMismatch where that cannot be."""
         looks = 0
         while True:
             first, last = await self._log.ends()
@@ -129,11 +130,11 @@ class LogFollower:
             if before <= last <= at:
                 return
             if at + 1 < first:
-                raise Outdated(f"its last record is {at}, and the log begins with {first}")
+                raise ReplicaOutdated(f"its last record is {at}, and the log begins with {first}")
             if at > last:
                 looks += 1
-                if looks == UNFIT_LOOKS:
-                    raise self.unfit(f"it has record {at}, and the log ends with {last}")
+                if looks == MISMATCH_CHECKS:
+                    raise self.mismatch(f"it has record {at}, and the log ends with {last}")
                 await asyncio.sleep(self._heartbeat_s)
             elif (record := await self._log.entry(at + 1)) is not None:
                 await self._take(record)
@@ -149,7 +150,9 @@ class LogFollower:
             try:
                 head = read_head(record)
             except ValueError as error:
-                raise self.unfit(f"record {number} of the log cannot be read: {error}") from error
+                raise self.mismatch(
+                    f"record {number} of the log cannot be read: {error}"
+                ) from error
         at = Applied(number, digest(record))
         if at.digest == self.at.digest:  # it is there twice: both of two tries arrived
             self.at = at
@@ -160,7 +163,7 @@ class LogFollower:
             found = f"record {number} is of store format {head.store_format}"
             raise self.too_old(f"{found}, and it knows {meta.FORMAT}")
         if head.before != self.at.digest:
-            raise self.unfit(f"record {at.sequence} of the log follows another one than it has")
+            raise self.mismatch(f"record {at.sequence} of the log follows another one than it has")
         if self._fragments and read_head(self._fragments[0]).mark != head.mark:
             self._fragments.clear()  # their writer did not finish
         self._fragments.append(record)
@@ -190,7 +193,7 @@ class LogFollower:
                 await self._apply()  # all before it, to compare what is there then
                 self._must_fit(op, at, await self.disk.log())
                 if head.upgrades and op.node != self.node.encode():
-                    raise Outdated("the cluster was upgraded to another store format")
+                    raise ReplicaOutdated("the cluster was upgraded to another store format")
                 self.store = store_of(op)
                 self._saw(head, at.sequence)
                 log.info("node %s has taken over (record %d)", op.node.decode(), at.sequence)
@@ -213,21 +216,21 @@ class LogFollower:
             except Exception as error:
                 # its owner could: the replicas differ, or one of us has a bug
                 reason = f"records up to {ends[-1].sequence} cannot be applied"
-                raise self.unfit(reason) from error
+                raise self.mismatch(reason) from error
             else:
                 return
 
     def _must_fit(self, op: TakeOver, at: Applied, state: LogState) -> None:
-        """Raise CopyUnfit if whoever takes over has another store than this one."""
+        """Raise ReplicaMismatch if whoever takes over has another store than this one."""
         fits = (op.db_id, op.boot, op.head) == (state.db_id, state.boot + 1, state.head)
         if at.sequence == 1 and not state.boot:
             if op.boot > 1:
-                raise Outdated("the log began with a store that was in use already")
+                raise ReplicaOutdated("the log began with a store that was in use already")
         elif not fits or (at.sequence == 1 and op.node != self.node.encode()):
-            raise self.unfit("the cluster began with another store")
+            raise self.mismatch("the cluster began with another store")
 
-    def unfit(self, reason: str) -> CopyUnfit:
-        return CopyUnfit(
+    def mismatch(self, reason: str) -> ReplicaMismatch:
+        return ReplicaMismatch(
             str(self.disk.directory),
             f"it does not fit the log: {reason}. Nothing was changed. Keep this directory: it may"
             ' hold sessions that the cluster lacks. See "A store that does not fit" in'

@@ -13,7 +13,7 @@ VERSION: Final = 2
 
 SILENT_HEARTBEATS: Final = 6
 """An owner that was not heard for so long, and wrote nothing, is taken to be gone. If it is not, it
-is ousted. A broker writes something every second."""
+has lost its leadership. A broker writes something every second."""
 GONE_HEARTBEATS: Final = 300
 """How long a node that is silent is remembered."""
 RESTART_HEARTBEATS: Final = 50

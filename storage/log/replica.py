@@ -8,7 +8,8 @@ A commit of the owner::
     give out the outcomes                                now a PUBACK may leave
 
 Rule 1. The log decides who writes. Whoever does not know its last record cannot append, and whoever
-        finds a record of somebody else in its place is *ousted*: it never writes again in this run.
+        finds a record of somebody else in its place has *lost its leadership*: it never writes
+        again in this run.
 Rule 2. An answer that does not come says nothing. The node looks at the log until it knows whether
         its record is there.
 Rule 3. A node takes over with one record, behind all others. It has applied them by then, so it
@@ -17,7 +18,7 @@ Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of 
         that may have something that the cluster lacks is refused, and left as it is.
 Rule 5. An owner that was not heard for a while may have a successor, with sessions that it lacks.
         Until its next commit it says of no client id that it is free.
-Rule 6. What the log has is in force, also if the owner's commit fails. That owner is ousted before
+Rule 6. What the log has is in force, also if the owner's commit fails. That owner steps down before
         it gives out the error, so no client is told that its change was not saved.
 
 Time is counted in heartbeats, and a node hears its own. A node that does not hear them is cut off
@@ -42,14 +43,14 @@ import msgspec
 
 from storage.api import CREATED, Batch, Opened, Outcome, SaveTimeline, TakeOver
 from storage.api.errors import (
-    Ousted,
+    LeadershipLost,
     StoreError,
     StoreUnavailable,
 )
 from storage.api.generations import later_generation
 from storage.disk.store import DurableStore
 from storage.log.api import Log
-from storage.log.follower import UNFIT_LOOKS, LogFollower, Outdated, store_of
+from storage.log.follower import MISMATCH_CHECKS, LogFollower, ReplicaOutdated, store_of
 from storage.log.heartbeats import (
     SILENT_HEARTBEATS,
     VERSION,
@@ -93,7 +94,8 @@ log = logging.getLogger("amqtt_durable.cluster")
 class ReplicatedStore:
     """A Store (see storage.api) whose ``open`` returns when this node is the owner.
 
-    ousted: called once, when this node may not write any more, or cannot know whether it may.
+    leadership_lost: called once, when this node may not write any more, or cannot know whether it
+        may.
     moved: called when an operator wants another node to be the owner: ``close`` this one.
     took_over: called right before ``open`` returns.
     fetch: closes the replica, and replaces it with a snapshot of the owner's. Raises
@@ -114,7 +116,7 @@ class ReplicatedStore:
         clock: Clock,
         node: str,
         *,
-        ousted: Callable[[StoreError], None],
+        leadership_lost: Callable[[StoreError], None],
         moved: Callable[[], None] = lambda: None,
         took_over: Callable[[Opened], None] = lambda _: None,
         fetch: Callable[[Heartbeat], Awaitable[None]] | None = None,
@@ -137,7 +139,7 @@ class ReplicatedStore:
         """Number of the last record that made another node the owner."""
         self._log = shared
         self._clock = clock
-        self._ousted: Callable[[StoreError], None] | None = ousted
+        self._leadership_lost: Callable[[StoreError], None] | None = leadership_lost
         self._moved = moved
         self._took_over = took_over
         self._fetch = fetch
@@ -168,7 +170,9 @@ class ReplicatedStore:
         """Mark of the last owner that said that it leaves."""
         self._is_alone = True
         """No other node was heard since the last look."""
-        self._tasks = Tasks(lambda: self._oust(Ousted("a part of the node has failed")))
+        self._tasks = Tasks(
+            lambda: self._lose_leadership(LeadershipLost("a part of the node has failed"))
+        )
         self._loop = asyncio.get_running_loop()
 
     def __getattr__(self, name: str) -> Any:
@@ -209,7 +213,7 @@ class ReplicatedStore:
 
         now_ms: is not used, since nobody knows how long ago it was.
         clocks: for the same reason, only its ``downtime_ms_max`` is used.
-        Raises CopyUnfit, and what opening the replica raises.
+        Raises ReplicaMismatch, and what opening the replica raises.
         """
         del now_ms
         self._downtime_ms_max = clocks.downtime_ms_max if clocks else None
@@ -259,9 +263,9 @@ class ReplicatedStore:
                     self._report(reason)
                 else:
                     return await self._take_over()
-            except Ousted:
+            except LeadershipLost:
                 self._trouble = ""  # another one was faster
-            except Outdated as why:
+            except ReplicaOutdated as why:
                 await self._replace(str(why))
                 is_compared = False
             except StoreUnavailable as error:
@@ -276,7 +280,7 @@ class ReplicatedStore:
         """
         last = None
         while True:
-            with suppress(StoreUnavailable, Ousted):
+            with suppress(StoreUnavailable, LeadershipLost):
                 if last is None:
                     last = await self._confirmed_end()
                 if (await self.disk.last_applied()).sequence >= last:
@@ -315,9 +319,9 @@ class ReplicatedStore:
             )
 
     async def _replace(self, why: str) -> None:
-        """Fetch a snapshot, however long it takes (rule 4). Raises CopyUnfit."""
+        """Fetch a snapshot, however long it takes (rule 4). Raises ReplicaMismatch."""
         if self._fetch is None:
-            raise self.follower.unfit(why)
+            raise self.follower.mismatch(why)
         self._report(f"the replica waits for a snapshot from an owner: {why}")
         pause_s = 1.0
         while True:
@@ -331,7 +335,7 @@ class ReplicatedStore:
                     f"the store format is {meta.FORMAT}, not {owner.store_format}"
                 )
             if self.follower.store not in ("", owner.store):
-                raise self.follower.unfit("the cluster began with another store")
+                raise self.follower.mismatch("the cluster began with another store")
             try:
                 await self._fetch(owner)
                 break
@@ -344,10 +348,10 @@ class ReplicatedStore:
     # ------------------------------------------------------------------------- taking over
 
     async def _take_over(self) -> Opened:
-        """Raises Ousted if another node was faster."""
+        """Raises LeadershipLost if another node was faster."""
         await self.follower.read_to_the_end()
         if self._silence < SILENT_HEARTBEATS:
-            raise Ousted("another node was faster")
+            raise LeadershipLost("another node was faster")
         # the log may have lost a record, and got another one in its place
         await self.follower.compare()
         state = await self.disk.log()
@@ -405,7 +409,7 @@ class ReplicatedStore:
 
         def ended(result: list[Outcome] | BaseException) -> None:
             if is_logged and isinstance(result, BaseException):  # rule 6
-                self._oust(Ousted(f"{NOT_TAKEN} ({result})"))
+                self._lose_leadership(LeadershipLost(f"{NOT_TAKEN} ({result})"))
             done(result)
 
         self.disk.submit(batch, ended, log_it)
@@ -444,7 +448,8 @@ class ReplicatedStore:
         self._committed = at.sequence
 
     def _append(self, at: Applied, record: bytes) -> Applied:
-        """Append a record behind another one, whatever answers are lost (rule 2). Raises Ousted."""
+        """Append a record behind another one, whatever answers are lost (rule 2). Raises
+        LeadershipLost."""
         begun_s, is_told = self._clock.monotonic(), False
         self._is_appending = True
         self.disk.go_on()  # this thread is about to wait
@@ -466,8 +471,8 @@ class ReplicatedStore:
                 at = Applied(at.sequence + 1, at.digest)
             else:
                 is_ours = self._is_ours(found)
-                error = Ousted(NOT_TAKEN if is_ours else "another node writes to the log")
-                self._loop.call_soon_threadsafe(self._oust, error)
+                error = LeadershipLost(NOT_TAKEN if is_ours else "another node writes to the log")
+                self._loop.call_soon_threadsafe(self._lose_leadership, error)
                 raise error
         self._is_appending = False
         if is_told:
@@ -484,11 +489,11 @@ class ReplicatedStore:
         except ValueError:
             return False  # it is damaged
 
-    def _oust(self, error: Ousted) -> None:
+    def _lose_leadership(self, error: LeadershipLost) -> None:
         was_owner, self.owns = self.owns, 0
-        if was_owner and self._ousted is not None:
-            ousted, self._ousted = self._ousted, None
-            ousted(error)
+        if was_owner and self._leadership_lost is not None:
+            leadership_lost, self._leadership_lost = self._leadership_lost, None
+            leadership_lost(error)
 
     # -------------------------------------------------------------------------- heartbeats
 
@@ -549,7 +554,7 @@ class ReplicatedStore:
         self._is_alone = False
         if 0 < self.owns < heartbeat.owns and heartbeat.store == self.follower.store:
             # the log would say so too, but only after a write on a dead connection has timed out
-            self._oust(Ousted(f"node {heartbeat.node} has taken over"))
+            self._lose_leadership(LeadershipLost(f"node {heartbeat.node} has taken over"))
         if (
             heartbeat.owns and heartbeat.owns >= self._owned
         ):  # a former owner may not know that it is none
@@ -594,12 +599,16 @@ class ReplicatedStore:
             unanswered = unanswered + 1 if is_stuck and self._is_alone else 0
             has_others = any(not node.heartbeat.leaves for node in self.others.near())
             if unanswered >= CUT_OFF_LOOKS and has_others:
-                self._oust(Ousted("this node is cut off from the log, and from all others"))
+                self._lose_leadership(
+                    LeadershipLost("this node is cut off from the log, and from all others")
+                )
             lost = lost + 1 if last < logged else 0
-            if lost * SILENT_HEARTBEATS >= UNFIT_LOOKS:
-                self._oust(Ousted(f"the log ends with record {last}, and {logged} was in it"))
+            if lost * SILENT_HEARTBEATS >= MISMATCH_CHECKS:
+                self._lose_leadership(
+                    LeadershipLost(f"the log ends with record {last}, and {logged} was in it")
+                )
             if found is not None and not self._is_ours(found):
-                self._oust(Ousted("another node has taken over"))
+                self._lose_leadership(LeadershipLost("another node has taken over"))
 
 
 def _settle(future: asyncio.Future[T], result: T) -> None:

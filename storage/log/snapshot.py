@@ -81,14 +81,14 @@ def install(folder: Path, sha256: str, data: Path, kind: Kind) -> None:
             raise StoreUnavailable("the snapshot arrived damaged")
     with replacing(data, kind) as incoming:
         with closing(open_database(file, source)) as received:
-            identity, ends = identity_of(received, folder)
+            identity, counters = identity_of(received, folder)
             if source != kind:
                 with closing(open_database(incoming, kind, create=True)) as converted:
                     received.read(lambda txn: copy_rows(txn, converted))
         if source == kind:
             file.replace(incoming)
         shutil.rmtree(data / REPLACED, ignore_errors=True)
-        put_in_place(incoming, kind, identity, ends.head, keep_in=data / REPLACED)
+        put_in_place(incoming, kind, identity, counters.head, keep_in=data / REPLACED)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
-from storage.disk.identity import as_record, mint, read_json
+from storage.disk.identity import as_record, read_json, with_new_generation
 from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
 from storage.disk.support import require_lmdb
@@ -162,10 +162,12 @@ def back_up(
             summary, is_checked = summarize_old(copy, kind), False
         else:
             with closing(database):
-                identity, ends = identity_of(database, data)
+                identity, counters = identity_of(database, data)
                 applied = try_read(database, read_applied) or Applied()  # the check reports damage
                 store_format = database.read(read_format)
-                summary = Summary(store_format, identity, ends.head, ends.floor, applied.sequence)
+                summary = Summary(
+                    store_format, identity, counters.head, counters.floor, applied.sequence
+                )
                 if is_checked:
                     step("checking the copy")
                     violations = opened_with(keyring, database, data).read(check)
@@ -298,8 +300,8 @@ def restore(
 def _renew(file: Path, kind: Kind) -> tuple[Identity, int]:
     """Give a restored database a new generation. Returns its identity and head."""
     with closing(open_database(file, kind)) as database:
-        identity, ends = identity_of(database, file.parent)
-        minted = mint(identity)
+        identity, counters = identity_of(database, file.parent)
+        minted = with_new_generation(identity)
         database.write(minted.renew)
         database.sync()
-    return minted, ends.head
+    return minted, counters.head

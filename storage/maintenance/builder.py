@@ -25,7 +25,7 @@ from storage.outbox.rows import COUNTS_PREFIX, MessageRow
 from storage.outbox.tables import Tables
 from storage.rows.blocks import Block, encode_message, encode_sparse
 from storage.rows.kv import U64, U64_U64, Database, Space, WriteTxn
-from storage.rows.meta import Ends, Identity, write_headroom
+from storage.rows.meta import Identity, StoreCounters, write_headroom
 from storage.rows.names import topic_key
 from storage.rows.records import ConsumerRow, encode_will
 
@@ -37,21 +37,21 @@ ROW_BYTES: Final = 512
 class Builder:
     """Add consumers first, then blocks and losses, then call ``finish``. The rest has no order.
 
-    ends: gives head, floor, coarse, seen_ms, bytes_max and the next ids. The rest is derived.
+    counters: gives head, floor, coarse, seen_ms, bytes_max and the next ids. The rest is derived.
     """
 
-    def __init__(self, database: Database, identity: Identity, ends: Ends) -> None:
+    def __init__(self, database: Database, identity: Identity, counters: StoreCounters) -> None:
         self._database = database
-        self._history = WriterState(identity, replace(ends.primary(), watermark=ends.head))
+        self._history = WriterState(identity, replace(counters.primary(), watermark=counters.head))
         self._pending: list[Callable[[WriteTxn], object]] = [identity.write]
         self._bytes = 0
-        self._marks: marks.Marks = {}
+        self._watermarks: marks.TopicWatermarks = {}
         self._covered = 0
 
     @property
-    def ends(self) -> Ends:
+    def counters(self) -> StoreCounters:
         """The numbers of the new database. The caller may raise the next ids."""
-        return self._history.ends
+        return self._history.counters
 
     def defer(self, work: Callable[[WriteTxn], object], size: int = 0) -> None:
         """Run ``work`` in the next transaction, maybe twice.
@@ -67,11 +67,11 @@ class Builder:
         def write(txn: WriteTxn) -> None:
             for work in self._pending:
                 work(txn)
-            marks.add(txn, self.ends, self._marks.copy())
-            self.ends.write(txn)
+            marks.add(txn, self.counters, self._watermarks.copy())
+            self.counters.write(txn)
 
         self._history.change(self._database, write)
-        self._pending, self._marks, self._bytes = [], {}, 0
+        self._pending, self._watermarks, self._bytes = [], {}, 0
 
     def row(self, space: Space, key: bytes, raw: bytes) -> None:
         """Add a row that nothing leads to."""
@@ -89,7 +89,7 @@ class Builder:
         record = ConsumerRow(**asdict(consumer))
         progress = ConsumerProgress.of(record)
         progress.change(claims, (), list(inbound), (), list(inbound.values()))
-        self.ends.next_consumer = max(self.ends.next_consumer, record.id + 1)
+        self.counters.next_consumer = max(self.counters.next_consumer, record.id + 1)
         for number, message in copies.items():
             self.row(Space.HELD, U64_U64.pack(record.id, number), encode_message(message))
         rows = len(subs) + sum(len(claim.deliveries) for claim in claims)
@@ -103,20 +103,20 @@ class Builder:
         if block.count:
             self._cover(first - 1, block.stored_ms)
             self._covered = block.last
-            self.ends.messages += block.count
+            self.counters.messages += block.count
             self.defer(partial(self._history.put_block, first=first, raw=raw), len(raw))
 
     def append_block(self, raw: bytes) -> None:
         """Add a block of new entries, which begins behind the head. Raises Damage."""
-        first = self.ends.head + 1
+        first = self.counters.head + 1
         self.encoded_block(first, raw)
-        self.ends.head = self.ends.watermark = self._covered
+        self.counters.head = self.counters.watermark = self._covered
 
     def _cover(self, last: int, stored_ms: int) -> None:
         """Say that the entries between the last block and ``last`` were deleted."""
         first = self._covered + 1
         if not self._covered:
-            self.ends.floor = max(self.ends.floor, last)
+            self.counters.floor = max(self.counters.floor, last)
         elif first <= last:
             raw = encode_sparse(first, last, (), stored_ms)
             self.defer(partial(self._history.put_block, first=first, raw=raw))
@@ -124,14 +124,14 @@ class Builder:
     def lose(self, topic: bytes, offset: int) -> None:
         """Add the mark of a deleted entry. b"" stands for any topic."""
         if topic:
-            marks.merge_into(self._marks, {topic: offset})
+            marks.merge_into(self._watermarks, {topic: offset})
             self.defer(lambda _: None, len(topic))
         else:
-            self.ends.coarse = max(self.ends.coarse, offset)
+            self.counters.coarse = max(self.counters.coarse, offset)
 
     def ended(self, offset: int) -> None:
         """Add the mark of a stale entry that has had its receipts."""
-        self.defer(lambda txn: mark_ended(txn, self.ends, offset))
+        self.defer(lambda txn: mark_ended(txn, self.counters, offset))
 
     def retained(self, message: Entry) -> None:
         """Add a retained message. Its offset is its number."""
@@ -154,7 +154,7 @@ class Builder:
         """
 
         def put(txn: WriteTxn) -> None:
-            tables = Tables(txn, self.ends)
+            tables = Tables(txn, self.counters)
             if txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + U64.pack(row.queue)) is None:
                 tables.make(row.queue, queue)
             tables.put(row, None)
@@ -177,9 +177,9 @@ class Builder:
         known: filter -> its loss, instead of the marks.
         deleted: filter -> ``FilterState.deleted``, instead of its loss.
         """
-        self._cover(self.ends.head, self.ends.seen_ms)
+        self._cover(self.counters.head, self.counters.seen_ms)
         self._flush()
-        self.ends.forced = self.ends.head  # nobody knows why an entry is missing
+        self.counters.forced = self.counters.head  # nobody knows why an entry is missing
         for topic_filter, marked in self._losses().items():
             lost = (known or {}).get(topic_filter, FilterLoss(marked))
             through_offset = (deleted or {}).get(topic_filter, lost.last.pruned_through)
@@ -189,7 +189,7 @@ class Builder:
 
         def index(txn: WriteTxn) -> bool:
             more = prune(txn, self._history, op).more
-            self.ends.write(txn)
+            self.counters.write(txn)
             return more
 
         while self._history.change(self._database, index):
@@ -200,8 +200,8 @@ class Builder:
         still grow until its client returns."""
         queues = self._database.read(backlog)
         headroom = Headroom(
-            max_held_messages=2 * self.ends.messages,
-            max_held_bytes=2 * self.ends.bytes,
+            max_held_messages=2 * self.counters.messages,
+            max_held_bytes=2 * self.counters.bytes,
             max_dead_letters=2 * sum(queue.dead for queue in queues),
             max_dead_bytes=2 * sum(queue.dead_bytes for queue in queues),
         )
@@ -209,7 +209,9 @@ class Builder:
 
     def _losses(self) -> dict[bytes, Loss]:
         match = self._history.filter_states.match
-        found = {filter_state.filter: Loss(b"", self.ends.coarse) for filter_state in match(b"")}
+        found = {
+            filter_state.filter: Loss(b"", self.counters.coarse) for filter_state in match(b"")
+        }
 
         def collect(losses: Iterable[Loss]) -> None:
             for loss in losses:
@@ -222,6 +224,6 @@ class Builder:
 
     def _lose(self, topic_filter: bytes, lost: FilterLoss, deleted: int, txn: WriteTxn) -> None:
         if filter_state := self._history.filter_states.get(topic_filter):
-            filter_state.lose(txn, self.ends, lost.of_others)
-            filter_state.lose(txn, self.ends, lost.last, lost.origin)
+            filter_state.lose(txn, self.counters, lost.of_others)
+            filter_state.lose(txn, self.counters, lost.last, lost.origin)
             filter_state.note_deletion(txn, deleted)

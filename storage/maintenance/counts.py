@@ -19,7 +19,7 @@ from storage.maintenance.inspect import Inspection, try_read
 from storage.outbox.reads import backlog
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import ReadTxn, Space
-from storage.rows.meta import Ends, read_ends, read_identity
+from storage.rows.meta import StoreCounters, read_counters, read_identity
 from storage.rows.records import ConsumerRow
 from storage.topics.filters import is_shared
 
@@ -56,15 +56,15 @@ def store_counts(
 
 
 def _walk(txn: ReadTxn) -> dict[str, int | str]:
-    ends, queues = read_ends(txn), backlog(txn)
+    counters, queues = read_counters(txn), backlog(txn)
     return {
         **asdict(read_identity(txn)),
-        "head": ends.head,
-        "floor": ends.floor,
-        "coarse": ends.coarse,
-        "entries": ends.messages,
+        "head": counters.head,
+        "floor": counters.floor,
+        "coarse": counters.coarse,
+        "entries": counters.messages,
         **_history(txn),
-        **_consumers(txn, ends),
+        **_consumers(txn, counters),
         "outbox_waiting": sum(queue.waiting for queue in queues),
         "outbox_claimed": sum(queue.claimed for queue in queues),
         "outbox_dead": sum(queue.dead for queue in queues),
@@ -82,10 +82,10 @@ def _history(txn: ReadTxn) -> dict[str, int]:
     return {"topics": len(topics), "marks": marked, "oldest_ms": oldest_ms}
 
 
-def _consumers(txn: ReadTxn, ends: Ends) -> dict[str, int]:
+def _consumers(txn: ReadTxn, counters: StoreCounters) -> dict[str, int]:
     names = "sessions", "groups", "sessions_attached", "sessions_expiring", "deliveries", "inbound"
     counts = dict.fromkeys(names, 0)
-    journal, needed_from = Journal().follow(txn, ends), ends.head
+    journal, needed_from = Journal().follow(txn, counters), counters.head
     for key, raw in txn.scan(Space.CONSUMER):
         with suppress(RecordDamaged):
             record = ConsumerRow.unpack(int.from_bytes(key), raw)

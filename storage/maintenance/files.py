@@ -35,7 +35,7 @@ from storage.disk.support import require_lmdb
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
-from storage.rows.meta import Ends, Identity, MetaDamaged, read_ends, read_identity
+from storage.rows.meta import Identity, MetaDamaged, StoreCounters, read_counters, read_identity
 from storage.system.files import make_directory, sqlite_uri, sync_directory, sync_file
 from storage.system.platform import native
 
@@ -194,10 +194,10 @@ def _open_sqlite(file: Path, *, create: bool, is_whole: bool) -> Database:
     return database
 
 
-def identity_of(database: Database, directory: Path) -> tuple[Identity, Ends]:
+def identity_of(database: Database, directory: Path) -> tuple[Identity, StoreCounters]:
     """Read identity and ends of a database. Raises StoreCorrupt."""
     try:
-        return database.read(lambda txn: (read_identity(txn), read_ends(txn)))
+        return database.read(lambda txn: (read_identity(txn), read_counters(txn)))
     except MetaDamaged as error:
         raise StoreCorrupt(str(directory), f"the database cannot be used: {error}") from error
 

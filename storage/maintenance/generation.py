@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from storage.api.errors import StoreUnusable
-from storage.disk.identity import Witness, mint
+from storage.disk.identity import IdentityFile, with_new_generation
 from storage.maintenance.files import (
     database_file,
     identity_of,
@@ -30,7 +30,7 @@ def start_new_generation(data: Path) -> str:
     kind = kind_in(data)
     file = database_file(data, kind)
     with locked(data):
-        witness = Witness(file, sidecar_file(data, kind), is_synced=True)
+        identity_file = IdentityFile(file, sidecar_file(data, kind), is_synced=True)
         with closing(open_database(file, kind)) as database:
             if try_read(database, read_applied) != Applied():
                 reason = (
@@ -38,10 +38,10 @@ def start_new_generation(data: Path) -> str:
                     " cluster from a backup instead; nothing was changed"
                 )
                 raise StoreUnusable(str(data), reason)
-            identity, ends = identity_of(database, data)
-            witness.compare(identity, ends.head)
-            identity = mint(identity)
+            identity, counters = identity_of(database, data)
+            identity_file.compare(identity, counters.head)
+            identity = with_new_generation(identity)
             database.write(identity.write)
             database.sync()
-        witness.opened(identity, ends.head, now_ms=0)
+        identity_file.opened(identity, counters.head, now_ms=0)
     return identity.generation

@@ -27,7 +27,7 @@ from storage.maintenance.files import (
     sidecar_file,
 )
 from storage.rows.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
-from storage.rows.meta import Applied, read_applied, read_ends, read_identity
+from storage.rows.meta import Applied, read_applied, read_counters, read_identity
 
 T = TypeVar("T")
 
@@ -82,14 +82,14 @@ def inspect_locked(data: Path, kind: Kind, keyring: Keyring | None) -> Inspectio
         return found
     with closing(database):
         found.key_ids = try_read(database, key_ids) or []
-        known = try_read(database, lambda txn: (read_identity(txn), read_ends(txn)))
+        known = try_read(database, lambda txn: (read_identity(txn), read_counters(txn)))
         if known is not None:
-            identity, ends = known
-            found.log = ends.log(identity)
+            identity, counters = known
+            found.log = counters.log(identity)
             sidecar, damage = read_sidecar(data, kind)
             found.applied = (try_read(database, read_applied) or Applied()).sequence
             if not found.applied:
-                now = Sidecar.of(identity, ends.head, database_file(data, kind))
+                now = Sidecar.of(identity, counters.head, database_file(data, kind))
                 found.mints = (
                     damage or changed(sidecar, now) or markers.why_restored(now.boot, now.head)
                 )

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from storage.api.errors import StoreCorrupt, StoreUnusable
-from storage.disk.identity import mint
+from storage.disk.identity import with_new_generation
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
 from storage.maintenance.files import (
@@ -62,8 +62,8 @@ def migrate(
                     str(goal), "the directory already holds a database: name another directory"
                 )
         old = opened.enter_context(closing(open_database(database_file(data, source), source)))
-        identity, ends = identity_of(old, data)
-        minted = mint(identity)
+        identity, counters = identity_of(old, data)
+        minted = with_new_generation(identity)
         with closing(open_database(incoming, target, create=True)) as new:
             step("copying")
             rows = old.read(lambda txn: copy_rows(txn, new))
@@ -77,4 +77,4 @@ def migrate(
             new.write(minted.renew)
             new.sync()
         opened.close()
-        return rows, put_in_place(incoming, target, minted, ends.head, keep_in=keep_in)
+        return rows, put_in_place(incoming, target, minted, counters.head, keep_in=keep_in)

@@ -26,7 +26,7 @@ from typing import Final
 
 from storage.api import BLOCK_ENTRIES_MAX, Loss, Snapshot
 from storage.api.errors import StoreCorrupt, StoreUnusable
-from storage.disk.identity import Sidecar, mint, new_identity
+from storage.disk.identity import Sidecar, new_identity, with_new_generation
 from storage.disk.ownership import open_own
 from storage.encryption.database import key_rows
 from storage.encryption.keys import Keyring
@@ -56,10 +56,10 @@ from storage.rows.blocks import Block, Damage
 from storage.rows.checksum import is_sound
 from storage.rows.kv import U64, Database, ReadTxn, Space
 from storage.rows.meta import (
-    Ends,
     Identity,
     MetaDamaged,
-    read_ends,
+    StoreCounters,
+    read_counters,
     read_headroom,
     read_identity,
     read_timeline,
@@ -141,12 +141,12 @@ def _identified(source: Salvage, sidecar: Sidecar | None, mints: str) -> Repaire
     mints: why the next opening would mint a generation; "" means that it would not.
     """
     identity = source.read(read_identity)
-    if identity is None or source.read(read_ends) is None:
+    if identity is None or source.read(read_counters) is None:
         mints = "its identity or its ends were damaged"
     if identity is None and sidecar is not None:
         identity = Identity(sidecar.db_id, sidecar.generation, sidecar.boot)
     identity = identity or new_identity()
-    return Repaired(mint(identity) if mints else identity, mints)
+    return Repaired(with_new_generation(identity) if mints else identity, mints)
 
 
 class _Rebuild:
@@ -162,9 +162,9 @@ class _Rebuild:
         self.source = source
         self.target = target
         self.report = report
-        self.old = source.read(read_ends)
+        self.old = source.read(read_counters)
         self.head = sidecar.head if sidecar else 0
-        self.builder = Builder(target, report.identity, self.old or Ends())
+        self.builder = Builder(target, report.identity, self.old or StoreCounters())
 
     def run(self) -> None:
         """Take all steps."""
@@ -235,7 +235,7 @@ class _Rebuild:
             record = ConsumerRow.unpack(int.from_bytes(packed_id, "big"), raw)
             progress = progress_of(txn, Journal(), record)
             if loss := read_snapshot(
-                txn, record, progress, partial(read_filter_state, txn), self.builder.ends
+                txn, record, progress, partial(read_filter_state, txn), self.builder.counters
             ).loss:
                 reason = f"messages that it had not received are gone, up to {loss.pruned_through}"
                 resets[_text(record.client_id)] = reason
@@ -245,8 +245,8 @@ class _Rebuild:
     def _history(self) -> None:
         """Copy the blocks above the last one whose topics are unknown. Then prune through the last
         damaged entry, so that the marks of the topics say what is gone."""
-        ends = self.builder.ends
-        floor = ends.floor
+        counters = self.builder.counters
+        floor = counters.floor
         after = self.head = self._head()
         damaged = 0
         for key, raw in self.source.rows(Space.HISTORY, reverse=True):
@@ -256,11 +256,11 @@ class _Rebuild:
             after = block.first - 1
             if not damaged and any(entry_faults(block)):
                 damaged = block.last
-        ends.head = ends.watermark = self.report.head = self.head
+        counters.head = counters.watermark = self.report.head = self.head
         unknown = after if after > floor else 0
-        ends.floor = max(floor, after)
+        counters.floor = max(floor, after)
         self.builder.lose(b"", unknown)
-        self._marks()
+        self._watermarks()
         for key, raw in self.source.rows(Space.HISTORY, U64.pack(after + 1)):
             if block := _block(key, raw):
                 self.builder.encoded_block(block.first, raw)
@@ -282,7 +282,7 @@ class _Rebuild:
             return max(self.head, block.last if block else first + BLOCK_ENTRIES_MAX - 1)
         return self.head
 
-    def _marks(self) -> None:
+    def _watermarks(self) -> None:
         """Copy the marks. One that is missing may have been of any topic and offset."""
         count = 0
         for key, raw in self.source.all(Space.MARK):
@@ -322,19 +322,19 @@ class _Rebuild:
         """Copy messages and audit records. The next numbers are above all of them."""
         queues = self._queues()
         for key, raw in self.source.all(Space.OUTBOX):
-            ends, number = self.builder.ends, int.from_bytes(key, "big")
-            ends.next_message = max(ends.next_message, number + 1)
+            counters, number = self.builder.counters, int.from_bytes(key, "big")
+            counters.next_message = max(counters.next_message, number + 1)
             found = self.source.read(partial(_message, number, raw))
             if found is None or found[0].queue not in queues:
                 self.report.left_out.append(f"message {number} of the outbox is damaged")
                 continue
             row, body = found
-            ends.next_claim = max(ends.next_claim, row.claim + 1)
-            ends.next_queue = max(ends.next_queue, row.queue + 1)
+            counters.next_claim = max(counters.next_claim, row.claim + 1)
+            counters.next_queue = max(counters.next_queue, row.queue + 1)
             self.builder.message(row, queues[row.queue], body)
         for key, raw in self.source.all(Space.AUDIT):
-            ends, number = self.builder.ends, int.from_bytes(key, "big")
-            ends.next_audit = max(ends.next_audit, number + 1)
+            counters, number = self.builder.counters, int.from_bytes(key, "big")
+            counters.next_audit = max(counters.next_audit, number + 1)
             if decode_audit(number, raw) is None:
                 self.report.left_out.append(f"audit record {number} is damaged")
             else:
@@ -370,12 +370,14 @@ def _fault(
     return fault_of(txn, key, raw)
 
 
-def _journal(ends: Ends | None, txn: ReadTxn) -> Journal:
+def _journal(counters: StoreCounters | None, txn: ReadTxn) -> Journal:
     """Replay the journal; without the ends, all rows that it has. Raises MetaDamaged."""
-    if ends is None:
+    if counters is None:
         numbers = [int.from_bytes(key, "big") for key, _ in txn.scan(Space.JOURNAL)]
-        ends = Ends(journal_first=min(numbers, default=1), journal_next=max(numbers, default=0) + 1)
-    return Journal().follow(txn, ends)
+        counters = StoreCounters(
+            journal_first=min(numbers, default=1), journal_next=max(numbers, default=0) + 1
+        )
+    return Journal().follow(txn, counters)
 
 
 def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) -> Snapshot | None:
@@ -391,7 +393,7 @@ def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) ->
     progress = progress_of(txn, journal or Journal(), record)
     if any(consumer_faults(txn, record, progress, subscriptions_of(txn, number))):
         return None
-    return read_snapshot(txn, record, progress, partial(FilterState, 0), Ends())
+    return read_snapshot(txn, record, progress, partial(FilterState, 0), StoreCounters())
 
 
 def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[MessageRow, bytes | None] | None:

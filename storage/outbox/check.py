@@ -24,7 +24,7 @@ from storage.outbox.rows import (
 )
 from storage.outbox.tables import body_of
 from storage.rows.kv import U64, ReadTxn, Rows, Space
-from storage.rows.meta import Ends, MetaDamaged
+from storage.rows.meta import MetaDamaged, StoreCounters
 
 _LEAD_TO_MESSAGES: Final = (
     Space.OUTBOX_BODY,
@@ -52,7 +52,7 @@ def surplus(
             yield f"{found} rows of kind {space.name.lower()}, {owners} have {expected[space]}"
 
 
-def check_outbox(txn: ReadTxn, ends: Ends) -> Iterator[str]:
+def check_outbox(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
     """Report each violation in a sentence."""
     rows: Counter[Space] = Counter()
     queues: defaultdict[int, Queue] = defaultdict(lambda: Queue(b"", 0))
@@ -68,12 +68,12 @@ def check_outbox(txn: ReadTxn, ends: Ends) -> Iterator[str]:
         queues[row.queue].count(row, +1)
         rows[Space.OUTBOX_BODY] += row.has_body
         rows.update(space for space, _ in indexes(row))
-        for fault in (*message_faults(txn, row), *_index_faults(txn, row, ends)):
+        for fault in (*message_faults(txn, row), *_index_faults(txn, row, counters)):
             yield f"message {message_id} of the outbox: {fault}"
     if is_sound:
         yield from surplus(txn, _LEAD_TO_MESSAGES, rows, "messages")
-    yield from _queue_faults(txn, ends, queues if is_sound else None)
-    yield from _audit_faults(txn, ends)
+    yield from _queue_faults(txn, counters, queues if is_sound else None)
+    yield from _audit_faults(txn, counters)
 
 
 def message_faults(txn: ReadTxn, row: MessageRow) -> Iterator[str]:
@@ -96,15 +96,17 @@ def message_faults(txn: ReadTxn, row: MessageRow) -> Iterator[str]:
         yield "its body is damaged"
 
 
-def _index_faults(txn: ReadTxn, row: MessageRow, ends: Ends) -> Iterator[str]:
-    if row.id >= ends.next_message:
+def _index_faults(txn: ReadTxn, row: MessageRow, counters: StoreCounters) -> Iterator[str]:
+    if row.id >= counters.next_message:
         yield "its id would be used again"
-    if row.claim >= ends.next_claim:
+    if row.claim >= counters.next_claim:
         yield "its claim would be used again"
     yield from missing(txn, indexes(row))
 
 
-def _queue_faults(txn: ReadTxn, ends: Ends, counted: dict[int, Queue] | None) -> Iterator[str]:
+def _queue_faults(
+    txn: ReadTxn, counters: StoreCounters, counted: dict[int, Queue] | None
+) -> Iterator[str]:
     """counted: the counts as the messages have them, None = some messages are damaged."""
     for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX):
         if txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + packed) is None:
@@ -117,7 +119,7 @@ def _queue_faults(txn: ReadTxn, ends: Ends, counted: dict[int, Queue] | None) ->
         except MetaDamaged as damage:
             yield str(damage)
             continue
-        if number >= ends.next_queue:
+        if number >= counters.next_queue:
             yield f"the number of queue {number} would be used again"
         if txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue.name) != key[1:]:
             yield f"queue {number} of the outbox is not found by its name"
@@ -128,10 +130,10 @@ def _queue_faults(txn: ReadTxn, ends: Ends, counted: dict[int, Queue] | None) ->
         yield f"messages of the outbox are in queues that do not exist: {sorted(counted)}"
 
 
-def _audit_faults(txn: ReadTxn, ends: Ends) -> Iterator[str]:
+def _audit_faults(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
     for key, raw in txn.scan(Space.AUDIT):
         number = int.from_bytes(key, "big")
         if decode_audit(number, raw) is None:
             yield f"audit record {number} is damaged"
-        if number >= ends.next_audit:
+        if number >= counters.next_audit:
             yield f"the number of audit record {number} would be used again"

@@ -158,7 +158,7 @@ def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) 
         "body_bytes": body.size,
         "details": NO_DETAILS,
     }
-    row = MessageRow(tables.ends.take("message"), **(defaults | fields))
+    row = MessageRow(tables.counters.take("message"), **(defaults | fields))
     if row.has_body:
         tables.put_body(row.id, body)
     tables.put(row, None)
@@ -213,7 +213,7 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
     keys = _keys(tables.txn, Space.OUTBOX_DUE, start, stop, op.limit)
     if not keys:
         return Claimed(())
-    claim = tables.ends.take("claim")
+    claim = tables.counters.take("claim")
     messages: list[Message] = []
     expired: list[int] = []
     unreadable: list[int] = []
@@ -394,7 +394,7 @@ def reissue(tables: Tables, op: Reissue) -> ReissueOutcome:
     if live is not None:
         tables.put(_end(live, MessageEvent.SUPERSEDE, op.now_ms), live)
     # the idempotency key goes to the new message, so the old one gives it up first
-    new_id = tables.ends.next_message
+    new_id = tables.counters.next_message
     tables.put(_end(old, MessageEvent.REISSUE, op.now_ms, reissued_as=new_id, key=NO_KEY), old)
     queue = tables.queue(old.queue)
     _add(
@@ -430,6 +430,6 @@ def _dead_letter(txn: ReadTxn, message_id: int) -> MessageRow:
 
 def _audit(tables: Tables, op: Reissue | Drop, row: MessageRow, new_id: int) -> None:
     """Record who reissued or dropped a dead letter."""
-    number, queue = tables.ends.take("audit"), tables.queue(row.queue).name
+    number, queue = tables.counters.take("audit"), tables.queue(row.queue).name
     record = AuditRecord(number, op.now_ms, op.actor, queue, row.id, new_id)
     tables.txn.put(Space.AUDIT, U64.pack(number), encode_audit(record))

@@ -16,7 +16,7 @@ from storage.api.outbox import QUEUE_BYTES_MAX, State
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, Queue, indexes
 from storage.rows.blocks import Damage, decode_message, decode_note, encode_message
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn, replace_rows
-from storage.rows.meta import Ends
+from storage.rows.meta import StoreCounters
 
 
 def row_of(txn: ReadTxn, message_id: int) -> MessageRow | None:
@@ -54,14 +54,14 @@ def read_queue(txn: ReadTxn, number: int) -> Queue:
 class Tables:
     """The outbox while the operations of one batch change it.
 
-    ends: the counters from which new ids are taken.
+    counters: the counters from which new ids are taken.
     """
 
-    __slots__ = ("_changed", "_queues", "ends", "txn")
+    __slots__ = ("_changed", "_queues", "counters", "txn")
 
-    def __init__(self, txn: WriteTxn, ends: Ends) -> None:
+    def __init__(self, txn: WriteTxn, counters: StoreCounters) -> None:
         self.txn = txn
-        self.ends = ends
+        self.counters = counters
         self._queues: dict[int, Queue] = {}
         self._changed: set[int] = set()
 
@@ -85,7 +85,7 @@ class Tables:
     def find_or_make(self, name: bytes) -> Queue:
         """Return the queue with a name. It is made if it is new."""
         assert 0 < len(name) <= QUEUE_BYTES_MAX, "a queue's name has 1 to 255 bytes"
-        return self.find(name) or self.make(self.ends.take("queue"), name)
+        return self.find(name) or self.make(self.counters.take("queue"), name)
 
     def make(self, number: int, name: bytes) -> Queue:
         """Make a queue."""

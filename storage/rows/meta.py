@@ -4,7 +4,7 @@ Rows in Space.META, each with a checksum:
 
     b"format"    u32 FORMAT
     b"identity"  16s db_id, 16s generation, u64 boot
-    b"ends"      u64 for each field of Ends
+    b"ends"      u64 for each field of StoreCounters
     b"applied"   u64 sequence, 16s digest: only of a replica (storage.log)
     b"headroom"  u64 for each field of Headroom: only after a conversion of format 3
     b"timeline"  ``Timeline`` in MessagePack (storage.system.timeline)
@@ -37,7 +37,7 @@ Opening such a store raises its format number. storage.upgrade converts older st
 
 _FORMAT_KEY: Final = b"format"
 _IDENTITY_KEY: Final = b"identity"
-_ENDS_KEY: Final = b"ends"
+_COUNTERS_KEY: Final = b"ends"
 _APPLIED_KEY: Final = b"applied"
 _HEADROOM_KEY: Final = b"headroom"
 _TIMELINE_KEY: Final = b"timeline"
@@ -45,7 +45,7 @@ _FORMAT: Final = Struct(">I")
 _IDENTITY: Final = Struct(">16s16sQ")
 _APPLIED: Final = Struct(">Q16s")
 _HEADROOM: Final = Struct(">4Q")
-_ENDS: Final = Struct(">27Q")
+_COUNTERS: Final = Struct(">27Q")
 
 
 class MetaDamaged(Exception):
@@ -91,7 +91,7 @@ class Identity:
 
 
 @dataclass(slots=True)
-class Ends:
+class StoreCounters:
     """The numbers that a commit may change.
 
     head: the last offset.
@@ -145,9 +145,9 @@ class Ends:
     forced: int = 0
     ended: int = 0
 
-    def primary(self) -> Ends:
+    def primary(self) -> StoreCounters:
         """Return the numbers that a rebuilt database cannot derive: those up to next_audit."""
-        return Ends(*self.values()[:10])
+        return StoreCounters(*self.values()[:10])
 
     def take(
         self, kind: Literal["filter", "consumer", "message", "claim", "queue", "audit"]
@@ -164,7 +164,7 @@ class Ends:
     def write(self, txn: WriteTxn, before: tuple[int, ...] = ()) -> None:
         """Put the row, unless its numbers are those of ``before``."""
         if (values := self.values()) != before:
-            txn.put(Space.META, _ENDS_KEY, with_crc(_ENDS.pack(*values)))
+            txn.put(Space.META, _COUNTERS_KEY, with_crc(_COUNTERS.pack(*values)))
 
     def log(self, identity: Identity) -> LogState:
         """Return the state of the history."""
@@ -172,7 +172,7 @@ class Ends:
         return LogState(*whose, self.head, self.floor, self.bytes, self.messages, self.forced)
 
 
-_VALUES: Final = attrgetter(*(field.name for field in fields(Ends)))
+_VALUES: Final = attrgetter(*(field.name for field in fields(StoreCounters)))
 
 
 class Applied(NamedTuple):
@@ -250,9 +250,9 @@ def read_identity(txn: ReadTxn) -> Identity:
 
 def log_state(txn: ReadTxn) -> LogState:
     """See storage.api.Store.log. Raises MetaDamaged."""
-    return read_ends(txn).log(read_identity(txn))
+    return read_counters(txn).log(read_identity(txn))
 
 
-def read_ends(txn: ReadTxn) -> Ends:
+def read_counters(txn: ReadTxn) -> StoreCounters:
     """Raises MetaDamaged."""
-    return Ends(*_opened(txn, _ENDS_KEY, _ENDS))
+    return StoreCounters(*_opened(txn, _COUNTERS_KEY, _COUNTERS))

@@ -101,7 +101,7 @@ def pattern_of(topic_filter: bytes) -> bytes:
     return _LITERALS.sub(b"", topic_filter)
 
 
-class _Look(NamedTuple):
+class _FilterPattern(NamedTuple):
     """A pattern. A topic matches at most one of its filters: ``template % literals(levels)``.
 
     levels: how many the filters have, '#' not counted.
@@ -115,11 +115,11 @@ class _Look(NamedTuple):
 
 
 @lru_cache(maxsize=4096)
-def _look_for(pattern: bytes) -> _Look:
+def _look_for(pattern: bytes) -> _FilterPattern:
     levels = pattern.split(b"/")
     places = [i for i, level in enumerate(levels) if not level]
     is_open = levels[-1] == b"#"
-    return _Look(
+    return _FilterPattern(
         b"/".join(level or b"%b" for level in levels),
         itemgetter(*places) if places else lambda _: (),
         len(levels) - is_open,
@@ -141,7 +141,7 @@ class Filters(dict[bytes, T]):
     def __init__(self) -> None:
         super().__init__()
         self.patterns: dict[bytes, int] = {}
-        self._looks: dict[tuple[int, bool], list[_Look]] = {}
+        self._looks: dict[tuple[int, bool], list[_FilterPattern]] = {}
 
     def __setitem__(self, topic_filter: bytes, value: T) -> None:
         if topic_filter not in self and is_wild(topic_filter):
@@ -198,7 +198,7 @@ class Filters(dict[bytes, T]):
                     found.append(value)
         return found
 
-    def _looks_of(self, levels: int, is_special: bool) -> list[_Look]:
+    def _looks_of(self, levels: int, is_special: bool) -> list[_FilterPattern]:
         """Return the patterns for topics of so many levels.
 
         is_special: the topics begin with '$'.

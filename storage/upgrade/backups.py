@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from zlib import crc32
 
-from storage.disk.identity import mint
+from storage.disk.identity import with_new_generation
 from storage.encryption.keys import Keyring
 from storage.maintenance.backup import Summary
 from storage.maintenance.files import Kind, Step, database_file, kind_in, locked
@@ -18,20 +18,20 @@ from storage.upgrade.layouts import IDENTITY
 def summarize(file: Path, kind: Kind) -> Summary:
     """Describe an old database for its manifest. Raises as ``open_old``."""
     with open_old(file, kind) as old:
-        identity, ends, applied = Identity(*old.identity), old.ends, old.applied()
+        identity, counters, applied = Identity(*old.identity), old.counters, old.applied()
         log_record = applied[0] if applied else 0
-        return Summary(old.FORMAT, identity, ends["head"], ends["floor"], log_record)
+        return Summary(old.FORMAT, identity, counters["head"], counters["floor"], log_record)
 
 
 def renew(file: Path, kind: Kind) -> tuple[Identity, int]:
     """Give a restored old database a new generation, and take it out of its cluster. This needs no
     keys. Returns its identity and head. Raises as ``open_old``."""
     with open_old(file, kind, writes=True) as old:
-        new = mint(Identity(*old.identity))
+        new = with_new_generation(Identity(*old.identity))
         packed = IDENTITY.pack(bytes.fromhex(new.db_id), bytes.fromhex(new.generation), new.boot)
         old.trees.replace("meta", b"identity", packed + crc32(packed).to_bytes(4))
         old.trees.replace("meta", b"applied", None)
-        return new, old.ends["head"]
+        return new, old.counters["head"]
 
 
 def trial_upgrade(

@@ -26,7 +26,14 @@ from storage.outbox.rows import MessageRow, encode_audit
 from storage.outbox.tables import Tables
 from storage.rows.blocks import encode_message, encode_sparse
 from storage.rows.kv import U64, U64_U64, ReadTxn, Space, WriteTxn
-from storage.rows.meta import FORMAT, Applied, Ends, Identity, read_ends, write_headroom
+from storage.rows.meta import (
+    FORMAT,
+    Applied,
+    Identity,
+    StoreCounters,
+    read_counters,
+    write_headroom,
+)
 from storage.upgrade.format3 import Format3
 from storage.upgrade.format12 import Format12
 from storage.upgrade.format13 import Format13
@@ -110,7 +117,9 @@ def convert(
         database_keys = unlock(
             database, keyring, path=str(file), is_new=True, seal_topics=seal_topics
         )
-        builder = Builder(with_encryption(database, database_keys), identity, Ends(**old.ends))
+        builder = Builder(
+            with_encryption(database, database_keys), identity, StoreCounters(**old.counters)
+        )
         if timeline := old.timeline():
             builder.row(Space.META, b"timeline", timeline)
         step("copying sessions, retained messages and the outbox")
@@ -168,7 +177,7 @@ def _copy_outbox(old: OldStore, builder: Builder) -> None:
     queues = old.queues()
 
     def put_queues(txn: WriteTxn) -> None:
-        tables = Tables(txn, builder.ends)
+        tables = Tables(txn, builder.counters)
         for number, name in queues.items():
             tables.make(number, name)
         tables.close()
@@ -186,7 +195,7 @@ def _copy_outbox(old: OldStore, builder: Builder) -> None:
 
 def _copy_history(old: OldStore, builder: Builder, step: Step) -> int:
     """Returns the number of messages."""
-    floor, head = old.ends["floor"], old.ends["head"]
+    floor, head = old.counters["floor"], old.counters["head"]
     messages = shown = 0
     for block in old.blocks():
         if block.entries:
@@ -208,7 +217,7 @@ def _verify(old: OldStore, messages: int, txn: ReadTxn) -> None:
     """Check every checksum and invariant of the copy, and that nothing is missing in it."""
     if faults := check(txn):
         raise Damaged(faults[0])
-    counts = {"messages": (read_ends(txn).messages, messages)}
+    counts = {"messages": (read_counters(txn).messages, messages)}
     counts["lost backlogs"] = len(losses.read(txn)), len(old.lost_backlogs())
     for space in _COUNTED:
         name = space.name.lower()

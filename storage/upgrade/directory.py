@@ -26,7 +26,7 @@ from typing import Final
 
 from storage.api.errors import StoreUnavailable
 from storage.disk import live_head
-from storage.disk.identity import Sidecar, changed, mint
+from storage.disk.identity import Sidecar, changed, with_new_generation
 from storage.disk.store import DurableStore
 from storage.encryption.keys import Keyring
 from storage.maintenance.files import (
@@ -108,7 +108,7 @@ def why_new_generation(old: OldStore, data: Path) -> str:
         return ""
     kind = old.trees.kind
     sidecar, damage = read_sidecar(data, kind)
-    now = Sidecar.of(Identity(*old.identity), old.ends["head"], database_file(data, kind))
+    now = Sidecar.of(Identity(*old.identity), old.counters["head"], database_file(data, kind))
     return damage or changed(sidecar, now)
 
 
@@ -129,10 +129,10 @@ def _build(
         identity = Identity(*old.identity)
         if reason := why_new_generation(old, data):
             log.warning("the store gets a new generation: %s", reason)
-            identity = mint(identity)
+            identity = with_new_generation(identity)
         convert(old, new, identity, keyring=keyring, seal_topics=seal_topics, step=step)
         is_replica = old.applied() is not None
-    sidecar = Sidecar.of(identity, old.ends["head"], new)
+    sidecar = Sidecar.of(identity, old.counters["head"], new)
     rename(new, new.with_name(VERIFIED))
     return old.FORMAT, None if is_replica else replace(sidecar, path=str(data.resolve() / new.name))
 

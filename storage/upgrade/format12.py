@@ -27,7 +27,7 @@ from storage.upgrade.layouts import (
 )
 from storage.upgrade.trees import Damaged
 
-_ENDS: Final = FixedLayout(
+_COUNTERS: Final = FixedLayout(
     "head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q bytes_max:Q deleted:Q"
     " next_message:Q next_claim:Q next_queue:Q next_audit:Q"
 )
@@ -56,8 +56,8 @@ class Format12(OldStore):
             return space, b""
         return "shared" if self.trees.kind == "lmdb" else "meta", bytes((0x7F + SPACES[space],))
 
-    def _read_ends(self) -> dict[str, int]:
-        return _ENDS.read(self._meta(b"ends"))[0]
+    def _read_counters(self) -> dict[str, int]:
+        return _COUNTERS.read(self._meta(b"ends"))[0]
 
     def _record(self, raw: bytes, seed: int, what: str) -> bytes:
         return checked(raw, seed, what)

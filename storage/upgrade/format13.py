@@ -42,7 +42,7 @@ from storage.upgrade.trees import Damaged
 
 T = TypeVar("T")
 
-_ENDS: Final = FixedLayout(
+_COUNTERS: Final = FixedLayout(
     "head:Q floor:Q coarse:Q seen_ms:Q bytes_max:Q next_consumer:Q next_message:Q next_claim:Q"
     " next_queue:Q next_audit:Q"
 )
@@ -152,11 +152,13 @@ class Format13(Format12):
             return space, b""
         return super()._place(space)
 
-    def _read_ends(self) -> dict[str, int]:
+    def _read_counters(self) -> dict[str, int]:
         packed = self._meta(b"ends")
-        ends, _ = _ENDS.read(packed)
+        counters, _ = _COUNTERS.read(packed)
         self._counts, _ = _COUNTS.read(packed)
-        return ends | {"deleted": ends["head"] - ends["floor"] - self._counts["messages"]}
+        return counters | {
+            "deleted": counters["head"] - counters["floor"] - self._counts["messages"]
+        }
 
     def _block(self, first: int, raw: bytes) -> OldBlock:
         flags, count, stored_ms, names_bytes, crc = _BLOCK.unpack_from(raw.ljust(_BLOCK.size))

@@ -26,8 +26,8 @@ from storage.upgrade.layouts import (
 )
 from storage.upgrade.trees import Damaged
 
-_ENDS: Final = FixedLayout("head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q")
-_OUTBOX_ENDS: Final = FixedLayout("next_message:Q next_claim:Q next_queue:Q next_audit:Q")
+_COUNTERS: Final = FixedLayout("head:Q floor:Q coarse:Q _:16s next_consumer:Q _:24s seen_ms:Q")
+_OUTBOX_COUNTERS: Final = FixedLayout("next_message:Q next_claim:Q next_queue:Q next_audit:Q")
 _SUBSCRIPTION: Final = Struct(">BBIQ")
 _BLOCK: Final = Struct(">2xHQIII")
 _CLAIM_OF_MEMBER: Final = 2
@@ -58,11 +58,11 @@ class Format3(OldStore):
     def _place(self, space: str) -> tuple[str, bytes]:
         return space, b""
 
-    def _read_ends(self) -> dict[str, int]:
-        ends, _ = _ENDS.read(self._meta(b"ends"))
+    def _read_counters(self) -> dict[str, int]:
+        counters, _ = _COUNTERS.read(self._meta(b"ends"))
         if raw := self._get("outbox_queue", b"e"):
-            ends |= _OUTBOX_ENDS.read(self._record(raw, 0, "its outbox"))[0]
-        return ends
+            counters |= _OUTBOX_COUNTERS.read(self._record(raw, 0, "its outbox"))[0]
+        return counters
 
     def _record(self, raw: bytes, seed: int, what: str) -> bytes:
         return checked(raw, seed, what)[1:]
@@ -86,7 +86,7 @@ class Format3(OldStore):
         qos, options, identifier, start = _SUBSCRIPTION.unpack_from(packed)
         due = None
         if options & _RETAINED_DUE:
-            due = RetainedDue(self.ends["head"], self._retained_count)
+            due = RetainedDue(self.counters["head"], self._retained_count)
         name = packed[_SUBSCRIPTION.size :]
         return Subscription(name, qos, start, options & ~_RETAINED_DUE, identifier, due)
 

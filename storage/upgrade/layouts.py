@@ -171,7 +171,7 @@ def decode_entries(
 class OldStore(ABC):
     """Reads a store of a released format. Every method may raise Damaged.
 
-    ends: counters, by their names in storage.rows.meta.Ends.
+    counters: counters, by their names in storage.rows.meta.StoreCounters.
     messages: how many entries the history has.
     encrypted: encrypted space -> whether it may have plain rows, too. ``unlock`` fills it in.
     """
@@ -187,8 +187,10 @@ class OldStore(ABC):
         db_id, generation, boot = IDENTITY.unpack(self._meta(b"identity"))
         self.identity: tuple[str, str, int] = db_id.hex(), generation.hex(), boot
         self._bound_id: bytes = db_id
-        self.ends = self._read_ends()
-        self.messages = self.ends["head"] - self.ends["floor"] - self.ends.pop("deleted", 0)
+        self.counters = self._read_counters()
+        self.messages = (
+            self.counters["head"] - self.counters["floor"] - self.counters.pop("deleted", 0)
+        )
 
     # ------------------------------------------------------------------- what the formats differ in
 
@@ -197,8 +199,8 @@ class OldStore(ABC):
         """Return the tree of a space, and the prefix of its keys there."""
 
     @abstractmethod
-    def _read_ends(self) -> dict[str, int]:
-        """Return ``ends``, and under "deleted" how many entries above the floor are gone."""
+    def _read_counters(self) -> dict[str, int]:
+        """Return ``counters``, and under "deleted" how many entries above the floor are gone."""
 
     @abstractmethod
     def _record(self, raw: bytes, seed: int, what: str) -> bytes:
@@ -329,7 +331,7 @@ class OldStore(ABC):
 
     def blocks(self) -> Iterator[OldBlock]:
         """Return the history above the floor."""
-        through = floor = self.ends["floor"]
+        through = floor = self.counters["floor"]
         for key, raw in self._rows("history"):
             block = self._block(int.from_bytes(key), raw)
             if block.first > through + 1:
@@ -337,7 +339,7 @@ class OldStore(ABC):
             if block.last > floor:
                 through = block.last
                 yield block._replace(entries=[one for one in block.entries if one.offset > floor])
-        if through != self.ends["head"]:
+        if through != self.counters["head"]:
             raise Damaged(f"messages after {through} are missing")
 
     def marks(self) -> Iterator[tuple[bytes, int]]:

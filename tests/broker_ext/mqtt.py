@@ -23,7 +23,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.connections.mqtt5 import FOR_EVER
 from broker_ext.history.resume import is_blank
 from broker_ext.routing.topics import plain_filter
-from broker_ext.sessions.peer import End
+from broker_ext.sessions.peer import CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     Connack,
@@ -50,7 +50,7 @@ from broker_ext.wire import (
 from broker_ext.wire.properties import Property
 from storage.api import Snapshot
 from storage.disk.store import DurableStore
-from storage.rows.meta import read_ends
+from storage.rows.meta import read_counters
 from tests.broker_ext.compacting import EagerCompaction
 from tests.broker_ext.hooks import SilentHooks
 from tests.clock import ManualClock
@@ -137,7 +137,7 @@ class Hooks(SilentHooks):
         await self._think()
         return not topic.startswith(b"secret")
 
-    def disconnected(self, session: Session, end: End) -> None:
+    def disconnected(self, session: Session, end: CloseReason) -> None:
         self.broker.ends.append((session.client_id, end.kind.value))
 
     def closed(self) -> None:
@@ -205,7 +205,7 @@ class Broker:
             assert "history-pruned" not in reasons
         # a sink that starts in the past learns from its filter states what is compacted
         if isinstance(store, DurableStore) and all(s.start == "head" for s in self.settings.sinks):
-            ends = await store._read(read_ends)
+            ends = await store._read(read_counters)
             assert ends.lost <= ends.forced
 
     async def _stop_timers(self) -> None:
@@ -225,7 +225,7 @@ class Broker:
             await sink.dispatcher.abandon()
             await sink.sender.close()
         self.core.committer.close()
-        await self.core.announcer.reports.close()
+        await self.core.event_service.reports.close()
         if self.store._pump is not None:
             self.store._pump.cancel()
         if isinstance(self.store.inner, MemoryStore):

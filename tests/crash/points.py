@@ -188,7 +188,7 @@ def make_small(window: int) -> None:
     journal.CAPACITY_BYTES_MIN = 4 << 10
     journal.ROW_CONSUMERS = 2
     compaction.YOUNG_BLOCKS_MAX = 2
-    marks.ROW_MARKS = marks.MERGE_MARKS = marks.OPEN_BYTES = 2
+    marks.ROW_WATERMARKS = marks.MERGE_WATERMARKS = marks.OPEN_BYTES = 2
     original = Core.__init__
 
     def init(self: Core, store: Any, settings: Any, *rest: Any) -> None:

@@ -17,8 +17,8 @@ from threading import Event
 from typing import Any, Final, TypeVar
 
 from storage.api import Batch, Entry, LogState, Op, Outcome, Retain
-from storage.api.errors import CopyUnfit, Ousted, StoreUnavailable
-from storage.disk.identity import Witness, new_identity
+from storage.api.errors import LeadershipLost, ReplicaMismatch, StoreUnavailable
+from storage.disk.identity import IdentityFile, new_identity
 from storage.disk.store import DurableStore
 from storage.disk.thread import StoreThread
 from storage.engine.reading import fetch
@@ -26,7 +26,7 @@ from storage.log.api import LogEnds
 from storage.log.records import digest, read_head
 from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space, WriteTxn
-from storage.rows.meta import Ends, read_ends
+from storage.rows.meta import StoreCounters, read_counters
 from tests.exploration.choices import Chooser, Option, Usual
 from tests.exploration.loop import ControlledLoop, LoopClock
 from tests.exploration.world import Violation
@@ -50,7 +50,7 @@ class Rows:
     def __init__(self) -> None:
         self.spaces: list[dict[bytes, bytes]] = [{} for _ in Space]
         new_identity().write(self)
-        Ends().write(self)
+        StoreCounters().write(self)
 
     def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         del frees
@@ -127,7 +127,7 @@ class Disk(DurableStore):
     def __init__(self, rows: Rows) -> None:
         super().__init__(Path("/nowhere"))
         self.thread = Thread(rows)
-        self._witness = Witness(self._file, self._sidecar, is_synced=True)
+        self._identity_file = IdentityFile(self._file, self._sidecar, is_synced=True)
 
     async def _connect(self, file: Path, *, create: bool) -> None: ...
 
@@ -138,7 +138,7 @@ class Disk(DurableStore):
 
     async def close(self) -> None: ...
 
-    def bytes_max(self, _: Ends | LogState) -> int:
+    def bytes_max(self, _: StoreCounters | LogState) -> int:
         return 1 << 30
 
 
@@ -162,19 +162,21 @@ class Node:
         """By the others."""
         self.rows = Rows()
         self.disk = Disk(self.rows)
-        self.replica = ReplicatedStore(self.disk, self, world.clock, name, ousted=lambda _: None)
+        self.replica = ReplicatedStore(
+            self.disk, self, world.clock, name, leadership_lost=lambda _: None
+        )
         self.replica._closing = _Closing()
         self.heard: Callable[[bytes], None] = lambda _: None
         self.opening = asyncio.ensure_future(self.replica.open())
         self.opening.add_done_callback(self._opened)
         self.left = [b"%s-%d" % (name.encode(), number) for number in range(MESSAGES)]
         """Messages that it has to store yet."""
-        self.unfit: CopyUnfit | None = None
+        self.mismatch: ReplicaMismatch | None = None
 
     def _opened(self, opening: asyncio.Task[Any]) -> None:
         """Store messages, one after the other, as a committer does: until they are taken."""
-        if isinstance(error := opening.exception(), CopyUnfit):
-            self.unfit = error
+        if isinstance(error := opening.exception(), ReplicaMismatch):
+            self.mismatch = error
             return
         if error is not None:
             raise error
@@ -191,7 +193,7 @@ class Node:
         batch = Batch(entries, ops, self.world.clock.now_ms())
 
         def done(result: list[Outcome] | BaseException) -> None:
-            if isinstance(result, Ousted):
+            if isinstance(result, LeadershipLost):
                 self.left.clear()
             elif isinstance(result, StoreUnavailable):
                 self.replica.submit(batch, done)
@@ -433,7 +435,7 @@ class Cluster:
         for node in self.nodes:
             if not node.opening.done() and node.rows.spaces != owner.rows.spaces:
                 self._broken(f"{node.name} has other rows than {owner.name}, and does not say so")
-        head = read_ends(owner.rows).head
+        head = read_counters(owner.rows).head
         stored = [entry.payload for entry in fetch(owner.rows, range(1, head + 1))]
         stored += owner.rows.spaces[Space.RETAINED]
         kept = [payload for payload in stored if payload in self.acknowledged]

@@ -721,7 +721,7 @@ class Ledger:
         world, core = self.world, self.world.core
         if pending := world.loop.pending_tasks():
             self.broken(f"P7: tasks are left behind: {pending}")
-        if core.registry._lines:
+        if core.registry._locks:
             self.broken("P7: somebody is still in line")
         if core.committer._committing is not None or core.committer.open_batch.ops:
             self.broken("P7: something is still to be written")

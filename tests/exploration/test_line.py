@@ -10,7 +10,7 @@ import pytest
 from broker_ext.access.rate_limits import BURST_S, RateLimit
 from broker_ext.config.settings import Settings
 from broker_ext.connections.admission import COUNTED_S
-from broker_ext.sessions.line import TICK_S, Deadlines
+from broker_ext.sessions.line import TICK_S, ConnectDeadlines
 from tests.exploration.choices import Usual
 from tests.exploration.world import World
 
@@ -61,7 +61,7 @@ def test_a_thousand_connects_together_end_with_one_owner(clean: bool) -> None:
         assert (world.store.memory.record_of(b"dev") is None) == clean
         assert len(world.store.memory._tables.consumers) == (not clean)
         assert world.loop.pending_tasks() == []
-        assert world.core.registry._lines == {}
+        assert world.core.registry._locks == {}
         for link in links:
             link.lose()
         run(world)
@@ -131,7 +131,7 @@ def test_a_pause_of_the_process_does_not_count_against_a_connect(pause_s: float)
     loop = World(Usual()).loop
     refused_at = {}
     with loop.running():
-        deadlines = Deadlines(10.0, lambda name: refused_at.update({name: loop.time()}))
+        deadlines = ConnectDeadlines(10.0, lambda name: refused_at.update({name: loop.time()}))
         deadlines.add("before")
         loop.pass_time(pause_s)
         deadlines.add("after")
@@ -159,7 +159,7 @@ def test_a_connect_is_answered_when_the_store_hangs() -> None:
             link.lose()
         assert world.loop.time() == pytest.approx(100.0)
         assert len(asyncio.all_tasks(world.loop)) == 1, "the first one, which the store has"
-        assert len(world.core.registry._lines) == 1
+        assert len(world.core.registry._locks) == 1
         run(world)
         assert world.loop.pending_tasks() == []
         assert not world.store.memory.wills

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from broker_ext.broker import Broker as Core
 from broker_ext.config.settings import Settings
 from broker_ext.sessions.on_behalf import subscribe
-from broker_ext.sessions.peer import End, EndKind, Grant
+from broker_ext.sessions.peer import CloseKind, CloseReason, Grant
 from broker_ext.wire import ConnectWill, Properties
 from broker_ext.wire.properties import Property
 from storage.api import Acquire, Advance, Batch, Entry, Prune, StoreWill, Will
@@ -217,7 +217,7 @@ class World:
     def kick(self, link: Link) -> None:
         """An administrator ends a connection."""
         assert link.connection is not None
-        link.connection.finish(End(EndKind.KICKED))
+        link.connection.finish(CloseReason(CloseKind.KICKED))
 
     # ----------------------------------------------------------------------------- running
 

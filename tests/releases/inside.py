@@ -195,7 +195,13 @@ async def dump(kind, data, keys):
         wills = opened.wills
         if hasattr(store, "will"):
             wills = [await store.will(will.incarnation) for will in wills]
-        ends = await store._read(find("storage.rows.meta:read_ends", "storage.meta:read_ends"))
+        ends = await store._read(
+            find(
+                "storage.rows.meta:read_counters",
+                "storage.rows.meta:read_ends",
+                "storage.meta:read_ends",
+            )
+        )
         content = {
             "format": find("storage.rows.meta:FORMAT", "storage.meta:FORMAT"),
             "violations": await store.check(),

@@ -5,8 +5,9 @@ import json
 import pytest
 
 import broker_ext
+from storage.api.errors import LeadershipLost, ReplicaMismatch
 from storage.commit.committer import Committer
-from storage.errors import StoreOfOtherVersion, StoreTooNew
+from storage.errors import CopyUnfit, Ousted, StoreOfOtherVersion, StoreTooNew
 from storage.outbox import Failure, Schedule, State
 from storage.roles import Producer, Worker
 from tests.clock import ManualClock
@@ -30,6 +31,11 @@ def test_each_public_name_imports_from_broker_ext():
 
 def test_the_first_name_of_a_newer_store_still_catches_it():
     assert issubclass(StoreOfOtherVersion, StoreTooNew)
+
+
+def test_renamed_store_errors_keep_their_released_names():
+    assert Ousted is LeadershipLost
+    assert CopyUnfit is ReplicaMismatch
 
 
 async def test_routes_json_keys_and_metrics_stay(tmp_path):

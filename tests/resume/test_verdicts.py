@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 import pytest
 
 from storage.rows.kv import U64, Space
-from storage.rows.meta import read_ends
+from storage.rows.meta import read_counters
 from tests.resume.deployment import until
 
 if TYPE_CHECKING:
@@ -208,14 +208,14 @@ def lose_tail(files: Files, head: int) -> None:
     """Have the log end at ``head``, with the records of consumers as they are."""
 
     def work(txn: WriteTxn) -> None:
-        ends = read_ends(txn)
+        counters = read_counters(txn)
         for key, raw in list(txn.scan(Space.HISTORY, U64.pack(head + 1))):
             txn.delete(Space.HISTORY, key)
-            ends.blocks -= 1
-            ends.bytes -= len(raw)
-        ends.head = head
-        ends.indexed = min(ends.indexed, head)
-        ends.write(txn)
+            counters.blocks -= 1
+            counters.bytes -= len(raw)
+        counters.head = head
+        counters.indexed = min(counters.indexed, head)
+        counters.write(txn)
 
     files.alter(work)
 

@@ -11,7 +11,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from broker_ext.client.clock import wall_s
-from broker_ext.client.commanding import Commanding
+from broker_ext.client.commanding import CommandProtocol
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
 from broker_ext.wire import Connack, Decoder, encode
 from tests.simulation.clients import SECRET, Client, Link
@@ -76,7 +76,7 @@ class Commander(Client):
         session.SessionExpiryInterval = self.traits["expiry_s"]
         paho.connect_async("broker", keepalive=60, clean_start=False, properties=session)
         self._journal = CommandJournal(self.world.directory / self.name, self._note)
-        self._commanding = Commanding(paho, self._journal)
+        self._commanding = CommandProtocol(paho, self._journal)
         self._step_after(0)
 
     def command(self, device, topic, count=1, expiry_s=0):

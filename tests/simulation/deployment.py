@@ -12,7 +12,7 @@ from amqtt.broker import Broker as AmqttBroker
 
 from broker_ext.admin.operations import Caller
 from broker_ext.plugin.plugin import DurableSessionPlugin
-from broker_ext.sinks.dispatcher import Sent
+from broker_ext.sinks.dispatcher import SendResult
 from storage.api.outbox import Failure
 from storage.encryption.keys import read_keys
 from storage.maintenance.backup import back_up, restore
@@ -146,7 +146,7 @@ class Endpoint:
             2 * world.network.delay_s, lambda: answered.done() or answered.set_result(None)
         )
         await answered
-        return Sent(self.FAILURES[answer], answer)
+        return SendResult(self.FAILURES[answer], answer)
 
 
 class Node:

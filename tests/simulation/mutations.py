@@ -127,7 +127,7 @@ MUTATIONS = {
         "broker_ext.shards.backups.back_up_log", lambda *_: True, "lost", "backups", "shards"
     ),
     "shard-that-was-given-up-resumes-sessions": Mutation(
-        "broker_ext.shards.membership.LogMembership.confirm",
+        "broker_ext.shards.membership.ShardLifecycle.confirm",
         _do_nothing,
         "present-with-gap",
         "give_up",

@@ -63,8 +63,8 @@ SMALL: Final = {
     "storage.engine.compaction.RELEASE_MAX": 2,
     "storage.engine.index.OPEN_ENTRIES_MAX": 1,
     "storage.engine.index.ROW_ENTRIES_MAX": 2,
-    "storage.engine.marks.ROW_MARKS": 1,
-    "storage.engine.marks.MERGE_MARKS": 1,
+    "storage.engine.marks.ROW_WATERMARKS": 1,
+    "storage.engine.marks.MERGE_WATERMARKS": 1,
     "storage.engine.marks.OPEN_BYTES": 10,
     "storage.disk.lmdb.MAP_BYTES": 1 << 17,
 }

@@ -23,10 +23,10 @@ async def shard_report(shards: ShardSet) -> ShardReport:
             found.missing[shard] = str(result)
         else:
             reports[shard] = result
-    witness = next(iter(reports.values()), None)
+    any_report = next(iter(reports.values()), None)
     rows: list[ShardRow] = []
     for shard in range(shards.count):
-        report = reports.get(shard, witness)
+        report = reports.get(shard, any_report)
         row = _unknown(shard) if report is None else report["shards"][shard]
         row["trouble"] = found.missing.get(shard, "")
         rows.append(row)

@@ -91,7 +91,7 @@ def run(
     code = 0
     try:
         broker = DemoCluster(folder, plugins) if is_cluster else BrokerProcess(folder, plugins)
-        play = Play(broker, sensors, rate, out, seed)
+        play = DemoScenario(broker, sensors, rate, out, seed)
         facts = play.play(seconds, receiver, data)
         if as_json:
             asked = {"store": store, "seconds": seconds, "sensors": sensors, "rate": rate}
@@ -120,7 +120,7 @@ def _ms_since(moment_s: float) -> int:
     return max(1, round((time.monotonic() - moment_s) * 1000))
 
 
-class Play:
+class DemoScenario:
     """The broker, the fleet and the gateway of one run.
 
     rate: How many readings the whole fleet publishes in a second.

@@ -1,7 +1,7 @@
 """One group: its members, and the way of a delivery between them.
 
-A group follows the history as a session does (``broker_ext.history.cursor``). ``turns`` chooses the
-member for a message, ``unassigned`` has the deliveries that wait for one, and ``record`` is the
+A group follows the history as a session does (``broker_ext.history.cursor``). ``balancer`` chooses
+the member for a message, ``unassigned`` has the deliveries that wait for one, and ``record`` is the
 group in the store.
 """
 
@@ -23,7 +23,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.sessions.groups.offline import OfflineMembers
-from broker_ext.sessions.groups.turns import Turns, Unassigned
+from broker_ext.sessions.groups.turns import MemberBalancer, Unassigned
 from storage.api import (
     AT_MOST_ONCE,
     GROUP,
@@ -76,11 +76,11 @@ class Group:
         self.metrics = groups.metrics
         self.settings = groups.settings
         self.losses = groups.losses
-        self.fates = groups.fates
+        self.outcomes = groups.outcomes
         self.name = name
         self.filter = topic_filter
-        self.turns = Turns(by_topic=self.settings.shared_order == "topic")
-        self.members = self.turns.members
+        self.balancer = MemberBalancer(by_topic=self.settings.shared_order == "topic")
+        self.members = self.balancer.members
         self.unassigned = Unassigned()
         self.cursor = Cursor(self, self.committer, 0)
         self.is_abandoned = False
@@ -175,7 +175,7 @@ class Group:
         is_gone: that session is deleted.
         """
         if inflight.state & AT_MOST_ONCE:
-            self.fates.sent_with_qos0(self.name, inflight)
+            self.outcomes.sent_with_qos0(self.name, inflight)
             self.settle(inflight)
         elif member not in {0, UNRECORDED} and not is_gone:
             self.groups.keep_for(member, inflight)
@@ -250,7 +250,7 @@ class Group:
 
     def join(self, member: Member, qos: int, options: Options) -> None:
         """Add an online member, or change the options of one."""
-        self.turns.add(member, MemberOptions(qos, options))
+        self.balancer.add(member, MemberOptions(qos, options))
         member.groups[self] = None
         if qos and member.consumer_id:
             self._offline.joined(member)
@@ -270,7 +270,7 @@ class Group:
         makes a receipt in the commit that acknowledges its message, and a crash cannot lose it.
         """
         is_shard = self.groups.other_shards is not None  # its polls leave receipts to the group
-        qos = QOS if self.durable or self.turns.acknowledging or is_shard else 0
+        qos = QOS if self.durable or self.balancer.acknowledging or is_shard else 0
         self.router.attach(self, self.subscription._replace(qos=qos))
 
     def _tell_other_shards(self) -> None:
@@ -279,7 +279,7 @@ class Group:
 
     def leave(self, member: Member) -> None:
         """Remove a member that has unsubscribed, or whose connection has ended."""
-        if self.turns.remove(member):
+        if self.balancer.remove(member):
             member.groups.pop(self, None)
             self._tell_other_shards()
             for inflight in [f for f in member.inflights if f.group is self and not f.begun]:
@@ -308,7 +308,7 @@ class Group:
         """
         if self.is_abandoned:
             return
-        self.turns.release_topic(inflight)
+        self.balancer.release_topic(inflight)
         if inflight.begun and inflight.qos == QOS:
             if consumer_id:
                 self.groups.keep_for(consumer_id, inflight)
@@ -357,7 +357,7 @@ class Group:
     def use_quota(self) -> None:
         """Assign deliveries that have returned, then new messages, while members have send
         quota."""
-        if self.unassigned and self.turns.has_quota and not self.is_stopping:
+        if self.unassigned and self.balancer.has_quota and not self.is_stopping:
             self._assign_returned()
         if self.durable and not self.cursor.live:
             self.cursor.pump()
@@ -372,7 +372,7 @@ class Group:
             if inflight.has_expired(self.committer.clock.now_ms()):
                 self._drop(inflight, DropReason.EXPIRED)
                 continue
-            member, fits = self.turns.choose(entry, inflight.forbidden)
+            member, fits = self.balancer.choose(entry, inflight.forbidden)
             if member is not None:
                 self.unassigned.remove(inflight)
                 self.assign(inflight, entry, member)
@@ -384,7 +384,7 @@ class Group:
                 if len(self.unassigned.withheld) >= WITHHELD_MAX:
                     self._warn_of_waiting()
                     return
-                self.fates.prepare(inflight)  # for its receipt, since the message leaves memory
+                self.outcomes.prepare(inflight)  # for its receipt, since the message leaves memory
                 self.unassigned.withhold_first()
             elif inflight.forbidden:
                 self._drop(inflight, DropReason.FORBIDDEN)
@@ -410,7 +410,7 @@ class Group:
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. Returns False if no member has send quota."""
         entry = self.groups.as_published(entry)
-        member, fits = self.turns.choose(entry)
+        member, fits = self.balancer.choose(entry)
         if member is not None:
             self.assign(GroupDelivery(self, entry.offset, entry), entry, member)
         elif not fits and self._awaits_member:
@@ -438,13 +438,13 @@ class Group:
             return  # it will be read
         entry = self.groups.as_published(entry)
         waits = self.router.awaits_commit(entry)
-        if not qos and self.fates.has_receipt(entry):  # see ``_attach``
+        if not qos and self.outcomes.has_receipt(entry):  # see ``_attach``
             entry = entry._replace(qos=0)
         if entry.qos and self.unassigned:
             self._queue(entry, waits=waits)
             self.use_quota()
             return
-        member, fits = self.turns.choose(entry)
+        member, fits = self.balancer.choose(entry)
         if member is not None:
             self.assign(self._new_delivery(entry, waits=waits), entry, member)
         elif not fits:
@@ -510,18 +510,18 @@ class Group:
 
     def assign(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None:
         """Give a delivery to a member that has send quota."""
-        self.turns.move_to_end(member)
+        self.balancer.move_to_end(member)
         granted, options = self.members[member]
         qos = min(entry.qos, granted)
         if inflight.kept_for:
             self.groups.reassigned(inflight)
         if inflight.offset < 0 and qos and member.session.durable:
             member.add_copy(inflight, entry, qos, options)
-        elif qos or inflight.offset > 0 or self.fates.has_receipt(entry):
+        elif qos or inflight.offset > 0 or self.outcomes.has_receipt(entry):
             inflight.qos, inflight.state = qos or 1, SENT if qos else AT_MOST_ONCE
             member.add(inflight, options)
-            if self.turns.by_topic:
-                self.turns.keep_topic(inflight, member, entry.topic)
+            if self.balancer.by_topic:
+                self.balancer.keep_topic(inflight, member, entry.topic)
             if inflight.offset > 0:
                 self.record.claim(inflight)
             else:
@@ -572,7 +572,7 @@ class Group:
     def has_quota(self) -> bool:
         if not self.durable or self.is_stopping:
             return False
-        return self.hand_back_quota > 0 or (not self.unassigned and self.turns.has_quota)
+        return self.hand_back_quota > 0 or (not self.unassigned and self.balancer.has_quota)
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
         del qos, options
@@ -601,7 +601,7 @@ class Group:
             self.cursor.go_back(self.cursor.at)
 
     def reader(self) -> Reader:
-        on_passed = partial(self.fates.passed_stale, self.name)
+        on_passed = partial(self.outcomes.passed_stale, self.name)
         stale = StaleMessages(self.router, on_passed)
         return Reader(self.committer, [self.subscription], router=self.router, stale=stale)
 
@@ -620,7 +620,7 @@ class Group:
     def drop(self, inflight: InFlightMessage) -> None:
         assert isinstance(inflight, GroupDelivery)
         if inflight.command and inflight.offset <= self.committer.deletions.through:
-            self.fates.dropped(self.name, inflight, DropReason.RETENTION)
+            self.outcomes.dropped(self.name, inflight, DropReason.RETENTION)
         member = inflight.member
         if member is not None:
             member.release(inflight)
@@ -633,7 +633,7 @@ class Group:
         """End a delivery, whether a member has it or not."""
         assert isinstance(inflight, GroupDelivery)
         if inflight.assignee is not None:
-            self.turns.release_topic(inflight)
+            self.balancer.release_topic(inflight)
         if inflight.state & SETTLED:
             return
         if inflight.member is not None:
@@ -662,13 +662,13 @@ class Group:
         The member may have the packet id, so it still gets the PUBREL.
         """
         if not inflight.state & PAST and 0 < inflight.offset <= self.committer.deletions.through:
-            self.fates.dropped(self.name, inflight, DropReason.RETENTION)
+            self.outcomes.dropped(self.name, inflight, DropReason.RETENTION)
             inflight.state |= RECEIVED
             self.record.change(inflight)
 
     def _drop(self, what: GroupDelivery | Entry, reason: DropReason) -> None:
         """End a delivery, or pass over a message, that no further member gets."""
-        self.fates.dropped(self.name, what, reason)
+        self.outcomes.dropped(self.name, what, reason)
         if isinstance(what, GroupDelivery):
             self.settle(what)
         elif what.offset:

@@ -21,7 +21,7 @@ from weakref import WeakSet
 
 from broker_ext.config.settings import Settings
 from broker_ext.delivery.ledger import Command
-from broker_ext.events.fates import Fates
+from broker_ext.events.fates import DeliveryOutcomes
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
@@ -77,7 +77,7 @@ class Groups:
         self.metrics = router.metrics
         self.settings = settings
         self.losses = losses
-        self.fates = Fates(router.metrics)
+        self.outcomes = DeliveryOutcomes(router.metrics)
         self.other_shards: OtherShards | None = None
         self.stopping = False
         """The broker stops: no delivery is assigned any more."""
@@ -127,7 +127,7 @@ class Groups:
 
     async def _commands(self, snapshot: Snapshot) -> dict[int, Command]:
         """Read what the receipts of a group's deliveries need. Raises StoreError."""
-        receipts = self.fates.receipts
+        receipts = self.outcomes.receipts
         if receipts is None:
             return {}
         offsets = [one.offset for claim in snapshot.claims for one in claim.deliveries]
@@ -313,7 +313,7 @@ class Groups:
                 ineligible = [
                     m for m, (qos, _) in group.members.items() if not (qos and m.consumer_id)
                 ]
-                member, _ = group.turns.choose(message, ineligible)
+                member, _ = group.balancer.choose(message, ineligible)
                 if member is not None:
                     return member.session, group.members[member].qos
         return None, 0

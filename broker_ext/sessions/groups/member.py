@@ -23,7 +23,7 @@ from storage.commit.committer import Committer
 
 if TYPE_CHECKING:
     from broker_ext.sessions.groups.group import Group
-    from broker_ext.sessions.groups.turns import Turns
+    from broker_ext.sessions.groups.turns import MemberBalancer
 
 UNACKNOWLEDGED_MAX: Final = 1024
 """Deliveries that may wait for their commit, and for the socket of a member with QoS 0."""
@@ -123,7 +123,7 @@ class Member:
         self.window = session.window
         self.consumer_id = session.consumer_id
         self.groups: dict[Group, None] = {}
-        self.full_in: list[Turns] = []
+        self.full_in: list[MemberBalancer] = []
         self.count = 0
         self.ready: deque[InFlightMessage] = deque()
         self.sender.shared = self.ready

@@ -23,7 +23,7 @@ LOOK_MAX: Final = 8
 """Members with send quota that are compared for one message."""
 
 
-class Turns:
+class MemberBalancer:
     """The online members of one group.
 
     A member that is found without send quota leaves the line until it calls ``reopen``. So a

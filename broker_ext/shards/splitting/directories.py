@@ -21,11 +21,11 @@ from broker_ext.config.shards import SHARDS_MAX
 from broker_ext.shards.directory import MANIFEST, read_label, shard_directory, write_layout
 from broker_ext.shards.layout import describe, is_unfinished, mark_unfinished, shards_in
 from broker_ext.shards.splitting.placement import Placement
-from broker_ext.shards.splitting.portion import Portion
+from broker_ext.shards.splitting.portion import ShardBuilder
 from broker_ext.shards.splitting.source import SourceStore, copy_source, locked_unchanged
 from broker_ext.shards.stopped import finish_polls, why_log_is_needed
 from storage.api.errors import StoreCorrupt, StoreUnusable
-from storage.disk.identity import Sidecar, mint
+from storage.disk.identity import Sidecar, with_new_generation
 from storage.disk.space import DiskSpace
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
@@ -45,7 +45,7 @@ from storage.maintenance.files import (
     silent,
 )
 from storage.rows.kv import ReadTxn, Space
-from storage.rows.meta import read_ends, read_identity
+from storage.rows.meta import read_counters, read_identity
 from storage.system.files import make_directory, sync_directory, sync_file
 
 WORKSPACE: Final = "splitting"
@@ -57,13 +57,14 @@ class NewShard(NamedTuple):
     """A shard that a split has made.
 
     sessions: how many it has.
-    mints: why its sessions resume unchecked, as they would in the source. "" = they are checked.
+    why_unchecked: why its sessions resume unchecked, as they would in the source. "" = they are
+        checked.
     """
 
     directory: Path
     kind: Kind
     sessions: int
-    mints: str
+    why_unchecked: str
 
 
 def split(
@@ -175,12 +176,12 @@ def _fit_limit(target: Path, shards: Sequence[NewShard]) -> None:
     with ExitStack() as held:
         files = ((database_file(one.directory, one.kind), one.kind) for one in shards)
         databases = [held.enter_context(closing(open_database(*file))) for file in files]
-        each = [database.read(read_ends) for database in databases]
-        space, history_bytes = DiskSpace.of(target), sum(ends.bytes for ends in each)
-        for database, ends in zip(databases, each, strict=True):
-            limit = space.limit(ends.bytes_max, history_bytes)
-            ends.bytes_max = max(limit, space.first_limit(history_bytes))
-            database.write(ends.write)
+        each = [database.read(read_counters) for database in databases]
+        space, history_bytes = DiskSpace.of(target), sum(counters.bytes for counters in each)
+        for database, counters in zip(databases, each, strict=True):
+            limit = space.limit(counters.bytes_max, history_bytes)
+            counters.bytes_max = max(limit, space.first_limit(history_bytes))
+            database.write(counters.write)
             database.sync()
 
 
@@ -197,19 +198,23 @@ def _build(
 ) -> NewShard:
     """Make the data directory of one new shard."""
     identity = read_identity(txn)
-    if source.mints or index != placement.first:  # else two shards would give out one position
-        identity = mint(identity)
+    if (
+        source.why_unchecked or index != placement.first
+    ):  # else two shards would give out one position
+        identity = with_new_generation(identity)
     make_directory_for(directory.parent, directory)
     file = database_file(directory, source.kind)
     with closing(open_database(file, source.kind, create=True)) as database:
         database.write(partial(put_rows, Space.META, source.key_rows))
         target = opened_with(source.keyring, database, directory)
-        portion = Portion(txn, target, identity, placement, index, rebinds=not source.mints)
-        portion.build()
+        builder = ShardBuilder(
+            txn, target, identity, placement, index, rebinds=not source.why_unchecked
+        )
+        builder.build()
         if violations := target.read(check):
             reason = f"shard {index} cannot be made of it: {violations[0]}"
             raise StoreCorrupt(str(source.directory), reason)
         database.sync()
     sync_file(file)
-    Sidecar.of(identity, portion.head, file).write(sidecar_file(directory, source.kind))
-    return NewShard(directory, source.kind, portion.sessions, source.mints)
+    Sidecar.of(identity, builder.head, file).write(sidecar_file(directory, source.kind))
+    return NewShard(directory, source.kind, builder.sessions, source.why_unchecked)

@@ -41,7 +41,7 @@ from storage.api.reports import (
     Unresolved,
 )
 from storage.engine import losses, marks, states
-from storage.engine.debts import debt_of, receipt_filters
+from storage.engine.debts import pending_messages_of, receipt_filters
 from storage.engine.filter_state import FilterLoss, FilterState
 from storage.engine.journal import ConsumerProgress, Journal
 from storage.engine.owed import needs, start_of
@@ -54,7 +54,7 @@ from storage.rows.blocks import Block, encode_block, number_of
 from storage.rows.kv import U64, Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import (
     Identity,
-    read_ends,
+    read_counters,
     read_headroom,
     read_identity,
     read_timeline,
@@ -65,7 +65,7 @@ from storage.rows.records import ConsumerRow, decode_will
 from storage.topics.filters import Filters, matches
 
 
-class Portion:
+class ShardBuilder:
     """One new shard, while it is built. Call ``build`` once.
 
     source: a transaction of the store that is split.
@@ -88,10 +88,10 @@ class Portion:
         self._source = source
         self._placement = placement
         self._index = index
-        self._ends = read_ends(source)
-        self._journal = Journal().follow(source, self._ends)
+        self._counters = read_counters(source)
+        self._journal = Journal().follow(source, self._counters)
         self._groups = divide_groups(source, self._journal, placement)
-        self._builder = Builder(target, identity, self._ends)
+        self._builder = Builder(target, identity, self._counters)
         self._generation = identity.generation
         self._rebound = read_identity(source).generation if rebinds else ""
         self._starts: Filters[int] = Filters()
@@ -104,7 +104,7 @@ class Portion:
     @property
     def head(self) -> int:
         """The last offset of the new store."""
-        return self._builder.ends.head
+        return self._builder.counters.head
 
     def build(self) -> None:
         """Write all rows. Raises StoreError."""
@@ -144,7 +144,7 @@ class Portion:
                 self.sessions += is_client(name)
 
     def _group(self, group: DividedGroup) -> None:
-        record, subs = group.record_on(self._index, self._ends.head)
+        record, subs = group.record_on(self._index, self._counters.head)
         progress = ConsumerProgress.of(record)
         progress.claims = {claim.number: claim for claim in group.claims.get(self._index, ())}
         self._add(record, progress, subs)
@@ -217,15 +217,17 @@ class Portion:
         heirs = {group.record.id: group.heir for group in self._groups}
         inherited = (one for one in report.consumer_ids if heirs.get(one) == self._index)
         found = (
-            debt_of(source, self._journal, one, filters, report.standings.get(one))
+            pending_messages_of(
+                source, self._journal, one, filters, report.consumer_positions.get(one)
+            )
             for one in inherited
         )
-        if debts := list(filter(None, found)):
-            resolved = MessagesDeleted(report.messages, debts, report.scope)
+        if subscribers := list(filter(None, found)):
+            resolved = MessagesDeleted(report.messages, subscribers, report.scope)
             number = key.removeprefix(UNRESOLVED.prefix)
             self._builder.state(REPORTS.put(resolved, REPORTS.prefix + number))
         if others := [one for one in report.consumer_ids if one not in heirs]:
-            left = Unresolved(report.messages, report.scope, others, report.standings)
+            left = Unresolved(report.messages, report.scope, others, report.consumer_positions)
             self._builder.state(UNRESOLVED.put(left, key))
 
     def _takes_state(self, key: bytes) -> bool:
@@ -258,7 +260,7 @@ class Portion:
                 builder.message(row, queues[row.queue], source.get(Space.OUTBOX_BODY, key))
 
     def _make_queues(self, queues: dict[int, bytes], txn: WriteTxn) -> None:
-        tables = Tables(txn, self._builder.ends)
+        tables = Tables(txn, self._builder.counters)
         for number, name in queues.items():
             tables.make(number, name)
         tables.close()
@@ -299,7 +301,7 @@ class Portion:
         if kept:
             self._builder.encoded_block(block.first, block.keeping(sorted(kept)))
         for at in sorted(kept):
-            if is_ended(self._source, self._ends, offsets[at]):
+            if is_ended(self._source, self._counters, offsets[at]):
                 self._builder.ended(offsets[at])
         going = [at for at in range(block.count) if at not in kept]
         for topic, offset in block.last_promised(going).items():
@@ -319,7 +321,7 @@ class Portion:
                 if matches(wanted.filter, topic)
                 for at in positions
                 if block.offsets[at] > wanted.from_offset and block.is_promised(at)
-                if not is_ended(self._source, self._ends, block.offsets[at])
+                if not is_ended(self._source, self._counters, block.offsets[at])
             ]
             numbered = enumerate(block.entries(sorted(owed)), self.head + 1)
             copies = [group.private_copy(entry, offset) for offset, entry in numbered]

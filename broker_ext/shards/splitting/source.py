@@ -61,7 +61,7 @@ class SourceStore:
     file: the copy.
     keyring: the keys of an encrypted store.
     key_rows: the rows about these keys, which each new store needs.
-    mints: why the next start of the original would mint a generation, "" = it would not.
+    why_unchecked: why the next start of the original would mint a generation, "" = it would not.
     position: the place of a shard in the shared log. None = it has read nothing.
     """
 
@@ -70,7 +70,7 @@ class SourceStore:
     kind: Kind
     keyring: Keyring | None
     key_rows: list[tuple[bytes, bytes]]
-    mints: str
+    why_unchecked: str
     position: LogPosition | None
 
     @contextmanager
@@ -95,7 +95,7 @@ def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: S
     try:
         _upgrade_if_old(file, kind, keyring, directory, step)
         with closing(open_database(file, kind)) as database:
-            identity, ends = identity_of(database, directory)
+            identity, counters = identity_of(database, directory)
             unlocked = _unlocked(database, keyring, directory)
             step(f"checking {original}")
             unlocked.read(_must_be_fit)
@@ -107,9 +107,9 @@ def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: S
         error.path = str(directory)  # the operator does not know the copy
         raise
     sidecar, damage = read_sidecar(directory, kind)
-    mints = damage or changed(sidecar, Sidecar.of(identity, ends.head, original))
-    mints = mints or Markers(original).why_restored(identity.boot, ends.head)
-    return SourceStore(directory, file, kind, keyring, keys, mints, position)
+    why_unchecked = damage or changed(sidecar, Sidecar.of(identity, counters.head, original))
+    why_unchecked = why_unchecked or Markers(original).why_restored(identity.boot, counters.head)
+    return SourceStore(directory, file, kind, keyring, keys, why_unchecked, position)
 
 
 def _copy_file(original: Path, copy: Path) -> None:

@@ -84,7 +84,7 @@ async def test_only_what_sessions_are_owed_puts_them_at_risk(
 ):
     """The history is at 90 % of its limit in each case."""
     monkeypatch.setattr(urgency, "URGENT_MAX", 2)
-    monkeypatch.setattr(health, "COUNT_PATIENCE_S", 20)
+    monkeypatch.setattr(health, "COUNT_TIMEOUT_S", 20)
     async with running(**KEPT, **limit) as broker:
         sender = await publisher(broker)
         for number in range(30):

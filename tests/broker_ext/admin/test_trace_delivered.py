@@ -56,7 +56,7 @@ async def test_an_acl_casts_doubt_only_on_the_client_that_it_denies(durable_brok
     told = await traced(broker, "a/1")
     assert outcomes(told) == {"ok": "delivered", "barred": "lost"}
     assert told["subscribers"][0]["why"].endswith("dropped: forbidden")
-    broker.core.announcer.fates.drops.clear()  # as after many further drops
+    broker.core.event_service.outcomes.drops.clear()  # as after many further drops
     told = await traced(broker, "a/1")
     assert outcomes(told) == {"ok": "delivered", "barred": "delivered or given up"}
     assert "counted without a client: forbidden" in told["subscribers"][-1]["why"]

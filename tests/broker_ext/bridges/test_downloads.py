@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext.bridges.downloads import Download, Downloads, Handling
+from broker_ext.bridges.downloads import Download, DownloadAction, Downloads
 
 LARGE = Download(1, False, b"a", 7, 500_000)
 
@@ -21,11 +21,11 @@ def handling(downloads, download=LARGE):
 @pytest.mark.parametrize(
     ("downloads", "wanted"),
     [
-        (broken(8), Handling.REFUSE_NOW),
-        (broken(7, each_s=100), Handling.TAKE),
-        (broken(50, each_s=1), Handling.TAKE),
-        (broken(50, carried=100), Handling.TAKE),
-        (broken(8, download=LARGE._replace(packet_id=6)), Handling.TAKE),
+        (broken(8), DownloadAction.REFUSE_NOW),
+        (broken(7, each_s=100), DownloadAction.TAKE),
+        (broken(50, each_s=1), DownloadAction.TAKE),
+        (broken(50, carried=100), DownloadAction.TAKE),
+        (broken(8, download=LARGE._replace(packet_id=6)), DownloadAction.TAKE),
     ],
     ids=["for a minute", "seldom", "briefly", "a link that carries nothing", "another message"],
 )
@@ -37,7 +37,7 @@ def test_a_message_that_has_come_whole_leaves_no_count_for_its_packet_id():
     downloads = broken(7)
     downloads.completed(LARGE.packet_id)
     downloads.connection_ended(LARGE, 2000, 100)
-    assert handling(downloads) is Handling.TAKE
+    assert handling(downloads) is DownloadAction.TAKE
 
 
 def test_an_acknowledgement_goes_ahead_only_while_it_is_certainly_awaited():
@@ -54,6 +54,6 @@ def test_a_retained_message_that_was_given_up_gets_one_attempt_in_each_fetch():
     value = LARGE._replace(retain=True)
     downloads, again = broken(8, download=value), value._replace(packet_id=9)
     downloads.refuse(value)
-    assert handling(downloads, again) is Handling.TAKE
+    assert handling(downloads, again) is DownloadAction.TAKE
     downloads.connection_ended(again, 2000, 100)
-    assert handling(downloads, again) is Handling.REFUSE_NOW
+    assert handling(downloads, again) is DownloadAction.REFUSE_NOW

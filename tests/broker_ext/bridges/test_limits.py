@@ -86,10 +86,10 @@ async def test_an_acknowledgement_may_wait_behind_a_download_but_not_behind_a_pi
 async def test_a_long_upload_gets_twice_the_time_on_the_next_connection(remote):
     async with gateway(remote, ack_timeout=5) as edge:
         await publish(edge, b"out/a", bytes(100_000))
-        for present, patience_s in [(False, 5), (True, 10)]:
+        for present, answer_timeout_s in [(False, 5), (True, 10)]:
             await (await remote.accept(present=present)).next(Publish)
             connection = bridge(edge).link.connection
-            pass_time(edge, patience_s)
+            pass_time(edge, answer_timeout_s)
             assert not connection.ended
             pass_time(edge, 1)
             assert connection.ended

@@ -227,7 +227,7 @@ async def test_a_packet_id_that_a_crashed_broker_uses_again_hides_no_message(rem
         while type(await end.any()) is not Pubcomp:
             pass
         await edge.restart()
-        assert not bridge(edge).parts.notes.contents
+        assert not bridge(edge).parts.stored_state.contents
 
 
 @pytest.mark.promise("P5")

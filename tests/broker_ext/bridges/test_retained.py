@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from broker_ext.bridges.notes import NOTES, Todo, drop_others
+from broker_ext.bridges.notes import STATE_PREFIX, PendingTask, drop_others
 from broker_ext.bridges.remote_values import Copies
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason, Subscribe
@@ -191,7 +191,7 @@ async def test_a_message_ahead_of_a_download_is_delivered_on_a_changed_topic(bro
         up = bridge(both.edge)
         await retain(both.edge, a=b"ON")
         await until(lambda: up.metrics.sent)
-        up.parts.notes.add(Todo.END_DOWNLOAD)
+        up.parts.stored_state.add(PendingTask.END_DOWNLOAD)
         up.parts.remote_values.copies = Copies([b"#"], 0)  # its SUBSCRIBE is still on the link
         await retain(broker, a=b"OFF")
         await until(lambda: up.link.receiver.messages)
@@ -556,7 +556,7 @@ async def test_a_late_pubcomp_does_not_have_a_newer_value_sent_again(remote):
         end.send(*map(Pubrec, ids))
         end.send(Pubcomp((await end.next(Pubrel)).packet_id))
         await until(lambda: bridge(edge).metrics.sent)
-        assert not bridge(edge).parts.notes.topics
+        assert not bridge(edge).parts.stored_state.topics
 
 
 async def test_a_deletion_that_is_lost_is_sent_again_although_an_earlier_one_has_crossed(remote):
@@ -703,10 +703,10 @@ async def test_the_notes_name_no_topic_in_their_keys_and_end_with_the_session(re
         await publish(edge, b"out/secret", b"x", retain=True)
         await edge.restart(bridges=())
         await edge.restart()
-        assert sum(key.startswith(NOTES) for key in edge.core.opened.states) == 2
+        assert sum(key.startswith(STATE_PREFIX) for key in edge.core.opened.states) == 2
         assert b"secret" not in b"".join(edge.core.opened.states)
         edge.clock.advance(ms=1000 * (UNUSED_S + 1))
         await edge.core._expire()
         await edge.restart()
         await edge.restart()
-        assert not any(key.startswith(NOTES) for key in edge.core.opened.states)
+        assert not any(key.startswith(STATE_PREFIX) for key in edge.core.opened.states)

@@ -179,7 +179,7 @@ class Nodes:
     async def _rows(self, name: str) -> dict[Space, frozenset[tuple[bytes, bytes]]]:
         store = open_store(STORES[name], self.folder / name)
         log = await connect(self.engine.servers)
-        replica = ReplicatedStore(store, log, SystemClock(), name, ousted=print)
+        replica = ReplicatedStore(store, log, SystemClock(), name, leadership_lost=print)
         await replica.follower.open()
         try:
             await replica.follower.read_to_the_end()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from broker_ext.cli.demo.cluster import NatsServers
-from storage.api.errors import CopyUnfit, StoreUnavailable
+from storage.api.errors import ReplicaMismatch, StoreUnavailable
 from storage.log import jetstream
 from storage.log.jetstream import JetStream, connect
 from tests.programs import free_port
@@ -111,11 +111,11 @@ async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
     await two.stop()
     await sites.log.links.clients()[0].jsm().delete_stream(sites.stream)
     two = await sites.join("two", heartbeat_s=0.05)  # makes a stream
-    with pytest.raises(CopyUnfit, match="the log ends with 0"):
+    with pytest.raises(ReplicaMismatch, match="the log ends with 0"):
         await two.opening
-    while not one.ousted:  # noqa: ASYNC110 - a test of time
+    while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
         await asyncio.sleep(0.05)
-    assert "the log ends with record 0" in str(one.ousted[0])
+    assert "the log ends with record 0" in str(one.leadership_lost[0])
 
 
 async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(
@@ -130,7 +130,7 @@ async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(
     await sites.log.links.clients()[0].jsm().purge_stream(sites.stream, keep=2)
     # only the leader is known to have purged by now
     monkeypatch.setattr(JetStream, "read_on", JetStream._read_from_leader)
-    with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 5"):
+    with pytest.raises(ReplicaMismatch, match="its last record is 1, and the log begins with 5"):
         await (await sites.join("two")).opening
 
 
@@ -145,7 +145,7 @@ async def test_of_two_standbys_that_claim_at_once_one_wins(sites: Sites) -> None
     first, second = sorted(others, key=lambda site: not site.opening.done())
     await first.database.append(message())
     await equal(first, second)
-    assert not first.ousted
+    assert not first.leadership_lost
 
 
 async def test_an_owner_whose_disk_is_full_when_the_log_has_a_record_takes_it_later(

@@ -76,7 +76,9 @@ async def test_a_large_message_passes_a_small_limit(tmp_path, limit):
         async def node(name):
             log = await connect([f"nats://127.0.0.1:{port}"])
             disk = open_store("sqlite", tmp_path / name)
-            store = ReplicatedStore(disk, log, SystemClock(), name, ousted=print, heartbeat_s=0.05)
+            store = ReplicatedStore(
+                disk, log, SystemClock(), name, leadership_lost=print, heartbeat_s=0.05
+            )
             await store.open()
             return store
 

@@ -13,7 +13,7 @@ IDS = [b"device-%d" % n for n in range(10)]
 
 @pytest.fixture(autouse=True)
 def few_places(monkeypatch):
-    monkeypatch.setattr(admission, "UNDER_WAY_MAX", UNDER_WAY_MAX)
+    monkeypatch.setattr(admission, "IN_PROGRESS_MAX", UNDER_WAY_MAX)
     monkeypatch.setattr(admission, "COUNTED_S", 3600)
 
 

@@ -221,7 +221,7 @@ async def test_the_limit_holds_again_after_a_takeover_that_was_given_up():
         await broker.turns(lambda: peer.throttle._lifts_s < 100)
         await twin.cut()
         broker.clock.advance(ms=5000)
-        await broker.turns(lambda: not broker.core.registry._lines)
+        await broker.turns(lambda: not broker.core.registry._locks)
         flood(meter, 1000)
         await held_at(broker, 1000 + BURST)
 

@@ -17,7 +17,7 @@ async def listen(broker, topic_filter=b"$events/#"):
 async def settled(broker):
     """Wait until the broker has published all that is due."""
     await broker.core.committer.drain()
-    await broker.core.announcer.reports.published()
+    await broker.core.event_service.reports.published()
     await broker.core.committer.drain()
 
 

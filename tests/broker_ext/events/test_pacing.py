@@ -19,7 +19,7 @@ RECEIPTS = {"receipts": ("cmd/#",)}
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch):
     monkeypatch.setattr(reports, "STALL_S", 0.01)
-    monkeypatch.setattr(reports, "ROOM_AGAIN_S", 0.01)
+    monkeypatch.setattr(reports, "QUOTA_RETRY_S", 0.01)
 
 
 async def read(client, count):
@@ -115,7 +115,7 @@ async def test_an_abandoned_reader_does_not_keep_receipts_from_another(files):
         await send(broker, b"cmd/dev", *numbers(15))
         await broker.core.forget(b"dev")
         await read(backend, 10)
-        await broker.turns(lambda: broker.core.announcer.reports.room.__self__._full)
+        await broker.turns(lambda: broker.core.event_service.reports.quota.__self__._full)
         await backend.quiet()
         broker.clock.advance(ms=61_000)
         await read(backend, 5)
@@ -200,7 +200,7 @@ async def test_too_many_reports_that_wait_have_one_gap(files, monkeypatch):
         await send(broker, b"cmd/all", *numbers(5))
         for name in numbers(3):
             await broker.core.forget(name)
-        await broker.turns(lambda: not broker.core.announcer.reports.has_backlogs)
+        await broker.turns(lambda: not broker.core.event_service.reports.has_backlogs)
         *dropped, gap = await heard(broker)
         assert (len(dropped), gap["client_id"], gap["reason"]) == (4, None, "readers-behind")
         assert not any(

@@ -329,13 +329,13 @@ async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monk
     await broker.sleeper(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await send(broker, b"cmd/dev", b"2", expiry=5)
-    publish_receipt = pages.Pages._dropped
+    publish_receipt = pages.ReceiptPages._dropped
 
     def publish_slowly(*args, **named):
         broker.clock.advance(ms=6000)
         publish_receipt(*args, **named)
 
-    monkeypatch.setattr(pages.Pages, "_dropped", publish_slowly)
+    monkeypatch.setattr(pages.ReceiptPages, "_dropped", publish_slowly)
     await broker.core.forget(b"dev")
     await settled(broker)
     await compact(broker, 0)
@@ -456,7 +456,7 @@ async def test_a_cursor_that_goes_back_repeats_no_receipt(broker, then):
 async def test_subscribers_that_change_while_a_broadcast_is_ended_have_one_receipt(
     broker, monkeypatch
 ):
-    monkeypatch.setattr(stale, "DEBTS_MAX", 1)
+    monkeypatch.setattr(stale, "SUBSCRIBERS_MAX", 1)
     for name in numbers(5):
         await broker.sleeper(name, b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
@@ -475,7 +475,7 @@ async def test_subscribers_that_change_while_a_broadcast_is_ended_have_one_recei
 async def test_online_subscribers_that_move_on_while_a_broadcast_is_ended_have_one_receipt(
     broker, monkeypatch
 ):
-    monkeypatch.setattr(stale, "DEBTS_MAX", 1)
+    monkeypatch.setattr(stale, "SUBSCRIBERS_MAX", 1)
     devices = [
         await broker.subscriber(name, b"cmd/all", b"other", version=5, properties=ONE_AT_A_TIME)
         for name in numbers(5)
@@ -782,7 +782,7 @@ async def test_on_a_full_disk_a_deletion_makes_room_and_says_that_receipts_are_m
     sender.publish(b"cmd/dev")
     await broker.turns(lambda: broker.core.committer.full)
     await broker.core.forget(b"dev")
-    await broker.core.announcer.reports.published()
+    await broker.core.event_service.reports.published()
     assert (await broker.store.backlog_owners())[-1].client_id == b"backend"
     broker.store.heal()
     assert await receipts(broker) == [("dev", "gap", "disk-full")]

@@ -85,7 +85,7 @@ async def test_the_journal_of_connections_stays_short_and_complete(broker, monke
         if number % 3:
             await device.cut()
     await settled(broker)
-    assert len(broker.core.announcer.presence._rows) <= 4
+    assert len(broker.core.event_service.presence._rows) <= 4
     await broker.crash_and_restart()
     ends = await heard(broker, "disconnected")
     assert len(ends) == 12
@@ -99,7 +99,7 @@ async def test_a_stop_is_no_crash(broker):
 
 
 async def test_a_stop_during_a_connect_is_no_crash(broker):
-    presence_of = broker.core.announcer.presence
+    presence_of = broker.core.event_service.presence
     connected, has_event = presence_of.connected, asyncio.Event()
 
     async def is_slow(*about):
@@ -125,7 +125,7 @@ async def test_a_connect_that_dies_at_its_event_does_not_cancel_a_delayed_will(b
     delay = Properties(((Property.WILL_DELAY_INTERVAL, 5),))
     delayed = will(b"wills")._replace(properties=delay)
     await (await broker.connect(b"dev", version=5, will=delayed)).cut()
-    presence_of = broker.core.announcer.presence
+    presence_of = broker.core.event_service.presence
     connected = presence_of.connected
 
     async def dies(*about):
@@ -138,7 +138,7 @@ async def test_a_connect_that_dies_at_its_event_does_not_cancel_a_delayed_will(b
     again = await broker.dial()
     again.send(again.connect_packet(b"dev", version=5))
     await again.closed()
-    await broker.turns(lambda: not broker.core.registry._lines)
+    await broker.turns(lambda: not broker.core.registry._locks)
     broker.clock.advance(ms=6000)
     broker.core.wills.publish_due()
     assert await watcher.payloads(1) == [b"gone"]
@@ -157,7 +157,7 @@ async def test_connack_waits_for_the_commit_of_connected(broker):
 
 
 async def test_a_connect_that_is_abandoned_ends_no_session(broker):
-    presence_of = broker.core.announcer.presence
+    presence_of = broker.core.event_service.presence
     connected, device = presence_of.connected, await broker.dial()
 
     async def hangs_up(*about):

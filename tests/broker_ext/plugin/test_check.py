@@ -13,7 +13,7 @@ from amqtt.errors import BrokerError, PluginInitError
 from amqtt.session import Session
 
 from broker_ext.plugin import requires as known
-from broker_ext.plugin.requires import RELIES_ON, SeamError, check
+from broker_ext.plugin.requires import RELIES_ON, IncompatibleAmqttError, check
 from tests.broker_ext.plugin.amqtt_broker import configuration, running
 
 AMQTTS = {"amqtt_broker", "self._amqtt_broker", "self._manager", "plugin", "self._plugin", "fresh"}
@@ -40,7 +40,7 @@ def test_what_lacks_a_name_is_refused_by_name(kind: str, name: str) -> None:
     there = dict.fromkeys(RELIES_ON[kind])
     check(kind, SimpleNamespace(**there))
     del there[name]
-    with pytest.raises(SeamError, match=rf"{kind}\.{name}\b.*matching pair"):
+    with pytest.raises(IncompatibleAmqttError, match=rf"{kind}\.{name}\b.*matching pair"):
         check(kind, SimpleNamespace(**there))
 
 
@@ -60,7 +60,7 @@ async def test_an_amqtt_that_lacks_a_name_makes_no_broker(
     data = tmp_path / "data"
     with pytest.raises(PluginInitError) as raised:
         Broker(configuration(data))
-    assert isinstance(raised.value.__cause__, SeamError)
+    assert isinstance(raised.value.__cause__, IncompatibleAmqttError)
     assert f"{owner.__name__}.{name}" in str(raised.value.__cause__)
     assert not data.exists()
 

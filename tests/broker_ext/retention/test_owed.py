@@ -7,7 +7,7 @@ import pytest
 from broker_ext.admin.sessions import session
 from broker_ext.config.filters import FilterRule
 from broker_ext.wire import Puback, Publish
-from storage.rows.meta import read_ends
+from storage.rows.meta import read_counters
 from tests.broker_ext.admin.test_metrics import samples
 from tests.broker_ext.mqtt import running
 from tests.resume.test_caps import backend, prune  # noqa: F401
@@ -156,7 +156,7 @@ async def test_the_end_of_a_denial_with_acknowledgements_pending_is_no_loss(back
         got = [await device.any() for _ in range(4)]
         assert [one.payload for one in got if isinstance(one, Publish)] == numbers(3)
         assert (await broker.snapshot(b"device")).loss is None
-        assert (await broker.store.inner._read(lambda txn: read_ends(txn).lost)) == 0
+        assert (await broker.store.inner._read(lambda txn: read_counters(txn).lost)) == 0
 
 
 @pytest.mark.parametrize("limit", [{"max_messages": 40}, {"max_age_s": 3600.0}])

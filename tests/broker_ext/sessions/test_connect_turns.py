@@ -4,17 +4,17 @@ import asyncio
 
 import pytest
 
-from broker_ext.sessions.line import ConnectTurn
+from broker_ext.sessions.line import ClientIdLock
 from storage.api import UNCLAIMED
 
 
 @pytest.mark.promise("P4")
 @pytest.mark.parametrize("is_last", [False, True], ids=["in the middle", "at the end"])
 async def test_one_that_gives_up_lets_nobody_pass_the_one_before_it(is_last):
-    lines, passed = {}, []
+    locks, passed = {}, []
 
     async def take_turn(name):
-        async with ConnectTurn(lines, b"device", UNCLAIMED, 3600, None):
+        async with ClientIdLock(locks, b"device", UNCLAIMED, 3600, None):
             passed.append(name)
 
     async def started(name):
@@ -22,7 +22,7 @@ async def test_one_that_gives_up_lets_nobody_pass_the_one_before_it(is_last):
         await asyncio.sleep(0)
         return task
 
-    async with ConnectTurn(lines, b"device", UNCLAIMED, 3600, None):
+    async with ClientIdLock(locks, b"device", UNCLAIMED, 3600, None):
         second = await started("second")
         third = None if is_last else await started("third")
         second.cancel()
@@ -32,4 +32,4 @@ async def test_one_that_gives_up_lets_nobody_pass_the_one_before_it(is_last):
             await asyncio.sleep(0)
         assert passed == []
     await third
-    assert (passed, lines) == (["third"], {})
+    assert (passed, locks) == (["third"], {})

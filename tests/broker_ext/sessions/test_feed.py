@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sessions.feed import FEEDS_MAX
+from broker_ext.sessions.feed import FOLLOWER_SUBSCRIPTIONS_MAX
 from broker_ext.wire import Disconnect, Properties, Puback, Publish, Suback
 from broker_ext.wire.properties import Property
 from storage.api import Position
@@ -290,7 +290,7 @@ async def test_only_what_the_client_may_subscribe_is_read(kept: Broker) -> None:
 
 async def test_0x97_readers_of_one_client_are_bounded(kept: Broker) -> None:
     client = await reader(kept)
-    for number in range(FEEDS_MAX):
+    for number in range(FOLLOWER_SUBSCRIPTIONS_MAX):
         assert (await ask(client, last(0), b"k/%d" % number)).reasons == b"\1"
     assert (await ask(client, last(0), b"k/x")).reasons[0] == 0x97
     assert await client.unsubscribe(b"k/0") == b"\0"

@@ -98,7 +98,7 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
         owner = broker.session(b"c")
         assert len(broker.core.registry.owners) == 1
-        assert broker.core.registry._lines == {}
+        assert broker.core.registry._locks == {}
         assert len(broker.core.connection_set.connections) == 1
         assert owner.peer in broker.core.connection_set.connections
         assert len(await broker.store.consumers()) == 1
@@ -119,7 +119,7 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
 @pytest.mark.promise("P7")
 async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() -> None:
     async with running(takeover_timeout_s=0.2) as broker:
-        line = broker.core.registry._lines
+        line = broker.core.registry._locks
         gate = broker.store.hang_submit()
         clients = [await broker.dial() for _ in range(4)]
         for client in clients:
@@ -151,7 +151,7 @@ async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
     await gate.reached.wait()
     waiting = await broker.dial()
     waiting.send(waiting.connect_packet(b"c", clean=clean, will=will(b"w")))
-    line = broker.core.registry._lines
+    line = broker.core.registry._locks
     foremost = line[b"c"]
     await broker.turns(lambda: line[b"c"] is not foremost)
     await waiting.cut()
@@ -173,7 +173,7 @@ async def test_a_client_that_leaves_while_its_session_is_loaded_leaves_it_as_it_
     await gate.reached.wait()
     await client.cut()
     gate.release()
-    await broker.turns(lambda: not broker.core.registry._lines)
+    await broker.turns(lambda: not broker.core.registry._locks)
     assert broker.core.registry.owners == {}
     snapshot = await broker.snapshot(b"c")
     assert snapshot is not None

@@ -11,7 +11,13 @@ import pytest
 from broker_ext.cli import running
 from broker_ext.cli.supervisor import _until_served
 from broker_ext.shards import children
-from broker_ext.shards.children import RESTART, Child, ChildFailed, Launch, Report
+from broker_ext.shards.children import (
+    RESTART,
+    ChildFailed,
+    ChildProcess,
+    ChildStatus,
+    LaunchOptions,
+)
 from tests.broker_ext.cluster.hosts import until
 
 
@@ -20,11 +26,15 @@ def shell(script, heard, **options):
 
     def read(line):
         heard.append(line)
-        reports = {"serves": Report.SERVES, "no disk": Report.FAILS, "damaged": Report.IS_UNFIT}
-        return reports.get(line, Report.NOTHING), line
+        reports = {
+            "serves": ChildStatus.SERVES,
+            "no disk": ChildStatus.FAILS,
+            "damaged": ChildStatus.IS_UNFIT,
+        }
+        return reports.get(line, ChildStatus.NOTHING), line
 
     command = ("/bin/sh", "-c", f"exec >&0; {script}")
-    return Child("child", Launch(command, os.environ, "stdin", read, **options))
+    return ChildProcess("child", LaunchOptions(command, os.environ, "stdin", read, **options))
 
 
 @asynccontextmanager
@@ -48,9 +58,11 @@ async def test_a_child_that_crashes_before_it_has_served_is_given_up():
 
 
 async def test_a_program_that_is_not_there_is_named():
-    launch = Launch(("/no/such/program",), {}, "stdin", lambda line: (Report.NOTHING, line))
+    launch = LaunchOptions(
+        ("/no/such/program",), {}, "stdin", lambda line: (ChildStatus.NOTHING, line)
+    )
     with pytest.raises(ChildFailed, match="child: it cannot be started: No such file"):
-        await Child("child", launch).keep()
+        await ChildProcess("child", launch).keep()
 
 
 @pytest.mark.parametrize("end", ["kill -9 $$", f"exit {RESTART}", "echo serves; exit 1", "exit 0"])

@@ -9,7 +9,7 @@ from broker_ext.config.shards import ShardSettings
 from broker_ext.shards.directory import (
     LABEL,
     MANIFEST,
-    Label,
+    ShardLabel,
     check_directory,
     prepare_layout,
     read_label,
@@ -89,13 +89,13 @@ def test_a_new_disk_gets_its_label(data):
     (data / "shard-1" / "lost+found").mkdir(parents=True)
     assert read_label(data / "shard-1") is None
     found = prepare_layout(data, 3)
-    assert read_label(data / "shard-1") == Label(found.id, 1, 3)
+    assert read_label(data / "shard-1") == ShardLabel(found.id, 1, 3)
 
 
 def test_a_replica_may_lack_a_directory(data):
     shutil.rmtree(data / "shard-1")
     found = prepare_layout(data, 3, is_replica=True)
-    assert read_label(data / "shard-1") == Label(found.id, 1, 3)
+    assert read_label(data / "shard-1") == ShardLabel(found.id, 1, 3)
 
 
 def test_a_first_start_that_was_killed_before_the_manifest_begins_again(tmp_path):
@@ -103,7 +103,7 @@ def test_a_first_start_that_was_killed_before_the_manifest_begins_again(tmp_path
     (tmp_path / MANIFEST).unlink()
     found = prepare_layout(tmp_path, 2)
     assert read_manifest(tmp_path) == found
-    assert read_label(tmp_path / "shard-1") == Label(found.id, 1, 2)
+    assert read_label(tmp_path / "shard-1") == ShardLabel(found.id, 1, 2)
 
 
 def test_a_shard_is_no_root_of_shards(data):

@@ -65,7 +65,7 @@ def both(monkeypatch):
 
 
 def arrivals_of(broker):
-    return broker.plugin._listeners._arrivals
+    return broker.plugin._listeners._client_router
 
 
 def view_of(broker, client_id=DEVICE):

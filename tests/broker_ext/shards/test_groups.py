@@ -8,8 +8,8 @@ import pytest
 
 from broker_ext.metrics.counters import DropReason
 from broker_ext.shards.outgoing import OutgoingRows
-from broker_ext.shards.records import Contents, Seat
-from broker_ext.shards.seats import VACATED, SeatTable
+from broker_ext.shards.records import GroupMembership, RecordContents
+from broker_ext.shards.seats import VACATED, MembershipTable
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason
 from tests.broker_ext.shards.quick import _quick_timers, impatient, patient, shards  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until
@@ -265,7 +265,7 @@ async def test_a_member_that_takes_nothing_keeps_only_its_window(tmp_path):
 async def test_a_shard_that_is_down_is_assigned_nothing_more(shards):
     _, member = [await shards.subscriber(n, GROUP) for n in (1, 0)]
     await shards[1].crash()
-    await until(lambda: not shards[0].member._effects.table.seat(GROUP, 1).takers)
+    await until(lambda: not shards[0].member._effects.table.membership(GROUP, 1).active_members)
     await (await shards.connect(0)).deliver(b"t/a", *numbered(20))
     assert await member.payloads(20) == numbered(20)
 
@@ -306,25 +306,25 @@ async def test_members_that_come_and_go_over_crashes_get_each_qos2_message_once(
 
 
 def test_a_shard_that_is_down_gets_messages_only_if_no_other_has_members():
-    table, offline = SeatTable(), Seat(0, True, True, True)
+    table, offline = MembershipTable(), GroupMembership(0, True, True, True)
     for shard in range(2):
-        table.apply(shard, Contents(seats=[(GROUP, offline)]))
-    table.apply(2, Contents(seats=[(GROUP, Seat(1, True, False, True))]))
-    table.apply(1, Contents(silent=[0, 2]))
+        table.apply(shard, RecordContents(memberships=[(GROUP, offline)]))
+    table.apply(2, RecordContents(memberships=[(GROUP, GroupMembership(1, True, False, True))]))
+    table.apply(1, RecordContents(silent=[0, 2]))
     assert table.assignment(GROUP).slots == [1]
-    table.apply(1, Contents(seats=[(GROUP, Seat())]))
+    table.apply(1, RecordContents(memberships=[(GROUP, GroupMembership())]))
     assert table.assignment(GROUP).slots == [0]
 
 
 def test_shards_get_turns_by_their_members_and_only_storing_ones_for_a_durable_group():
-    table = SeatTable()
-    table.apply(0, Contents(seats=[(GROUP, Seat(1, True))]))
-    table.apply(2, Contents(seats=[(GROUP, Seat(3, True))]))
+    table = MembershipTable()
+    table.apply(0, RecordContents(memberships=[(GROUP, GroupMembership(1, True))]))
+    table.apply(2, RecordContents(memberships=[(GROUP, GroupMembership(3, True))]))
     assert table.assignment(GROUP).slots == [0, 2, 2, 2]
-    table.apply(1, Contents(seats=[(GROUP, Seat(0, True, True, True))]))
+    table.apply(1, RecordContents(memberships=[(GROUP, GroupMembership(0, True, True, True))]))
     assert table.assignment(GROUP).slots == [1]
-    table.apply(1, Contents(starts=True, silent=[2]))
+    table.apply(1, RecordContents(starts=True, silent=[2]))
     assert table.assignment(GROUP).slots == [0]
-    assert table.seat(GROUP, 2) == VACATED
-    table.apply(1, Contents(given_up=[0, 2]))
-    assert (table.assignment(GROUP), table.seats, table.matching(b"t/a")) == (None, {}, ())
+    assert table.membership(GROUP, 2) == VACATED
+    table.apply(1, RecordContents(given_up=[0, 2]))
+    assert (table.assignment(GROUP), table.memberships, table.matching(b"t/a")) == (None, {}, ())

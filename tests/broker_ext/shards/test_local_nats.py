@@ -12,7 +12,7 @@ import nats
 import pytest
 
 from broker_ext.shards import children, local_nats
-from broker_ext.shards.children import Child
+from broker_ext.shards.children import ChildProcess
 from broker_ext.shards.local_nats import LocalNats, find_nats_server
 from storage.system.tasks import Tasks
 from tests.broker_ext.shards.rig import until
@@ -26,7 +26,7 @@ def _quick(monkeypatch):
 @asynccontextmanager
 async def watched(directory, **launch):
     with closing(LocalNats(directory)) as server:
-        child = Child("nats-server", replace(server.launch(find_nats_server()), **launch))
+        child = ChildProcess("nats-server", replace(server.launch(find_nats_server()), **launch))
         tasks = Tasks()
         tasks.spawn(child.keep())
         tasks.spawn(server.watch(child))

@@ -99,7 +99,11 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
     device = await shards.connect(name, version=5)
     assert (device.connack.session_present, resume_of(device)) == (False, b"410 shard-given-up")
     assert retained(shards[1]) == {b"t": b"missed"}
-    assert shards[1].member._effects.table.seats == shards[0].member._effects.table.seats != {}
+    assert (
+        shards[1].member._effects.table.memberships
+        == shards[0].member._effects.table.memberships
+        != {}
+    )
     await until(lambda: not shards[0].member.watch.given_up)
 
 
@@ -224,9 +228,7 @@ async def test_a_missing_foreign_or_older_log_is_refused_and_the_own_one_still_w
         await shards[1].start()
     other = InProcessShard(None, None, shards=shards[0].settings.shards)
     starting = asyncio.ensure_future(other.start())
-    await until(
-        lambda: hasattr(other, "shard") and other.shard._membership and other.member._log.id
-    )
+    await until(lambda: hasattr(other, "shard") and other.shard._lifecycle and other.member._log.id)
     with pytest.raises(StoreUnusable, match="not the log that this shard has read"):
         await shards[1].start()
     starting.cancel()

@@ -293,7 +293,7 @@ async def test_what_is_still_to_be_published_comes_once_from_the_home_of_its_cli
 async def test_a_group_that_has_passed_an_expired_message_gets_its_receipt(old, new, monkeypatch):
     home = home_of(b"backend", 2)
     with monkeypatch.context() as patched:
-        patched.setattr(stale, "DEBTS_MAX", 0)  # so the split finds it unresolved
+        patched.setattr(stale, "SUBSCRIBERS_MAX", 0)  # so the split finds it unresolved
         async with running(Files("sqlite", old), **OPTIONS) as broker:
             await listen(broker)
             await broker.sleeper(homed(home, 2), b"$share/g/cmd/#")

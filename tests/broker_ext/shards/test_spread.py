@@ -4,7 +4,7 @@ from collections import Counter
 from itertools import product
 
 from broker_ext.metrics.nodes import NodeState
-from broker_ext.shards.spread import ShardMove, Spread, next_move
+from broker_ext.shards.spread import OwnerPlacement, ShardMove, next_move
 
 
 def cluster(owners, hosts="abc", troubled=""):
@@ -50,7 +50,7 @@ def test_nothing_moves_while_a_shard_has_no_owner():
 
 
 def test_only_the_receiver_asks_and_only_after_it_has_been_fit_without_a_break():
-    b, c = Spread("b", 30), Spread("c", 30)
+    b, c = OwnerPlacement("b", 30), OwnerPlacement("c", 30)
     fit, unfit = cluster("aaa"), cluster("aaa", troubled="bc")
     looks = [(0, fit), (20, unfit), (22, fit), (40, fit), (52, fit), (53, fit)]
     assert [b.look(seen, now_s) for now_s, seen in looks] == [None, None, None, None, 2, None]

@@ -122,7 +122,7 @@ async def test_on_a_full_shard_clients_subscribe_and_qos0_flows_once_both_ways(d
 async def test_a_full_shard_leaves_the_messages_of_a_group_to_the_others(disk, shards):
     member, _ = [await shards.subscriber(n, GROUP) for n in (0, 1)]
     await disk.fill(shards[1])
-    await until(lambda: not shards[0].member._effects.table.seat(GROUP, 1).takers)
+    await until(lambda: not shards[0].member._effects.table.membership(GROUP, 1).active_members)
     payloads = [b"%d" % number for number in range(10)]
     await (await shards.connect(0)).deliver(b"t", *payloads)
     assert await member.payloads(10) == payloads
@@ -136,7 +136,7 @@ async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_b
     await publisher.deliver(b"t", b"stored")
     await shards.settle()
     await disk.fill(shards[1])
-    await until(lambda: shards[0].member._effects.table.seat(GROUP, 1).is_stalled)
+    await until(lambda: shards[0].member._effects.table.membership(GROUP, 1).is_stalled)
     healthy = await shards.sleeper(0, GROUP)
     own = await shards.connect(name)
     assert await own.payloads(1) == [b"stored"]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from broker_ext.sinks.dispatcher import PATIENCE, Pauses, Sent
+from broker_ext.sinks.dispatcher import ERRORS_BEFORE_PAUSE, CircuitBreaker, SendResult
 from storage.api.outbox import Failure
 
-DONE = Sent()
-DOWN = Sent(Failure.UNAVAILABLE)
-BUSY = Sent(Failure.THROTTLED)
-ERROR = Sent(Failure.INDETERMINATE)
+DONE = SendResult()
+DOWN = SendResult(Failure.UNAVAILABLE)
+BUSY = SendResult(Failure.THROTTLED)
+ERROR = SendResult(Failure.INDETERMINATE)
 
 
 def test_each_pause_is_twice_as_long_up_to_a_minute() -> None:
-    pauses, now_ms, lasted_s = Pauses(), 0, []
+    pauses, now_ms, lasted_s = CircuitBreaker(), 0, []
     for _ in range(8):
         assert pauses.note(DOWN, now_ms)
         lasted_s.append((pauses.until_ms - now_ms) / 1000)
@@ -27,32 +27,34 @@ def test_each_pause_is_twice_as_long_up_to_a_minute() -> None:
 
 
 def test_only_errors_in_a_row_begin_a_pause() -> None:
-    pauses = Pauses()
-    errors = [pauses.note(ERROR, 0) for _ in range(PATIENCE - 1)]
+    pauses = CircuitBreaker()
+    errors = [pauses.note(ERROR, 0) for _ in range(ERRORS_BEFORE_PAUSE - 1)]
     assert not any(errors)
-    pauses.note(Sent(Failure.REJECTED), 0)  # it is up
-    assert [pauses.note(ERROR, 0) for _ in range(PATIENCE)] == [False] * (PATIENCE - 1) + [True]
+    pauses.note(SendResult(Failure.REJECTED), 0)  # it is up
+    assert [pauses.note(ERROR, 0) for _ in range(ERRORS_BEFORE_PAUSE)] == [False] * (
+        ERRORS_BEFORE_PAUSE - 1
+    ) + [True]
 
 
 @pytest.mark.parametrize("failure", [Failure.THROTTLED, Failure.INDETERMINATE])
 def test_a_destination_may_ask_for_a_time(failure: Failure) -> None:
-    pauses = Pauses()
-    assert pauses.note(Sent(failure, retry_at_ms=90_000), 0)
+    pauses = CircuitBreaker()
+    assert pauses.note(SendResult(failure, retry_at_ms=90_000), 0)
     assert pauses.until_ms == 90_000
 
 
 def test_sends_that_were_in_flight_make_a_pause_no_longer_unless_they_are_asked_to() -> None:
-    pauses = Pauses()
+    pauses = CircuitBreaker()
     pauses.note(BUSY, 0)
     assert not any(pauses.note(BUSY, 500) for _ in range(20))
     assert pauses.until_ms == 1_000
-    pauses.note(Sent(Failure.THROTTLED, retry_at_ms=5_000), 500)
+    pauses.note(SendResult(Failure.THROTTLED, retry_at_ms=5_000), 500)
     pauses.note(DONE, 600)
     assert (pauses.until_ms, pauses.limit(16, 5_000)) == (5_000, 1)
 
 
 def test_what_is_about_one_message_is_no_reason_for_a_pause() -> None:
-    pauses = Pauses()
+    pauses = CircuitBreaker()
     for failure in (Failure.EXPIRED, Failure.UNEXPECTED):
-        assert not any(pauses.note(Sent(failure), 0) for _ in range(2 * PATIENCE))
+        assert not any(pauses.note(SendResult(failure), 0) for _ in range(2 * ERRORS_BEFORE_PAUSE))
     assert pauses.limit(16, 0) == 16

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.sinks.dispatcher import PATIENCE
+from broker_ext.sinks.dispatcher import ERRORS_BEFORE_PAUSE
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.steps import advance, backlog, drained, message, publish, sink, until
@@ -90,7 +90,7 @@ async def test_a_search_during_an_outage_costs_no_attempts_and_keeps_the_order()
     async with webhook(workers=1, retry=(3600,)) as (broker, receiver):
         await publish(broker, *BAD)
         await run_for(broker, 20)
-        counted = PATIENCE + 4  # pauses end after 1, 3, 7 and 15 seconds
+        counted = ERRORS_BEFORE_PAUSE + 4  # pauses end after 1, 3, 7 and 15 seconds
         assert sum([(await message(broker, n + 1)).attempts for n in range(len(BAD))]) == counted
         assert len(receiver.requests) <= len(BAD) + 4
 

@@ -12,7 +12,7 @@ import pytest
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.sinks import sink as sink_module
-from broker_ext.sinks.dispatcher import Outgoing, Sent
+from broker_ext.sinks.dispatcher import Outgoing, SendResult
 from broker_ext.sinks.sink import SINK_PREFIX
 from broker_ext.sinks.webhook import Webhook
 from storage.api import Entry
@@ -341,7 +341,7 @@ async def test_a_message_that_our_own_code_fails_on_ends_without_a_word_of_it(
     caplog.set_level(logging.DEBUG)
     send = Webhook.send
 
-    async def fails(self: Webhook, out: Outgoing) -> Sent:
+    async def fails(self: Webhook, out: Outgoing) -> SendResult:
         if out.message.payload == SECRET:
             raise ValueError(SECRET)
         return await send(self, out)

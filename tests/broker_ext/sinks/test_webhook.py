@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.sinks.dispatcher import Outgoing, Sent
+from broker_ext.sinks.dispatcher import Outgoing, SendResult
 from broker_ext.sinks.webhook import (
     Webhook,
     failure_of,
@@ -147,7 +147,7 @@ async def test_what_is_sent() -> None:
     message = outgoing("grün".encode(), topic="alerts/küche 1".encode(), attempt=3, flags=RETAINED)
     async with answering() as receiver:
         async with webhook(receiver.url, headers={"X-Site": "north"}) as sender:
-            assert await sender.send(message) == Sent()
+            assert await sender.send(message) == SendResult()
         request = receiver.requests[0]
     expected = {
         "content-type": "application/json",
@@ -206,7 +206,7 @@ async def test_a_raw_body_is_the_payload(content_type: bytes | None, expected: s
     raw = properties((Property.CONTENT_TYPE, content_type)) if content_type is not None else b""
     async with answering() as receiver, webhook(receiver.url, body="raw") as sender:
         for payload in (b"\x00\xff" * 500, b""):
-            assert await sender.send(outgoing(payload, properties=raw)) == Sent()
+            assert await sender.send(outgoing(payload, properties=raw)) == SendResult()
             assert receiver.requests[-1].body == payload
             assert receiver.requests[-1].headers["content-type"] == expected
 
@@ -220,7 +220,7 @@ async def test_a_request_is_signed_by_every_secret(tmp_path: Path) -> None:
         answering() as receiver,
         webhook(receiver.url, secret_file=str(secrets)) as sender,
     ):
-        assert await sender.send(outgoing()) == Sent()
+        assert await sender.send(outgoing()) == SendResult()
     headers, body = receiver.requests[0].headers, receiver.requests[0].body
     signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
     expected = [
@@ -330,7 +330,7 @@ async def test_a_connection_that_is_cut_after_the_request_may_have_taken_it() ->
     async with answering(Answer(0)) as receiver, webhook(receiver.url) as sender:
         sent = await sender.send(outgoing())
         assert (sent.failure, sent.detail) == (Failure.INDETERMINATE, "the connection broke")
-        assert await sender.send(outgoing()) == Sent()
+        assert await sender.send(outgoing()) == SendResult()
 
 
 async def test_a_stalled_answer_may_have_taken_it() -> None:
@@ -348,8 +348,8 @@ async def test_a_long_answer_is_not_read_to_its_end() -> None:
         answering(Answer(200, body=b"x" * (8 << 20))) as receiver,
         webhook(receiver.url) as sender,
     ):
-        assert await sender.send(outgoing()) == Sent()
-        assert await sender.send(outgoing()) == Sent()
+        assert await sender.send(outgoing()) == SendResult()
+        assert await sender.send(outgoing()) == SendResult()
 
 
 async def test_cookies_are_not_kept() -> None:
@@ -365,11 +365,11 @@ async def test_cookies_are_not_kept() -> None:
 async def test_a_receiver_that_restarts_is_found_again() -> None:
     receiver = await Receiver().start()
     async with webhook(receiver.url) as sender:
-        assert await sender.send(outgoing()) == Sent()
+        assert await sender.send(outgoing()) == SendResult()
         await receiver.stop()
         assert (await sender.send(outgoing())).failure is not Failure.NONE
         await receiver.start()
-        assert await sender.send(outgoing()) == Sent()
+        assert await sender.send(outgoing()) == SendResult()
     await receiver.stop()
 
 
@@ -392,7 +392,7 @@ async def test_tls_is_verified_with_the_given_certificates(tmp_path: Path) -> No
             sent = await sender.send(outgoing())
             assert (sent.failure, sent.detail) == (Failure.UNAVAILABLE, "TLS failed")
         async with webhook(url, tls=TlsSettings(ca_file=str(certificate))) as sender:
-            assert await sender.send(outgoing()) == Sent()
+            assert await sender.send(outgoing()) == SendResult()
 
 
 def self_signed(folder: Path) -> tuple[Path, Path]:

@@ -268,5 +268,5 @@ def draw(plan):
     if "hub.has_retain" in plan.options and min(versions) < 5:
         plan.options["bridge.retain"] = False  # only MQTT 5 can tell the bridge
     plan.constants["broker_ext.delivery.window.PACKET_IDS"] = 200
-    plan.constants["broker_ext.bridges.downloads.PATIENCE_S"] = 3
+    plan.constants["broker_ext.bridges.downloads.TIMEOUT_S"] = 3
     BridgeScript(plan).write()

@@ -7,7 +7,7 @@ import errno
 import shutil
 from math import inf
 
-from broker_ext.bridges.notes import NOTES
+from broker_ext.bridges.notes import STATE_PREFIX
 from storage.api import DropState
 from storage.encryption.keys import read_keys
 from storage.maintenance.backup import back_up, restore
@@ -233,7 +233,7 @@ class Bridged(Servers):
         edge = self.edge
         if edge.is_up:
             (name,) = edge.options["bridges"]
-            drop = DropState(NOTES + name.encode() + b"/")
+            drop = DropState(STATE_PREFIX + name.encode() + b"/")
             edge.process.call(lambda: edge.plugin.broker.committer.submit(drop))
             self.upgrades.append(self.facts.tick())
             self.stop(down_s=2)

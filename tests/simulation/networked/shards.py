@@ -423,7 +423,7 @@ class Shards(Servers):
             loop.run(seconds)
             brokers = (node.plugin.broker for node in self.nodes if node.is_up)
             fills = (one for one in self.spans if one.what == shard_rules.FULL_LOG)
-            has_receipts = any(one.announcer.reports.has_backlogs for one in brokers)
+            has_receipts = any(one.event_service.reports.has_backlogs for one in brokers)
             if not has_receipts and all(one.end < begun_s for one in fills):
                 return
 

@@ -112,9 +112,9 @@ async def test_the_head_in_the_sidecar_follows_while_the_store_is_open(files: Fi
     await db.open()
     await db.append(message(), stored_ms=NOW_MS + 1)
     assert json.loads(files.sidecar.read_text())["head"] == 0
-    await db.append(message(), stored_ms=NOW_MS + identity.WITNESS_MS)
+    await db.append(message(), stored_ms=NOW_MS + identity.SIDECAR_UPDATE_MS)
     assert json.loads(files.sidecar.read_text())["head"] == 2
-    await db.append(message(), stored_ms=NOW_MS + identity.WITNESS_MS)
+    await db.append(message(), stored_ms=NOW_MS + identity.SIDECAR_UPDATE_MS)
     await db.store.close()
     assert json.loads(files.sidecar.read_text())["head"] == 3
 

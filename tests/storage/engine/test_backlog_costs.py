@@ -24,7 +24,7 @@ from storage.api import (
 )
 from storage.disk import store
 from storage.engine import consumers, removal
-from storage.engine.backlogs import Tally, _Queued
+from storage.engine.backlogs import BacklogCounter, _Queued
 from storage.engine.block_ranges import BlockFinder
 from storage.engine.compaction import _Pruning
 from storage.engine.filter_state import FilterState
@@ -186,7 +186,7 @@ async def fleet_with_one_backlog(db, count, messages, *filters):
 async def test_queued_qos0_is_not_counted_message_by_message(db, calls, monkeypatch, every):
     sent = [message(b"t")._replace(qos=n % every) for n in range(2000)]
     await fleet_with_one_backlog(db, 1, sent, b"t")
-    count_calls(monkeypatch, calls, Tally, "_consider")
+    count_calls(monkeypatch, calls, BacklogCounter, "_consider")
     assert (await db.store.backlog(b"1")).qos0_messages == 2000 // every
     assert calls["_consider"] < 50
 
@@ -196,7 +196,7 @@ async def test_filters_that_overlap_in_vain_are_not_counted_message_by_message(
     db, calls, monkeypatch, filters
 ):
     await fleet_with_one_backlog(db, 1, [message(b"t/1")] * 2000, *filters)
-    count_calls(monkeypatch, calls, Tally, "_consider")
+    count_calls(monkeypatch, calls, BacklogCounter, "_consider")
     assert (await db.store.backlog(b"1")).messages == 2000
     assert calls["_consider"] < 50
 
@@ -246,7 +246,7 @@ def half_expired(count):
 async def test_other_reads_take_turns_with_a_long_count(db, calls, monkeypatch):
     await fleet_with_one_backlog(db, 2, half_expired(2000), b"t/#")
     monkeypatch.setattr(store, "TURN_EFFORT", 500)
-    count_calls(monkeypatch, calls, Tally, "_consider")
+    count_calls(monkeypatch, calls, BacklogCounter, "_consider")
     counting = asyncio.ensure_future(db.store.backlogs([1, 2], NOW_MS + 1))
     await asyncio.sleep(0)
     assert 0 < await db.store._read(lambda _: calls["_consider"]) < 500
@@ -256,7 +256,7 @@ async def test_other_reads_take_turns_with_a_long_count(db, calls, monkeypatch):
 async def test_a_batch_that_deletes_many_long_backlogs_counts_only_some(db, calls, monkeypatch):
     await fleet_with_one_backlog(db, 10, half_expired(2000), b"t/#")
     monkeypatch.setattr(consumers, "BATCH_EFFORT", 5000)
-    count_calls(monkeypatch, calls, Tally, "_consider")
+    count_calls(monkeypatch, calls, BacklogCounter, "_consider")
     why = Cause("reset", 410, "max_bytes", NOW_MS + 1)
     lost = await db.write(*(Discard(n, A, why=why) for n in range(1, 11)))
     assert [one.messages for one in lost] == [1000] * 2 + [2000] * 8  # counted, then estimated

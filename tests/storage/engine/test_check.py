@@ -22,7 +22,7 @@ from storage.api.errors import RecordDamaged
 from storage.engine.check import check
 from storage.outbox.rows import MessageRow
 from storage.rows.kv import U64, U64_U16, U64_U64, Space
-from storage.rows.meta import read_ends
+from storage.rows.meta import read_counters
 from storage.rows.records import encode_claim
 from tests.storage.harness import NOW_MS, A, B, message
 from tests.storage.outbox.harness import fill_outbox
@@ -111,9 +111,9 @@ def row(message_id: int, **changes: Any) -> Spoil:
     return work
 
 
-def ends(**values: int) -> Spoil:
+def counters(**values: int) -> Spoil:
     def work(txn: WriteTxn) -> None:
-        found = read_ends(txn)
+        found = read_counters(txn)
         for name, value in values.items():
             setattr(found, name, value)
         found.write(txn)
@@ -127,21 +127,21 @@ def ends(**values: int) -> Spoil:
         (drop(Space.META), "the database cannot be used: its ends is missing"),
         (drop(Space.HISTORY), "history begins with 5, above the floor 2"),
         (drop(Space.HISTORY, last=True), "history ends with 6, the head is 7"),
-        (ends(head=8), "history ends with 7, the head is 8"),
-        (ends(floor=4), "the block of 3 is below the floor 4"),
-        (ends(coarse=9), "coarse 9, floor 2 and head 7 are out of order"),
-        (ends(blocks=9), "there are 3 blocks, 9 are counted"),
-        (ends(marks=9), "there are 2 marks, 9 are counted"),
-        (ends(indexed=99), "the index goes to 99"),
-        (ends(next_filter=1), "the id of filter 1 would be used again"),
-        (ends(next_consumer=1), "consumer 1: its id would be used again"),
-        (ends(next_message=1), "message 1 of the outbox: its id would be used again"),
-        (ends(next_queue=1), "the number of queue 1 would be used again"),
-        (ends(next_audit=1), "the number of audit record 1 would be used again"),
+        (counters(head=8), "history ends with 7, the head is 8"),
+        (counters(floor=4), "the block of 3 is below the floor 4"),
+        (counters(coarse=9), "coarse 9, floor 2 and head 7 are out of order"),
+        (counters(blocks=9), "there are 3 blocks, 9 are counted"),
+        (counters(marks=9), "there are 2 marks, 9 are counted"),
+        (counters(indexed=99), "the index goes to 99"),
+        (counters(next_filter=1), "the id of filter 1 would be used again"),
+        (counters(next_consumer=1), "consumer 1: its id would be used again"),
+        (counters(next_message=1), "message 1 of the outbox: its id would be used again"),
+        (counters(next_queue=1), "the number of queue 1 would be used again"),
+        (counters(next_audit=1), "the number of audit record 1 would be used again"),
         (flip(Space.HISTORY, -1), "entry 4 is damaged"),
         (flip(Space.HISTORY, 25), "the block of 3 is damaged"),
         (flip(Space.HISTORY, 20), "the block of 3 is damaged"),
-        (ends(messages=9), "there are 5 entries, 9 are counted"),
+        (counters(messages=9), "there are 5 entries, 9 are counted"),
         (drop(Space.FILTER_INDEX), "the index of filter 1 does not name the block of 5"),
         (drop(Space.RANK), "filter 1: its row of kind rank is missing"),
         (drop(Space.WIDE), "consumer 1: its row of kind wide is missing"),
@@ -152,7 +152,7 @@ def ends(**values: int) -> Spoil:
         (flip(Space.MARK, 3), "the marks up to 2 are damaged"),
         (drop(Space.IN_FLIGHT), "its row of kind in_flight is missing"),
         (put(Space.JOURNAL, U64.pack(99)), "1 rows of kind journal"),
-        (ends(journal_next=99), "the database cannot be used: the journal"),
+        (counters(journal_next=99), "the database cannot be used: the journal"),
         (put(Space.LOSS, U64.pack(1), b"x"), "loss 0 is damaged"),
         (drop(Space.CLIENT), "its row of kind client is missing"),
         (put(Space.CLIENT, b"x", U64.pack(1)), "3 rows of kind client, consumers have 2"),

@@ -288,8 +288,8 @@ async def test_new_topics_elsewhere_are_no_loss_to_a_reader_of_history_filters(d
 @pytest.mark.parametrize("seed", range(4))
 async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed, monkeypatch):
     """Devices with overlapping filters come and go, beside small steps of compaction."""
-    monkeypatch.setattr(marks, "ROW_MARKS", 2)
-    monkeypatch.setattr(marks, "MERGE_MARKS", 2)
+    monkeypatch.setattr(marks, "ROW_WATERMARKS", 2)
+    monkeypatch.setattr(marks, "MERGE_WATERMARKS", 2)
     rng = random.Random(seed)  # noqa: S311 - it chooses steps
     filters = dict(enumerate([b"a/1", b"a/1", b"a/+", b"+/2", b"b/3/#"], 1))
     for n, topic_filter in filters.items():

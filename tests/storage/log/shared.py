@@ -115,7 +115,7 @@ class Site:
         self.shared = shared
         self.chance = chance
         self.faults = 0.0
-        self.ousted: list[StoreError] = []
+        self.leadership_lost: list[StoreError] = []
         self.opening: asyncio.Task[Opened]
         self.replica: ReplicatedStore
         self.member: Member
@@ -125,14 +125,14 @@ class Site:
 
     def start(self, log: Log | None = None) -> asyncio.Task[Opened]:
         """Begin to follow; done when it is the owner. log: a real one."""
-        self.ousted = []
+        self.leadership_lost = []
         self.member = Member(self.shared, self.chance, self.faults)
         self.replica = ReplicatedStore(
             open_store("sqlite", self.path, durability="os", keyring=self.keyring),
             log or self.member,
             self.clock,
             self.name,
-            ousted=self.ousted.append,
+            leadership_lost=self.leadership_lost.append,
             heartbeat_s=self.heartbeat_s,
         )
         self.opening = asyncio.ensure_future(self.replica.open())

@@ -11,7 +11,7 @@ from shutil import copytree, rmtree
 import pytest
 
 from storage import open_store
-from storage.api.errors import CopyUnfit, StoreUnusable
+from storage.api.errors import ReplicaMismatch, StoreUnusable
 from storage.maintenance.backup import back_up, restore
 from storage.maintenance.inspect import inspect
 from tests.storage.harness import NOW_MS, message
@@ -39,7 +39,7 @@ async def test_a_node_joins_late_with_a_backup(tmp_path: Path) -> None:
 async def test_a_replica_that_cannot_follow_is_not_ready_before_it_hears_an_owner(
     tmp_path: Path, log_is: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("storage.log.follower.UNFIT_LOOKS", 1)
+    monkeypatch.setattr("storage.log.follower.MISMATCH_CHECKS", 1)
     shared = SharedLog()
     one, two = Site("one", tmp_path, shared), Site("two", tmp_path, shared)
     one.start()
@@ -58,7 +58,7 @@ async def test_a_replica_that_cannot_follow_is_not_ready_before_it_hears_an_owne
         while not two.opening.done():
             assert two.replica.trouble
             await asyncio.sleep(MOMENT_S)
-        assert isinstance(two.opening.exception(), CopyUnfit)
+        assert isinstance(two.opening.exception(), ReplicaMismatch)
     finally:
         await two.stop()
 
@@ -107,7 +107,7 @@ async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: P
 
     late = Site("late", tmp_path, one.shared)
     late.start()
-    with pytest.raises(CopyUnfit, match="in use already"):
+    with pytest.raises(ReplicaMismatch, match="in use already"):
         await late.opening
     back_up(one.path, tmp_path / "second", now_ms=NOW_MS)
     rmtree(late.path)

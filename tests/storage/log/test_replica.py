@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from storage.api import Advance, Batch, Claim, Delivery, Entry
-from storage.api.errors import CopyUnfit, Ousted, StoreFull, StoreUnusable
+from storage.api.errors import LeadershipLost, ReplicaMismatch, StoreFull, StoreUnusable
 from storage.log import records
 from storage.log.heartbeats import SILENT_HEARTBEATS, VERSION, Heartbeat, read_heartbeat
 from storage.rows.kv import WriteTxn
@@ -73,9 +73,9 @@ async def test_another_node_takes_over_with_everything(sites: list[Site]) -> Non
 async def test_an_owner_that_was_offline_writes_nothing_more(sites: list[Site]) -> None:
     one, two, _ = sites
     await two.take_over()
-    with pytest.raises(Ousted):
+    with pytest.raises(LeadershipLost):
         await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], 0))
-    assert [type(error) for error in one.ousted] == [Ousted]
+    assert [type(error) for error in one.leadership_lost] == [LeadershipLost]
     assert (await two.replica.log()).head == (await one.replica.log()).head == 0
 
 
@@ -85,10 +85,12 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites)
     await two.take_over()
     one.member.is_cut = False
     await one.heartbeat()
-    assert not one.ousted
+    assert not one.leadership_lost
     await two.heartbeat()
-    assert [str(error) for error in one.ousted] == [str(Ousted("node two has taken over"))]
-    assert not two.ousted
+    assert [str(error) for error in one.leadership_lost] == [
+        str(LeadershipLost("node two has taken over"))
+    ]
+    assert not two.leadership_lost
 
 
 @pytest.mark.promise("P19")
@@ -103,7 +105,7 @@ async def test_an_owner_that_was_not_heard_calls_no_client_id_free(sites, hears_
     one.member.is_cut = False
     if hears_itself:
         await one.heartbeat()
-    with pytest.raises(Ousted):
+    with pytest.raises(LeadershipLost):
         await one.replica.owner(b"dev")
 
 
@@ -122,7 +124,7 @@ async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
     one, two, _ = sites
     stale = Heartbeat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
     await two.member.heartbeat(msgspec.msgpack.encode(stale))
-    assert not one.ousted
+    assert not one.leadership_lost
 
 
 async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
@@ -142,11 +144,11 @@ async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
     two.start()
     await one.start()
     await two.heartbeat()
-    assert not one.ousted
+    assert not one.leadership_lost
     one.member.is_cut = True
-    while not one.ousted:  # noqa: ASYNC110 - a test of time
+    while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
         await asyncio.sleep(MOMENT_S)
-    assert "cut off" in str(one.ousted[0])
+    assert "cut off" in str(one.leadership_lost[0])
     for site in (one, two):
         await site.stop()
 
@@ -198,7 +200,7 @@ async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(sites: list[Sit
     with pytest.raises(StoreFull):
         await one.database.append(message())
     assert not one.replica.owns  # or a client would be refused what the successor puts in force
-    with pytest.raises(Ousted, match="did not take what the log has"):
+    with pytest.raises(LeadershipLost, match="did not take what the log has"):
         await one.database.append(message(b"another"))
     assert (await two.take_over()).log.head == 1
     await one.stop()
@@ -246,7 +248,7 @@ async def test_a_replica_that_is_ahead_of_the_log_says_so(sites: list[Site]) -> 
     await two.stop()
     one.shared.records.clear()
     two.heartbeat_s = MOMENT_S
-    with pytest.raises(CopyUnfit, match="the log ends with 0"):
+    with pytest.raises(ReplicaMismatch, match="the log ends with 0"):
         await two.start()
 
 
@@ -263,7 +265,7 @@ async def test_a_replica_of_an_older_log_says_so(sites: list[Site], tmp_path: Pa
     two.start()
     while not two.opening.done():
         await anew.heartbeat()
-    with pytest.raises(CopyUnfit, match="it has record 2, and the log ends with 1"):
+    with pytest.raises(ReplicaMismatch, match="it has record 2, and the log ends with 1"):
         two.opening.result()
     await anew.stop()
 
@@ -274,9 +276,9 @@ async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
     await one.start()
     await one.database.append(message())
     one.shared.records.clear()
-    while not one.ousted:  # noqa: ASYNC110 - a test of time
+    while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
         await asyncio.sleep(MOMENT_S)
-    assert "the log ends with record 0, and 2 was in it" in str(one.ousted[0])
+    assert "the log ends with record 0, and 2 was in it" in str(one.leadership_lost[0])
     await one.stop()
 
 
@@ -287,7 +289,7 @@ async def test_a_damaged_record_is_not_applied(sites: list[Site]) -> None:
     flipped = bytearray(one.shared.records[-1])
     flipped[-1] ^= 1
     one.shared.records[-1] = bytes(flipped)
-    with pytest.raises(CopyUnfit, match="is damaged"):
+    with pytest.raises(ReplicaMismatch, match="is damaged"):
         await two.start()
 
 
@@ -299,7 +301,7 @@ async def test_a_new_node_needs_a_replica_once_the_log_has_forgotten_its_begin(
     one.shared.lost = 1
     late = Site("late", tmp_path, one.shared)
     late.start()
-    with pytest.raises(CopyUnfit, match="the log begins with 2"):
+    with pytest.raises(ReplicaMismatch, match="the log begins with 2"):
         await late.take_over()
 
 
@@ -312,7 +314,7 @@ async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(sites: list[Si
     two.member.is_cut = False
     while not two.opening.done():
         await one.heartbeat()
-    with pytest.raises(CopyUnfit, match="its last record is 1, and the log begins with 3"):
+    with pytest.raises(ReplicaMismatch, match="its last record is 1, and the log begins with 3"):
         two.opening.result()
     (told,) = [
         node.heartbeat.trouble for node in one.replica.known() if node.heartbeat.node == "two"
@@ -332,13 +334,13 @@ async def test_a_node_with_another_store_is_refused(sites: list[Site], tmp_path:
     await other.take_over()
     await other.stop()
     other.shared = sites[0].shared
-    with pytest.raises(CopyUnfit, match="has another record 1"):
+    with pytest.raises(ReplicaMismatch, match="has another record 1"):
         await other.start()
 
 
 async def went_on(site: Site) -> None:
     """An owner that was stopped for a while goes on, and finds that it is none any more."""
-    with pytest.raises(Ousted):
+    with pytest.raises(LeadershipLost):
         await site.database.append(message(b"never"))
     await site.stop()
     site.start()

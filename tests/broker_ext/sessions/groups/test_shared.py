@@ -339,7 +339,7 @@ async def test_topics_stay_with_a_member_where_so_configured() -> None:
                 by_topic.setdefault(packet.topic, set()).add(client.client_id)
             client.send(*(Puback(p.packet_id) for p in got))
         assert all(len(who) == 1 for who in by_topic.values())
-        await broker.turns(lambda: not broker.core.groups.groups[b"$share/g/t/#"].turns.topics)
+        await broker.turns(lambda: not broker.core.groups.groups[b"$share/g/t/#"].balancer.topics)
 
 
 # ------------------------------------------------------------------------ malformed and refused
