@@ -11,11 +11,11 @@ from typing import Any, Final, Protocol
 
 from broker_ext.bridges.bridges import Bridges
 from broker_ext.config.settings import Settings
+from broker_ext.connections.close_reasons import SHUTDOWN
 from broker_ext.connections.connection_set import ConnectionSet
-from broker_ext.connections.ends import SHUTDOWN
 from broker_ext.delivery.queue_limit import QueueLimit
-from broker_ext.events.announcer import EventService
 from broker_ext.events.publisher import PREFIX
+from broker_ext.events.service import EventService
 from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record

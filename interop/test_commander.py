@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from broker_ext import wire
-from broker_ext.client import AsyncCommander, Commander, JournalError, Refused, commanding
+from broker_ext.client import AsyncCommander, Commander, JournalError, Refused, command_protocol
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
 from broker_ext.wire.home import home_of
 from interop.devices import Device, running
@@ -104,8 +104,8 @@ def test_a_short_connection_ends_the_wait_for_a_receipt_that_is_overdue(port, mo
         with Commander("j.db", port=port) as commander:
             lost = commander.send("ghost", "open", expiry=600)
             outcome(commander, commander.send("logger", ""))
-        monkeypatch.setattr(commanding, "OVERDUE_S", -601)  # as if that time had passed
-        monkeypatch.setattr(commanding, "QUIET_S", 3600 if is_busy else 0.05)
+        monkeypatch.setattr(command_protocol, "OVERDUE_S", -601)  # as if that time had passed
+        monkeypatch.setattr(command_protocol, "QUIET_S", 3600 if is_busy else 0.05)
         with Commander("j.db", port=port) as commander:
             if is_busy:
                 commander.send("logger", "")
@@ -167,7 +167,7 @@ def test_a_command_that_expires_on_a_dead_connection_is_not_sent_again(port, mon
             with impatient("j.db", port=near) as commander:
                 commander.send("dev-1", "open", id="late", expiry=600)
                 assert has_cut.wait(PATIENCE_S)
-        monkeypatch.setattr(commanding, "wall_s", lambda: time.time() + 601)
+        monkeypatch.setattr(command_protocol, "wall_s", lambda: time.time() + 601)
         with Commander("j.db", port=port) as commander:
             assert outcome(commander, "late") == "unknown (expired)"
             assert outcome(commander, commander.send("dev-1", "", id="next")) == "delivered"
@@ -209,7 +209,7 @@ def test_a_new_journal_loses_no_command_to_the_packet_ids_of_an_old_one(port):
                 commander.send("nobody", "open")
                 assert has_cut.wait(PATIENCE_S)
         with Commander("new.db", port=port) as commander:
-            sent = [commander.send("nobody", "open") for _ in commanding.PACKET_IDS]
+            sent = [commander.send("nobody", "open") for _ in command_protocol.PACKET_IDS]
             assert {outcome(commander, one) for one in sent} == {"dropped (no_subscriber)"}
 
 
@@ -406,6 +406,6 @@ def test_the_gap_of_a_shard_leaves_the_commands_for_the_others_pending(shard):
         for packet_id, device in enumerate([*devices, "$share/g/cmd/jobs"], 1):
             journal.add(OutgoingCommand(device, device, "cmd", b"", None))
             journal.mark_sent(device, packet_id)
-        commanding.CommandProtocol(client, journal)._take_message(gap)
+        command_protocol.CommandProtocol(client, journal)._take_message(gap)
     at_home = {device for device in devices if home_of(device.encode(), 3) == shard}
     assert {status.device for status in ended} == at_home | {"$share/g/cmd/jobs"}

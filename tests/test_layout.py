@@ -130,7 +130,7 @@ def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> N
         if "broker_ext.wire.packets" in modules[name]:
             return module in {"broker_ext.wire.packets", "storage.api.operations"}
         # the results of the admin API are public by their names in the OpenAPI document
-        return (name, module) in exported or module == "broker_ext.admin.answers"
+        return (name, module) in exported or module == "broker_ext.admin.responses"
 
     repeated = {
         name: found

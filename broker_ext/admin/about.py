@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import cache
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.declaration import OperationContext
 
 
-async def about(parts: OperationContext) -> answers.About:
+async def about(parts: OperationContext) -> responses.About:
     """Get the version of the broker, and its uptime. A standby answers for itself."""
     uptime_s = int(parts.broker.clock.monotonic() - parts.started_s)
     return {"version": release(), "uptime_s": uptime_s}

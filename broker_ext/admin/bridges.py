@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.bridges.bridge import Bridge
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from storage.api.errors import RecordDamaged
 
 
-async def bridges(broker: Broker) -> list[answers.BridgeRow]:
+async def bridges(broker: Broker) -> list[responses.BridgeRow]:
     """Get the state, the backlog and the counters of each bridge."""
     return [await _row(broker, bridge) for bridge in list(broker.bridges.bridges)]
 
 
-async def bridge_queues(broker: Broker) -> list[answers.QueueRow]:
+async def bridge_queues(broker: Broker) -> list[responses.QueueRow]:
     """Return the outbound backlog of each bridge, in the form of a sink's."""
     return [
         {
@@ -40,7 +40,7 @@ async def bridge_queues(broker: Broker) -> list[answers.QueueRow]:
     ]
 
 
-async def _row(broker: Broker, bridge: Bridge) -> answers.BridgeRow:
+async def _row(broker: Broker, bridge: Bridge) -> responses.BridgeRow:
     backlog = 0
     with suppress(RecordDamaged):  # the bridge's trouble says so
         counted = await broker.store.backlog(bridge.options.session_id, broker.clock.now_ms())

@@ -9,8 +9,8 @@ import asyncio
 from contextlib import suppress
 from typing import Literal, NotRequired, TypedDict, cast
 
-from broker_ext.admin.answers import Partial
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.responses import Partial
 from broker_ext.admin.shards import CATCH_UP_S
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of

@@ -18,7 +18,7 @@ from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import history_usage, owed_usage
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, owner_of
-from broker_ext.retention.urgency import NEAR
+from broker_ext.retention.urgent_sessions import NEAR
 
 if TYPE_CHECKING:
     from broker_ext.access.signing_keys import SigningKeys

@@ -13,14 +13,14 @@ from itertools import islice, takewhile
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.broker import Broker
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.retention.history_limit import NAMES_BYTES
-from broker_ext.retention.urgency import DAY_MS, NEAR, BacklogSize
+from broker_ext.retention.urgent_sessions import DAY_MS, NEAR, BacklogSize
 from storage.api import GROUP, SINK_PREFIX, LogState, LostBacklog
 from storage.api.errors import RecordDamaged
 
@@ -175,10 +175,10 @@ def lost_today(broker: Broker) -> dict[bytes, int]:
     return found
 
 
-async def losses(broker: Broker) -> answers.LossReport:
+async def losses(broker: Broker) -> responses.LossReport:
     """Report who lost messages, and who is about to."""
     ahead, lost = await forecast(broker), lost_today(broker)
-    near_limit: answers.NearLimit | None = None
+    near_limit: responses.NearLimit | None = None
     if ahead.near_limit:
         name, usage = next(iter(ahead.near_limit.items()))
         near_limit = {
@@ -200,7 +200,7 @@ async def losses(broker: Broker) -> answers.LossReport:
     }
 
 
-def loss_rows(broker: Broker, newest_first: Iterable[LostBacklog]) -> list[answers.LossRow]:
+def loss_rows(broker: Broker, newest_first: Iterable[LostBacklog]) -> list[responses.LossRow]:
     """Describe the first RECENT_MAX of some losses."""
     return [
         {
@@ -232,7 +232,7 @@ def display_name(broker: Broker, client_id: bytes) -> str:
     return text_of(client_id.removeprefix(SINK_PREFIX).removeprefix(BRIDGE_PREFIX))
 
 
-def _first(broker: Broker, times: Mapping[bytes, int]) -> answers.Affected:
+def _first(broker: Broker, times: Mapping[bytes, int]) -> responses.Affected:
     name, at_ms = next(iter(times.items()), (b"", 0))
     others = max(len(times) - 1, 0)
     return {"client_id": display_name(broker, name), "at_ms": at_ms, "others": others}

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import base64
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import name_of
 from broker_ext.admin.client import PAYLOAD_BYTES_MAX
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
-from broker_ext.routing.private import plain_topic
+from broker_ext.routing.private_copies import plain_topic
 from storage.api import Entry
 from storage.api.errors import EntryDamaged, EntryGone
 
 
-async def retained_show(broker: Broker, *, topic: str) -> answers.MessageContent:
+async def retained_show(broker: Broker, *, topic: str) -> responses.MessageContent:
     """Get the retained message of a topic, with its payload. It needs the token."""
     message = broker.retained.get(name_of(topic))
     if message is None:
@@ -23,7 +23,7 @@ async def retained_show(broker: Broker, *, topic: str) -> answers.MessageContent
     return _content(message)
 
 
-async def message_show(broker: Broker, *, offset: int) -> answers.MessageContent:
+async def message_show(broker: Broker, *, offset: int) -> responses.MessageContent:
     """Get a message of the history, with its payload. It needs the token.
 
     offset: As `session` and `trace` give it.
@@ -37,7 +37,7 @@ async def message_show(broker: Broker, *, offset: int) -> answers.MessageContent
     return _content(message)
 
 
-def _content(message: Entry) -> answers.MessageContent:
+def _content(message: Entry) -> responses.MessageContent:
     return {
         "topic": text_of(plain_topic(message.topic)),
         "qos": message.qos,

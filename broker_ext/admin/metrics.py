@@ -14,18 +14,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import choose_encoder
 
 from broker_ext.access.expiry import Validities
-from broker_ext.admin.answers import BridgeRow, QueueRow
 from broker_ext.admin.bridges import bridges
 from broker_ext.admin.cached import CachedAnswer
 from broker_ext.admin.cluster import servers_of
 from broker_ext.admin.losses import session_usage
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.admin.problems import followers, problem_counts
+from broker_ext.admin.responses import BridgeRow, QueueRow
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
-from broker_ext.retention.urgency import BacklogSize
+from broker_ext.retention.urgent_sessions import BacklogSize
 from storage.api import LogState
 
 BACKLOG_OWNERS_MAX: Final = 10

@@ -8,9 +8,9 @@ from typing import Any, Final, TypeAlias, get_type_hints
 
 import msgspec
 
-from broker_ext.admin.answers import Failed
 from broker_ext.admin.arguments import arguments_type
 from broker_ext.admin.declaration import Declaration
+from broker_ext.admin.responses import Failed
 
 Schema: TypeAlias = dict[str, Any]
 

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.bridges import bridge_queues
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import DELETED_GROUP
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
-from broker_ext.routing.private import plain_topic
+from broker_ext.routing.private_copies import plain_topic
 from storage.api import GROUP, SINK_PREFIX, Store
 from storage.api.errors import MessageDamaged, RecordDamaged, ReissueRefused
 from storage.api.outbox import (
@@ -53,7 +53,7 @@ class OutboxSource(Protocol):
         ...
 
 
-async def outbox_backlog(source: OutboxSource) -> list[answers.QueueRow]:
+async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
     """Get the backlog of each sink, outbox queue and bridge."""
     now_ms = source.committer.clock.now_ms()
     destinations = source.destinations()
@@ -61,7 +61,7 @@ async def outbox_backlog(source: OutboxSource) -> list[answers.QueueRow]:
     unused = {name: Backlog(b"") for name in destinations.keys() - queues.keys()}
     sinks = source.sinks.sinks if isinstance(source, Broker) else []
     failing = {sink.name: sink for sink in sinks if sink.trouble}
-    rows: list[answers.QueueRow] = [
+    rows: list[responses.QueueRow] = [
         {
             "queue": name,
             "kind": "outbox",
@@ -91,7 +91,7 @@ async def _in_history(store: Store, sink: str) -> int:
 
 async def outbox_dead_letters(
     source: OutboxSource, *, queue: str, after: str = "", limit: int = 100
-) -> answers.DeadLetterPage:
+) -> responses.DeadLetterPage:
     """List the dead letters of a queue. The body of a receiver's response needs the token."""
     limit = min(max(limit, 1), PAGE_MAX)
     page = await source.store.outbox.dead_letters(name_of(queue), _after(after), limit)
@@ -104,7 +104,7 @@ async def outbox_dead_letters(
 
 async def outbox_show(
     source: OutboxSource, *, message_id: int, payload: bool = False
-) -> answers.OutboxMessage:
+) -> responses.OutboxMessage:
     """Get one message. Its payload and the body of the receiver's response need the token."""
     message = await _read_message(source.store, message_id)
     (row,) = await _message_rows(source, [message])
@@ -123,12 +123,12 @@ async def _read_message(store: Store, message_id: int) -> Message:
     return message
 
 
-def redact_message(row: answers.OutboxMessage) -> None:
+def redact_message(row: responses.OutboxMessage) -> None:
     """Cut the receiver's response down to its status, because the body may quote the payload."""
     row["said"] = row["said"].partition(": ")[0]
 
 
-def redact_dead_letters(page: answers.DeadLetterPage) -> None:
+def redact_dead_letters(page: responses.DeadLetterPage) -> None:
     """Cut the receiver's response down to its status in each dead letter of a page."""
     for row in page["dead_letters"]:
         redact_message(row)
@@ -136,7 +136,7 @@ def redact_dead_letters(page: answers.DeadLetterPage) -> None:
 
 async def outbox_reissue(
     source: OutboxSource, *, message_id: int, actor: str, skip_outdated: bool = False
-) -> answers.Reissued:
+) -> responses.Reissued:
     """Send a dead letter again, as a new message.
 
     actor: The audit records this name.
@@ -154,7 +154,7 @@ async def outbox_reissue(
     except ReissueRefused as error:
         raise OperationRefused(404 if error.found == "gone" else 409, str(error)) from None
     source.outbox_changed()
-    result = answers.Reissued(
+    result = responses.Reissued(
         message_id=message_id, new_id=reissued.id, queue=text_of(reissued.queue)
     )
     if outdated:
@@ -168,7 +168,7 @@ def _why_outdated(message: Message, now_ms: int) -> str:
     return "superseded" if message.superseded_by else ""
 
 
-async def outbox_drop(source: OutboxSource, *, message_id: int, actor: str) -> answers.Dropped:
+async def outbox_drop(source: OutboxSource, *, message_id: int, actor: str) -> responses.Dropped:
     """Delete a dead letter.
 
     actor: The audit records this name.
@@ -186,7 +186,7 @@ async def outbox_drop(source: OutboxSource, *, message_id: int, actor: str) -> a
 
 async def outbox_purge(
     source: OutboxSource, *, done_kept_ms: int, dead_kept_ms: int, queue: str = ""
-) -> answers.Purged:
+) -> responses.Purged:
     """Delete up to 200 finished messages and dead letters that are older than the given ages."""
     now_ms = source.committer.clock.now_ms()
     op = Purge(
@@ -201,11 +201,11 @@ async def outbox_purge(
 
 async def outbox_audit(
     source: OutboxSource, *, after: int = 0, limit: int = 100
-) -> answers.AuditPage:
+) -> responses.AuditPage:
     """List who reissued or deleted which dead letter."""
     limit = min(max(limit, 1), PAGE_MAX)
     page = await source.store.outbox.audit(after, limit)
-    records: list[answers.AuditRow] = [
+    records: list[responses.AuditRow] = [
         {
             "number": record.number,
             "at_ms": record.at_ms,
@@ -221,7 +221,7 @@ async def outbox_audit(
 
 async def _message_rows(
     source: OutboxSource, messages: Sequence[Message]
-) -> list[answers.OutboxMessage]:
+) -> list[responses.OutboxMessage]:
     """Describe messages. Those of a group are stored under the random name of its record."""
     store, now_ms = source.store, source.committer.clock.now_ms()
     rows = [_message_row(message, now_ms) for message in messages]
@@ -241,9 +241,9 @@ async def _group_name(store: Store, client_id: bytes) -> str:
     return text_of(DELETED_GROUP)
 
 
-def _message_row(message: Message, now_ms: int) -> answers.OutboxMessage:
+def _message_row(message: Message, now_ms: int) -> responses.OutboxMessage:
     body = message.message
-    row: answers.OutboxMessage = {
+    row: responses.OutboxMessage = {
         "id": message.id,
         "queue": text_of(message.queue),
         "state": message.state.name.lower(),

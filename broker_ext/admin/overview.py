@@ -8,10 +8,10 @@ import heapq
 from collections import defaultdict
 from typing import Final, cast
 
-from broker_ext.admin import answers, compat
+from broker_ext.admin import compat, responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.sentences import event_row
+from broker_ext.admin.event_text import event_row
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
 from broker_ext.metrics.events import LEVELS, Event, text_of
@@ -24,7 +24,7 @@ WAIT_S_MAX: Final = 20
 """The longest wait for a new event. It is shorter than a client's timeout."""
 
 
-async def figures(broker: Broker) -> answers.Statistics:
+async def figures(broker: Broker) -> responses.Statistics:
     """Get the counters since the start, and the current state."""
     owners = broker.registry.owners.values()
     durable = sum(session.durable for session in owners)
@@ -46,7 +46,7 @@ async def figures(broker: Broker) -> answers.Statistics:
     }
 
 
-async def history(broker: Broker) -> answers.History:
+async def history(broker: Broker) -> responses.History:
     """Get the size, limits and growth of the history."""
     log, bytes_max = await broker.store.log(), broker.bytes_max
     growth = broker.hour.growth
@@ -69,11 +69,11 @@ async def history(broker: Broker) -> answers.History:
     }
 
 
-async def hour(broker: Broker) -> answers.LastHour:
+async def hour(broker: Broker) -> responses.LastHour:
     """Get the traffic of the last hour."""
     samples = broker.hour.changes()
     columns = {name: [getattr(one, name) for one in samples] for name in Sample._fields}
-    return cast("answers.LastHour", columns)
+    return cast("responses.LastHour", columns)
 
 
 async def events(
@@ -85,7 +85,7 @@ async def events(
     limit: int = 100,
     wait_s: int = 0,
     per_client: int = 0,
-) -> answers.EventPage:
+) -> responses.EventPage:
     """List the events after a number, or the newest.
 
     wait_s: How long to wait if there is no event, 20 seconds at most.
@@ -125,13 +125,13 @@ def _newest_of_each_client(found: list[Event], most: int) -> tuple[list[Event], 
     return sorted(kept, key=lambda event: event.number), omitted
 
 
-async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> answers.GroupPage:
+async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> responses.GroupPage:
     """List shared subscriptions."""
     limit = min(max(limit, 1), PAGE_MAX)
     begin = name_of(after)
     known = broker.groups.groups
     page = heapq.nsmallest(limit + 1, (name for name in known if name > begin))
-    rows: list[answers.GroupRow] = [
+    rows: list[responses.GroupRow] = [
         {
             "name": text_of(name),
             "durable": known[name].durable,
@@ -148,14 +148,14 @@ async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> answer
 
 async def retained(
     broker: Broker, *, topic_filter: str = "#", after: str = "", limit: int = 100
-) -> answers.RetainedPage:
+) -> responses.RetainedPage:
     """List the retained messages that match a filter."""
     name = name_of(topic_filter)
     if not valid_filter(name):
         raise OperationRefused(400, f"{topic_filter!r} is not a valid topic filter")
     limit = min(max(limit, 1), PAGE_MAX)
     due = RetainedDue(0, broker.retained.newest, name_of(after))
-    rows: list[answers.RetainedRow] = []
+    rows: list[responses.RetainedRow] = []
     for message in broker.retained.match(RetainedQueue(Subscription(name, 0, 0), due)):
         if message is None:
             await asyncio.sleep(0)  # others have their turn in a long search
@@ -174,7 +174,7 @@ async def retained(
     return {"retained": rows, "next": ""}
 
 
-async def retained_delete(broker: Broker, *, topic: str) -> answers.Deleted:
+async def retained_delete(broker: Broker, *, topic: str) -> responses.Deleted:
     """Delete the retained message of a topic."""
     if not broker.is_writing:
         raise StoreUnavailable("the store cannot write")

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.problems import RANKS, ClientProblem, ProblemKind
-from broker_ext.sessions.feed import follower_position
+from broker_ext.sessions.follower import follower_position
 
 PUBLISHERS_MAX: Final = 5
 FOLLOWERS_MAX: Final = 100
@@ -20,7 +20,7 @@ FOLLOWERS_MAX: Final = 100
 
 async def problems(
     broker: Broker, *, client_id: str | None = None, limit: int = 100
-) -> answers.ProblemReport:
+) -> responses.ProblemReport:
     """List the clients that do not work and why, the followers, and the heaviest publishers.
 
     client_id: Only this client's problems are listed, also those older than 15 minutes.
@@ -32,7 +32,7 @@ async def problems(
         rows = problems_of(broker, name_of(client_id))
         counts = _with_all_kinds(Counter(row["kind"] for row in rows))
     counted = broker.connection_set.publishers
-    publishers: list[answers.PublisherRow] = [
+    publishers: list[responses.PublisherRow] = [
         {"client_id": text_of(one.client_id), "messages": one.messages, "bytes": one.bytes}
         for one in counted.heaviest()
         if client_id is None or one.client_id == name_of(client_id)
@@ -47,7 +47,7 @@ async def problems(
     }
 
 
-def followers(broker: Broker) -> list[answers.FollowerRow]:
+def followers(broker: Broker) -> list[responses.FollowerRow]:
     """Describe the online and offline followers with the largest lag, largest first."""
     known = broker.events.problems.followers
     positions: dict[bytes, tuple[int, int]] = dict(known.offline)
@@ -63,7 +63,7 @@ def followers(broker: Broker) -> list[answers.FollowerRow]:
     ]
 
 
-def heaviest(publishers: Sequence[answers.PublisherRow]) -> list[answers.PublisherRow]:
+def heaviest(publishers: Sequence[responses.PublisherRow]) -> list[responses.PublisherRow]:
     """Return the publishers with the largest part of the messages or the bytes, largest first."""
     messages = sum(one["messages"] for one in publishers)
     size = sum(one["bytes"] for one in publishers) or 1
@@ -80,7 +80,7 @@ def problem_counts(broker: Broker) -> dict[str, int]:
     return _with_all_kinds(Counter(kind for kind, _, _ in current))
 
 
-def problems_of(broker: Broker, client_id: bytes) -> list[answers.ProblemRow]:
+def problems_of(broker: Broker, client_id: bytes) -> list[responses.ProblemRow]:
     """Describe the problems of one client."""
     return [_row(problem) for problem in _of(broker, client_id)]
 
@@ -122,7 +122,7 @@ def _with_all_kinds(counts: Counter[ProblemKind]) -> dict[str, int]:
     return {kind.value: counts[kind] for kind in ProblemKind}
 
 
-def _row(problem: ClientProblem) -> answers.ProblemRow:
+def _row(problem: ClientProblem) -> responses.ProblemRow:
     return {
         "client_id": problem.client_id,
         "kind": problem.kind,

@@ -13,12 +13,12 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import name_of
 from broker_ext.admin.client import PAYLOAD_BYTES_MAX
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
-from broker_ext.sessions.on_behalf import STRING_BYTES_MAX
+from broker_ext.sessions.plugin_subscriptions import STRING_BYTES_MAX
 from broker_ext.wire import (
     PROPERTIES_MAX,
     MalformedPacket,
@@ -47,7 +47,7 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
     response_topic: str = "",
     correlation_data: str = "",
     user_properties: tuple[tuple[str, str], ...] = (),
-) -> answers.Published:
+) -> responses.Published:
     """Publish a message. The response comes after the commit that stores it.
 
     After a timeout or a lost connection, the message may have been published all the same.
@@ -77,7 +77,7 @@ async def publish_message(
     retain: bool,
     expiry_s: float,
     properties: bytes,
-) -> answers.Published:
+) -> responses.Published:
     """Check and publish a message, and wait for its commit. Raises OperationRefused."""
     name = _string(topic, "topic", check_topic)
     _check_limits(broker, name, len(content), len(properties), qos, retain=retain)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.broker import Broker
 from broker_ext.history.resume import is_blank
 from storage.api import Consumer, is_client
@@ -138,7 +138,7 @@ class _SessionCounter:
 _counters: WeakKeyDictionary[Broker, _SessionCounter] = WeakKeyDictionary()
 
 
-async def session_counts(broker: Broker) -> answers.SessionCounts:
+async def session_counts(broker: Broker) -> responses.SessionCounts:
     """Count the online and offline sessions.
 
     One request reads 5,000 stored sessions at most. Repeat it while is_counting is true.

@@ -10,20 +10,20 @@ import contextlib
 from collections.abc import Awaitable, Iterable, Mapping
 from typing import Final, Literal, Protocol, TypedDict
 
-from broker_ext.admin import answers, compat
+from broker_ext.admin import compat, responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.event_text import event_row
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today, session_usage
 from broker_ext.admin.problems import problems_of, troubled_clients
-from broker_ext.admin.sentences import event_row
 from broker_ext.admin.session_backlog import queued_topics
 from broker_ext.admin.session_list import SessionQuery, list_page
 from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
 from broker_ext.history.resume import DELETION_TEXTS, Verdict, is_blank, verdict
 from broker_ext.metrics.events import text_of
-from broker_ext.routing.private import plain_topic
-from broker_ext.sessions.line import LockTimeoutError
+from broker_ext.routing.private_copies import plain_topic
+from broker_ext.sessions.client_id_lock import LockTimeoutError
 from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
@@ -76,7 +76,7 @@ class PlacedSession(TypedDict):
     urgency: Sorts the urgent sessions, the most urgent first. It is null for the others.
     """
 
-    row: answers.SessionRow
+    row: responses.SessionRow
     after: str
     urgency: tuple[int, float] | None
 
@@ -114,7 +114,7 @@ async def sessions(
     state: Literal["online", "offline"] | None = None,
     after: str = "",
     limit: int = 100,
-) -> answers.SessionPage:
+) -> responses.SessionPage:
     """List sessions: the most urgent first, then persistent and clean sessions by client id.
 
     One request reads 5,000 stored sessions at most, so a page may be short or empty although next
@@ -181,7 +181,7 @@ async def _urgent(broker: Broker, ahead: Forecast) -> dict[bytes, tuple[int, flo
     return urgent
 
 
-async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
+async def session(broker: Broker, *, client_id: str) -> responses.SessionRow:
     """Get one session with its subscriptions, backlog, in-flight messages and events."""
     name = name_of(client_id)
     events = [event_row(event) for event in broker.events.after(0, client_id)[-LISTED_MAX:]]
@@ -195,7 +195,7 @@ async def session(broker: Broker, *, client_id: str) -> answers.SessionRow:
     return {**await _stored(broker, snapshot, ahead, has_details=True), "events": events}
 
 
-async def kick(broker: Broker, *, client_id: str) -> answers.Kicked:
+async def kick(broker: Broker, *, client_id: str) -> responses.Kicked:
     """Disconnect a client. Its will is published, and a persistent session stays."""
     session = broker.registry.owners.get(name_of(client_id))
     if session is not None:
@@ -210,7 +210,7 @@ async def forget(
     user: str | None = None,
     older_than_ms: int = 0,
     after: str | None = None,
-) -> answers.Forgotten:
+) -> responses.Forgotten:
     """Delete one session, or the persistent sessions that match user and older_than_ms.
 
     user: The sessions belong to this user; null means any user.
@@ -228,7 +228,7 @@ async def assign(
     from_user: str | None = None,
     all_sessions: bool = False,
     after: str | None = None,
-) -> answers.Assigned:
+) -> responses.Assigned:
     """Hand persistent sessions to a user, with their subscriptions and backlogs.
 
     Choose them by one of client_id, from_user ("" = anonymous) and all_sessions.
@@ -278,7 +278,7 @@ async def _count(changes: Iterable[Awaitable[bool]]) -> int:
 
 async def _stored(
     broker: Broker, snapshot: Snapshot, ahead: Forecast, *, has_details: bool = False
-) -> answers.SessionRow:
+) -> responses.SessionRow:
     """Describe a persistent session.
 
     has_details: Whether its subscriptions, topics, losses and deliveries are listed too.
@@ -292,7 +292,7 @@ async def _stored(
         window = owner.subscriber.window
         sent = {packet_id for packet_id, one in window.inflights.items() if one.may_be_sent}
         in_flight = [delivery for delivery in in_flight if delivery.packet_id in sent]
-    row: answers.SessionRow = {
+    row: responses.SessionRow = {
         "client_id": text_of(consumer.client_id),
         "user": "" if consumer.user == UNCLAIMED else text_of(consumer.user),
         "kind": "durable",
@@ -336,7 +336,7 @@ async def _stored(
     return row
 
 
-def _transient(broker: Broker, session: Session) -> answers.SessionRow:
+def _transient(broker: Broker, session: Session) -> responses.SessionRow:
     """Describe a clean session."""
     return {
         "client_id": text_of(session.client_id),
@@ -358,7 +358,7 @@ def _address(broker: Broker, client_id: bytes) -> str:
     return broker.events.last_address(text_of(client_id))
 
 
-async def _forecast(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
+async def _forecast(broker: Broker, snapshot: Snapshot) -> responses.Outlook:
     """Return what the client would get if it reconnected now without Clean Start."""
     notice = snapshot.consumer.notice
     finding = verdict(
@@ -389,7 +389,7 @@ async def _forecast(broker: Broker, snapshot: Snapshot) -> answers.Outlook:
     }
 
 
-def _forecast_of(notice: Notice, reported: Verdict) -> answers.Outlook:
+def _forecast_of(notice: Notice, reported: Verdict) -> responses.Outlook:
     """Return the outlook of a client that has not read the report of an earlier verdict."""
     why = DELETION_TEXTS.get(notice.reason, f"{LOST[notice.code]} ({notice.reason})")
     return {
@@ -400,7 +400,7 @@ def _forecast_of(notice: Notice, reported: Verdict) -> answers.Outlook:
     }
 
 
-async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> answers.InFlight:
+async def _delivery(broker: Broker, snapshot: Snapshot, delivery: Delivery) -> responses.InFlight:
     offset, packet_id, qos, state, attempts = delivery
     topic = b""
     if state & RETAINED_COPY:

@@ -2,9 +2,10 @@
 
 A recorded loss decides first, unless it shows that the message had ended before.
 Otherwise the position does: what matches at or below it was delivered, unless it is in flight or a
-dead letter. The newest single drops are known with their subscribers (``events.fates``), others are
-only counted. The outcome is in doubt if there is a sign of one for this very message; otherwise the
-evidence names the reasons that were counted. Clean sessions and QoS 0 subscriptions leave no trace.
+dead letter. The newest single drops are known with their subscribers (``events.outcomes``), others
+are only counted. The outcome is in doubt if there is a sign of one for this very message; otherwise
+the evidence names the reasons that were counted. Clean sessions and QoS 0 subscriptions leave no
+trace.
 
 Only the current subscription is known. So a delivered message is reported as "not subscribed then"
 if its client has since unsubscribed and subscribed again.
@@ -18,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, get_args
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import display_name, group_names
@@ -26,7 +27,7 @@ from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
-from broker_ext.routing.private import plain_topic, private_prefix
+from broker_ext.routing.private_copies import plain_topic, private_prefix
 from storage.api import (
     HISTORY_CLIENT_ID,
     RETAINED,
@@ -49,12 +50,12 @@ SEARCH_OFFSETS: Final = 1000
 class _TracedOutcome(NamedTuple):
     """What became of a message for one consumer, and what proves it."""
 
-    outcome: answers.Outcome
+    outcome: responses.Outcome
     why: str
 
 
 DEAD_LETTER: Final = _TracedOutcome("dead letter", "see `outbox dead-letters`")
-_STALE: Final[dict[str, answers.Outcome]] = {"expired": "expired", "superseded": "superseded"}
+_STALE: Final[dict[str, responses.Outcome]] = {"expired": "expired", "superseded": "superseded"}
 
 
 def _dropped_as(reason: str, position: str) -> _TracedOutcome:
@@ -82,7 +83,7 @@ class _TracedEntry(NamedTuple):
     offset: int
     topic: bytes
     message: Entry | None
-    given_up: answers.Outcome | None
+    given_up: responses.Outcome | None
     counted: tuple[str, ...]
     forgotten: tuple[str, ...]
     is_counted: bool
@@ -130,7 +131,7 @@ class _TracedEntry(NamedTuple):
 
 async def trace(
     broker: Broker, *, topic: str = "", at_ms: int = 0, offset: int = 0, limit: int = 100
-) -> answers.Trace:
+) -> responses.Trace:
     """Report what became of a message for each subscriber.
 
     topic: The newest message of this topic is traced, unless an offset is given.
@@ -146,11 +147,13 @@ async def trace(
     return await _trace_with_copies(broker, name, at_ms, limit)
 
 
-async def _trace_with_copies(broker: Broker, topic: bytes, at_ms: int, limit: int) -> answers.Trace:
+async def _trace_with_copies(
+    broker: Broker, topic: bytes, at_ms: int, limit: int
+) -> responses.Trace:
     """Trace the newest message of a topic on a shard, and each group's newest private copy."""
     filters = {name: name.split(b"/", 2)[2] for name in broker.groups.groups}
     prefixes = [private_prefix(name) for name in filters if matches(filters[name], topic)]
-    traces: list[answers.Trace] = []
+    traces: list[responses.Trace] = []
     refusals: list[OperationRefused] = []
     for prefix in (b"", *prefixes):
         try:
@@ -167,10 +170,10 @@ async def _trace_with_copies(broker: Broker, topic: bytes, at_ms: int, limit: in
 
 
 def joined(
-    traces: Sequence[answers.Trace], message: answers.TracedMessage, limit: int
-) -> answers.Trace:
+    traces: Sequence[responses.Trace], message: responses.TracedMessage, limit: int
+) -> responses.Trace:
     """Return several traces as one of this message, with the worst outcomes first."""
-    outcomes = get_args(answers.Outcome)
+    outcomes = get_args(responses.Outcome)
     counts: Counter[str] = Counter()
     for one in traces:
         counts.update(one["counts"])
@@ -184,7 +187,7 @@ def joined(
     }
 
 
-async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> answers.Trace:
+async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> responses.Trace:
     """Trace the message at an offset.
 
     name: The topic of the message, or b"" if the caller does not know it.
@@ -282,7 +285,7 @@ async def _fetch(store: Store, offset: int) -> Entry | None:
         raise OperationRefused(410, f"message {offset} is damaged") from None
 
 
-async def _given_up(broker: Broker, message: Entry) -> answers.Outcome | None:
+async def _given_up(broker: Broker, message: Entry) -> responses.Outcome | None:
     rules = broker.router.rules
     if 0 < message.expires_ms <= broker.clock.now_ms():
         return "expired"
@@ -297,7 +300,7 @@ async def _given_up(broker: Broker, message: Entry) -> answers.Outcome | None:
 
 
 def _counted(
-    broker: Broker, topic: bytes, message: Entry | None, given_up: answers.Outcome | None
+    broker: Broker, topic: bytes, message: Entry | None, given_up: responses.Outcome | None
 ) -> tuple[str, ...]:
     """The reasons of drops that were counted without their client, and may apply to a message."""
     is_deleted = message is None
@@ -329,9 +332,9 @@ async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
     return frozenset(found)
 
 
-async def _described(store: Store, traced: _TracedEntry) -> answers.TracedMessage:
+async def _described(store: Store, traced: _TracedEntry) -> responses.TracedMessage:
     offset, topic, message, *_ = traced
-    described: answers.TracedMessage = {"offset": offset, "topic": text_of(plain_topic(topic))}
+    described: responses.TracedMessage = {"offset": offset, "topic": text_of(plain_topic(topic))}
     if message is not None:
         described |= {
             "qos": message.qos,
@@ -384,11 +387,11 @@ async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
 
 async def _subscribers(
     broker: Broker, traced: _TracedEntry, limit: int
-) -> tuple[Counter[str], list[answers.TracedSubscriber]]:
+) -> tuple[Counter[str], list[responses.TracedSubscriber]]:
     """Return the number of subscribers by outcome, and the first ``limit`` of them."""
     counts: Counter[str] = Counter()
-    listed: dict[str, list[answers.TracedSubscriber]] = {
-        outcome: [] for outcome in get_args(answers.Outcome)
+    listed: dict[str, list[responses.TracedSubscriber]] = {
+        outcome: [] for outcome in get_args(responses.Outcome)
     }
     settled: set[bytes] = set()
     async for loss, result in _recorded(broker, traced):
@@ -449,7 +452,7 @@ async def _recorded(
 
 def _row(
     broker: Broker, client_id: bytes, result: _TracedOutcome, by_ms: int = 0
-) -> answers.TracedSubscriber:
+) -> responses.TracedSubscriber:
     name = display_name(broker, client_id)
     return {"client_id": name, "outcome": result.outcome, "why": result.why, "by_ms": by_ms}
 

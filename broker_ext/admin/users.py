@@ -23,7 +23,7 @@ from broker_ext.access.password_edits import (
     slow_hash,
 )
 from broker_ext.access.passwords import PasswordFile
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX
 from broker_ext.admin.errors import OperationRefused
 
@@ -103,7 +103,7 @@ def _edit(path: Path, change: Callable[[PasswordLines], T]) -> T:
 
 async def users(
     files: UserFiles, *, search: str = "", file: str = "", after: str = "", limit: int = 100
-) -> answers.UserPage:
+) -> responses.UserPage:
     """List the users of a password file. It needs the token.
 
     search: Only names that contain this text are listed, in any case.
@@ -126,7 +126,7 @@ async def users(
 
 async def user_add(
     files: UserFiles, *, user: str, password: str | None = None, file: str = ""
-) -> answers.Credentials:
+) -> responses.Credentials:
     """Add a user to a password file. The status is 409 if it is there already.
 
     password: Without one, a password is generated, which is quick to verify.
@@ -137,7 +137,7 @@ async def user_add(
 
 async def user_change(
     files: UserFiles, *, user: str, password: str | None = None, file: str = ""
-) -> answers.Credentials:
+) -> responses.Credentials:
     """Replace the password of a user. Its clients stay connected.
 
     password: Without one, a password is generated, which is quick to verify.
@@ -146,7 +146,7 @@ async def user_change(
     return await _set_password(files, file, user, password, is_new=False)
 
 
-async def user_delete(files: UserFiles, *, user: str, file: str = "") -> answers.UserDeleted:
+async def user_delete(files: UserFiles, *, user: str, file: str = "") -> responses.UserDeleted:
     """Delete a user from a password file, and disconnect its clients. Their sessions stay.
 
     file: The password file, if there are several.
@@ -158,7 +158,7 @@ async def user_delete(files: UserFiles, *, user: str, file: str = "") -> answers
 
 async def _set_password(
     files: UserFiles, file: str, user: str, password: str | None, *, is_new: bool
-) -> answers.Credentials:
+) -> responses.Credentials:
     files.named(file)  # refuse before the hash
     try:
         check_name(user)

@@ -41,9 +41,9 @@ from broker_ext.bridges.handshake import (
     loss_of,
 )
 from broker_ext.bridges.link import BridgeLink, RemoteSession
-from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.parts import parts_of
 from broker_ext.bridges.session import BridgeSession
+from broker_ext.bridges.stored_state import PendingTask
 from broker_ext.config.bridges import BridgeOptions, RemoteAddress
 from broker_ext.connections.channel import Pause
 from broker_ext.connections.connection_set import ConnectionSet

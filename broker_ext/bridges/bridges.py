@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 from broker_ext.bridges.bridge import Bridge
 from broker_ext.bridges.dialler import BridgeDialler, Dialler
-from broker_ext.bridges.notes import StoredBridgeState, drop_others
+from broker_ext.bridges.stored_state import StoredBridgeState, drop_others
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.connections.connection_set import ConnectionSet

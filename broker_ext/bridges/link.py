@@ -9,7 +9,6 @@ from typing import Final
 from broker_ext.bridges.connection import BridgeConnection, Deadline
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.bridges.handshake import CONNECTED, DISCONNECTED, RemoteLimits
-from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.packet_ids import DOUBT_S, IdRelease
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.peer import BridgePeer
@@ -17,6 +16,7 @@ from broker_ext.bridges.reading import RefusedPublish
 from broker_ext.bridges.receiving import BridgeReceiver
 from broker_ext.bridges.sending import BridgeSender
 from broker_ext.bridges.session import BridgeSession
+from broker_ext.bridges.stored_state import PendingTask
 from broker_ext.bridges.subscribing import RemoteSubscriptions
 from broker_ext.bridges.syncing import Synchronizer
 from broker_ext.config.bridges import BridgeOptions

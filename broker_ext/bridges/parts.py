@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from broker_ext.bridges.downloads import Downloads
-from broker_ext.bridges.notes import StoredBridgeState
+from broker_ext.bridges.inbound_retained import InboundRetained
+from broker_ext.bridges.outbound_retained import OutboundRetained
 from broker_ext.bridges.packet_ids import StaleIds
-from broker_ext.bridges.remote_values import InboundRetained
-from broker_ext.bridges.retained import OutboundRetained
-from broker_ext.bridges.suspects import PoisonDetector
+from broker_ext.bridges.poison_detection import PoisonDetector
+from broker_ext.bridges.stored_state import StoredBridgeState
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.bridges import BridgeMetrics

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.sending import BridgeSender
-from broker_ext.connections.ends import LOST
+from broker_ext.connections.close_reasons import LOST
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import CloseReason

@@ -17,9 +17,9 @@ from typing import Final
 from zlib import crc32
 
 from broker_ext.bridges.dead_letters import add_dead_letter
+from broker_ext.bridges.inbound_retained import RetainedAction
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.reading import RefusedPublish
-from broker_ext.bridges.remote_values import RetainedAction
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Property, Publish

@@ -34,7 +34,7 @@ from broker_ext.bridges.dead_letters import add_dead_letter
 from broker_ext.bridges.errors import BridgeError
 from broker_ext.bridges.handshake import RemoteLimits, failure_of
 from broker_ext.bridges.parts import BridgeParts
-from broker_ext.bridges.suspects import Attempt, Candidate, SendFailure
+from broker_ext.bridges.poison_detection import Attempt, Candidate, SendFailure
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.session import Session

@@ -21,9 +21,9 @@ from typing import Final
 
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.errors import BridgeError
-from broker_ext.bridges.notes import PendingTask
 from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.peer import BridgePeer
+from broker_ext.bridges.stored_state import PendingTask
 from broker_ext.bridges.topics import covering
 from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.history.record import Record

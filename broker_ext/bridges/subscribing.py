@@ -16,7 +16,7 @@ from typing import Final
 
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.errors import BridgeError
-from broker_ext.bridges.notes import StoredBridgeState
+from broker_ext.bridges.stored_state import StoredBridgeState
 from broker_ext.bridges.topics import covering
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.delivery.window import PACKET_IDS, Window

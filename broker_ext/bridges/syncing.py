@@ -15,8 +15,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from broker_ext.bridges.notes import PendingTask
-from broker_ext.bridges.remote_values import Copies
+from broker_ext.bridges.inbound_retained import Copies
+from broker_ext.bridges.stored_state import PendingTask
 from broker_ext.config.bridges import TEXT_BYTES_MAX
 from storage.api import Entry
 

@@ -26,7 +26,7 @@ from amqtt.utils import import_string
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import default_data
 from broker_ext.config.access import LISTENER_OPTIONS, AccessSettings
-from broker_ext.config.places import with_place
+from broker_ext.config.misplaced_options import with_place
 from broker_ext.config.settings import OPTIONS, PLACES, read_settings
 from broker_ext.config.validation import (
     BindAddress,

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from broker_ext.admin.all_shards.view import AllShards
 from broker_ext.cli import running, shard_process
 from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
+from broker_ext.cli.owner_placement import spread_owners
 from broker_ext.cli.shard_configuration import shard_config
-from broker_ext.cli.spreading import spread_owners
 from broker_ext.config.settings import read_settings
 from broker_ext.shards.children import ChildFailed, ChildProcess
 from broker_ext.shards.directory import (

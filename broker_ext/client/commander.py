@@ -20,8 +20,8 @@ from broker_ext import wire
 from broker_ext.client.clock import wall_s
 from broker_ext.client.command import CommandState, CommandStatus
 from broker_ext.client.commander_process import CLOSE_S, CommanderProcess
+from broker_ext.client.config_warnings import ASKS_FOR_RECEIPTS, can_receive_reply
 from broker_ext.client.journal import OutgoingCommand
-from broker_ext.client.mistakes import ASKS_FOR_RECEIPTS, can_receive_reply
 from broker_ext.client.paho_hooks import client_id_of
 from broker_ext.client.waiters import StatusTest
 

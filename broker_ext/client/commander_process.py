@@ -21,8 +21,8 @@ from paho.mqtt.client import Client
 
 from broker_ext.client.clock import monotonic_s, sleep_s
 from broker_ext.client.command import CommandStatus
+from broker_ext.client.command_protocol import CommandProtocol
 from broker_ext.client.commander_thread import CommanderThread
-from broker_ext.client.commanding import CommandProtocol
 from broker_ext.client.connection import log
 from broker_ext.client.errors import JournalError
 from broker_ext.client.journal import CommandJournal

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from broker_ext.client.commanding import CommandProtocol
+from broker_ext.client.command_protocol import CommandProtocol
 from broker_ext.client.connection import RETRY_MAX_S, log
 from broker_ext.client.errors import JournalError, Refused
 from broker_ext.client.journal import CommandJournal

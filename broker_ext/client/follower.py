@@ -17,7 +17,7 @@ from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from broker_ext.client.connection import POLL_S
-from broker_ext.client.following import FollowerProtocol
+from broker_ext.client.follower_protocol import FollowerProtocol
 from broker_ext.client.message import Message, Position
 from broker_ext.system.sockets import is_proactor, wait_in_thread
 from broker_ext.wire import valid_filter

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from broker_ext.cluster.host import HostListeners, ServedClient
 from broker_ext.cluster.tunnel import Origin, Tunnel
 from broker_ext.listeners.acceptor import has_capacity
-from broker_ext.listeners.passed import HandedOverClient
+from broker_ext.listeners.handed_over import HandedOverClient
 from broker_ext.sessions.peer import NODE_LOST
 from storage.system.tasks import Tasks
 

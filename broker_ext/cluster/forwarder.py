@@ -21,7 +21,7 @@ from broker_ext.cluster.peers import Purpose, dial
 from broker_ext.cluster.tunnel import READ_BYTES, Origin, Tunnel
 from broker_ext.config.validation import BindAddress
 from broker_ext.listeners.acceptor import Acceptor, bind
-from broker_ext.listeners.passed import HandedOverClient
+from broker_ext.listeners.handed_over import HandedOverClient
 from broker_ext.wire import Connack, Reason, encode, return_code
 from storage.log.heartbeats import Heartbeat
 from storage.system.tasks import Tasks

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from broker_ext.listeners.passed import HandedOverClient, PassedHandler
+from broker_ext.listeners.handed_over import HandedOverClient, PassedHandler
 from broker_ext.sessions.peer import CloseReason
 
 

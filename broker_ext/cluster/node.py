@@ -19,7 +19,7 @@ import msgspec
 
 from broker_ext.access.client_tls import client_context
 from broker_ext.broker import Broker
-from broker_ext.cluster import address, questions, transfer
+from broker_ext.cluster import address, owner_requests, transfer
 from broker_ext.cluster.forwarded import serve_tunnel
 from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.cluster.host import HostLifecycle, HostListeners, HostShard
@@ -224,7 +224,7 @@ class ClusterNode:
             Purpose.SNAPSHOT: transfer.SnapshotSender(self._replica.disk.directory).send,
         }
         if self.answerer is not None:
-            handlers[Purpose.QUESTION] = partial(questions.answer, self.answerer)
+            handlers[Purpose.QUESTION] = partial(owner_requests.answer, self.answerer)
         self._peers.open(self._replica.key, handlers)
         log.info("node %s owns the sessions", self.name)
 
@@ -309,7 +309,7 @@ class ClusterNode:
         return await self._replica.catch_up()
 
     async def ask_owner(self, question: bytes) -> bytes:
-        return await questions.ask(self._replica.others.owner(), question)
+        return await owner_requests.ask(self._replica.others.owner(), question)
 
     async def _watch(self) -> None:
         before = [one for one in self.nodes() if one.node == self.name]

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from broker_ext.listeners.passed import HandedOverClient, is_closed_whole
+from broker_ext.listeners.handed_over import HandedOverClient, is_closed_whole
 from storage.system.tasks import Tasks
 
 READ_BYTES: Final = 32 << 10
@@ -77,7 +77,7 @@ class _StreamState(Enum):
 class _Stream:
     """One socket at one end of a tunnel.
 
-    is_relayed: the socket leads to a process that relays the client (``listeners.passed``).
+    is_relayed: the socket leads to a process that relays the client (``listeners.handed_over``).
     """
 
     def __init__(

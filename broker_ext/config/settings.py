@@ -16,7 +16,7 @@ from broker_ext.config.bridges import BridgeOptions, bridges_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
 from broker_ext.config.events import receipt_filters
 from broker_ext.config.filters import FilterRule, filter_rules
-from broker_ext.config.places import SECTIONS, option_names, with_place
+from broker_ext.config.misplaced_options import SECTIONS, option_names, with_place
 from broker_ext.config.rate_limit import RateLimitSettings, rate_limit_settings
 from broker_ext.config.shards import ShardsSection, shard_settings
 from broker_ext.config.sinks import SinkSettings, sinks_settings

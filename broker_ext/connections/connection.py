@@ -23,9 +23,7 @@ from typing import Final
 
 from broker_ext.connections.authentication import Authentication, method_of
 from broker_ext.connections.channel import LINGER_S, Channel, Pause
-from broker_ext.connections.connection_set import ConnectionSet
-from broker_ext.connections.dialling_bridge import answer_bridge
-from broker_ext.connections.ends import (
+from broker_ext.connections.close_reasons import (
     ANSWER_TOO_LARGE,
     BY_CLIENT,
     KEEP_ALIVE,
@@ -33,6 +31,8 @@ from broker_ext.connections.ends import (
     TOKEN_EXPIRED,
     UNREAD,
 )
+from broker_ext.connections.connection_set import ConnectionSet
+from broker_ext.connections.dialling_bridge import answer_bridge
 from broker_ext.connections.handshake import Handshake
 from broker_ext.connections.hooks import ClientAcl, PluginHooks
 from broker_ext.connections.inbound import Inbound

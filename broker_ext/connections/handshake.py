@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from broker_ext.access.errors import LoginRefusedError
 from broker_ext.access.rate_limits import NotVerifiedError
 from broker_ext.connections.channel import Pause
-from broker_ext.connections.ends import FAILED, LOST
+from broker_ext.connections.close_reasons import FAILED, LOST
 from broker_ext.wire import Auth, Connect, Disconnect, MalformedPacket, ProtocolError, Reason
 from storage.system.tasks import spawn
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from broker_ext.connections.authentication import Authentication
 from broker_ext.connections.backpressure import Backpressure
 from broker_ext.connections.channel import Pause
-from broker_ext.connections.ends import (
+from broker_ext.connections.close_reasons import (
     FAILED,
     LOST,
     NOT_REAUTHENTICATED,

@@ -12,7 +12,7 @@ from typing import Final
 from broker_ext.config.settings import Settings
 from broker_ext.connections.aliases import Aliases, AliasesIn
 from broker_ext.connections.authentication import Authentication
-from broker_ext.routing.private import PRIVATE
+from broker_ext.routing.private_copies import PRIVATE
 from broker_ext.routing.topics import filter_of
 from broker_ext.wire import (
     NO_REASON_STRING,

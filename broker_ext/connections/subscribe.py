@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED, gives_retained
-from broker_ext.sessions.feed import StartPositionError, ask_of
+from broker_ext.sessions.follower import StartPositionError, ask_of
 from broker_ext.sessions.peer import CloseKind, CloseReason, Grant, refused
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE

@@ -15,7 +15,7 @@ from broker_ext.events.publisher import EventPublisher, subscriber_name
 from broker_ext.history.record import FETCH_BYTES_MAX, FETCH_MAX
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.audience import Audience
-from broker_ext.routing.private import plain_entry
+from broker_ext.routing.private_copies import plain_entry
 from broker_ext.routing.topics import remembered
 from broker_ext.wire import Properties, Property
 from storage.api import SINK_PREFIX, Entry

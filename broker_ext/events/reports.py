@@ -2,7 +2,7 @@
 
 ``storage.api.reports`` says how the store keeps them. The event of a deleted session is published
 at once, so it comes before the next event of its client. Receipts follow a page at a time
-(``events.pages``), as their readers have room for them (``retention.report_pace``).
+(``events.receipt_pages``), as their readers have room for them (``retention.report_pace``).
 
 What waits takes space: a dropped backlog keeps its messages. So it is given up for a ``gap`` when
 the history has to shrink, when the disk is full, and when more than DUE_MAX reports wait.
@@ -17,11 +17,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
-from broker_ext.events.fates import DeliveryOutcomes
-from broker_ext.events.kept import ReportCache
-from broker_ext.events.pages import PAGE, ReceiptPages, by_filter, ignore
+from broker_ext.events.outcomes import DeliveryOutcomes
 from broker_ext.events.publisher import DISK_FULL, PREFIX
+from broker_ext.events.receipt_pages import PAGE, ReceiptPages, by_filter, ignore
 from broker_ext.events.receipts import Receipts
+from broker_ext.events.report_cache import ReportCache
 from broker_ext.history.followers import records_of
 from broker_ext.history.reader import RANGES_MAX
 from broker_ext.history.record import acquire

@@ -18,7 +18,7 @@ from broker_ext.history.missing_sessions import MissingSessions
 from broker_ext.history.resume import Finding
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events
-from broker_ext.routing.private import PRIVATE
+from broker_ext.routing.private_copies import PRIVATE
 from storage.api import (
     EXTENDED_MAX,
     LOSSES_MAX,

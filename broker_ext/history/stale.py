@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 
 from broker_ext.metrics.counters import DropReason
-from broker_ext.routing.private import plain_topic
+from broker_ext.routing.private_copies import plain_topic
 from broker_ext.routing.router import Router
 from storage.api import EndStale, Entry
 

@@ -12,14 +12,14 @@ import logging
 from collections.abc import Iterable
 from typing import Final, Self
 
-from broker_ext.connections.ends import SHUTDOWN
+from broker_ext.connections.close_reasons import SHUTDOWN
 from broker_ext.inline.errors import MessagesLost
 from broker_ext.inline.message import InlineMessage
 from broker_ext.inline.peer import InlinePeer
-from broker_ext.routing.private import PRIVATE
+from broker_ext.routing.private_copies import PRIVATE
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.on_behalf import could_subscribe
 from broker_ext.sessions.peer import DISCONNECTED, STORE, CloseReason
+from broker_ext.sessions.plugin_subscriptions import could_subscribe
 from broker_ext.wire.home import INLINE
 from storage.api.errors import StoreUnavailable
 from storage.system.tasks import Tasks

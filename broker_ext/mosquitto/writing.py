@@ -11,7 +11,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Final
 
-from broker_ext.bridges.notes import initial_state
+from broker_ext.bridges.stored_state import initial_state
 from broker_ext.mosquitto.plan import Plan, PlannedSession
 from storage import open_store
 from storage.api import (

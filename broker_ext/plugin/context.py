@@ -27,8 +27,8 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.views import HandlerView, RetainedView, SessionView
 from broker_ext.routing.waiting_calls import StoppedBeforeCommit
-from broker_ext.sessions.on_behalf import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.sessions.peer import REFUSED, Grant
+from broker_ext.sessions.plugin_subscriptions import STRING_BYTES_MAX, could_subscribe, subscribe
 from broker_ext.wire import MalformedPacket, check_topic
 from storage.api import Entry
 

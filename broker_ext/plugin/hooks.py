@@ -28,7 +28,7 @@ from broker_ext.plugin.logins import Logins
 from broker_ext.plugin.mqtt3 import as_mqtt3, sent_as_mqtt3
 from broker_ext.plugin.topic_checks import UNRESTRICTED, run_now
 from broker_ext.plugin.views import HandlerView, SessionView
-from broker_ext.sessions.line import LockTimeoutError
+from broker_ext.sessions.client_id_lock import LockTimeoutError
 from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Packet, Publish, Reason

@@ -26,8 +26,8 @@ from broker_ext.connections.connection import Connection
 from broker_ext.connections.transport import Transport
 from broker_ext.listeners.accepted import AwaitingConnection, open_transport
 from broker_ext.listeners.acceptor import Acceptor, bind
+from broker_ext.listeners.handed_over import HandedOverClient, HandedOverTls
 from broker_ext.listeners.pacing import Pacer
-from broker_ext.listeners.passed import HandedOverClient, HandedOverTls
 from broker_ext.listeners.proxy import Proxies, read_header
 from broker_ext.listeners.tls import accept_tls
 from broker_ext.listeners.websocket import WebSocket

@@ -21,7 +21,7 @@ from amqtt.events import BrokerEvents
 from broker_ext.broker import Broker
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.requires import check
-from broker_ext.sessions.on_behalf import SESSION_DB_IMPORTED
+from broker_ext.sessions.plugin_subscriptions import SESSION_DB_IMPORTED
 from storage.api import UNCLAIMED
 from storage.commit.committer import Committer
 

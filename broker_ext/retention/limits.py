@@ -23,7 +23,7 @@ from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
 from broker_ext.retention.session_limits import SessionLimits
-from broker_ext.retention.urgency import BacklogSize, UrgentSessions
+from broker_ext.retention.urgent_sessions import BacklogSize, UrgentSessions
 from storage.api import LogState, Pruned
 from storage.api.errors import StoreError
 from storage.system.tasks import Tasks

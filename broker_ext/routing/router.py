@@ -22,7 +22,7 @@ from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.publishers import Publishers
 from broker_ext.routing.audience import Audience, FilterSubscribers, Receiver
 from broker_ext.routing.options import options_of
-from broker_ext.routing.private import plain_topic
+from broker_ext.routing.private_copies import plain_topic
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.rules import Rules
 from broker_ext.routing.shared_log import LOCAL, SharedLog

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from broker_ext.config.filters import FilterRule
-from broker_ext.routing.private import plain_topic
+from broker_ext.routing.private_copies import plain_topic
 from broker_ext.routing.topics import remembered
 from storage.api import LATEST, Entry, Store
 from storage.rows.names import NameCache

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_ext.config.settings import Settings
 from broker_ext.delivery.queue_limit import QueueLimit
-from broker_ext.events.fates import DeliveryOutcomes
+from broker_ext.events.outcomes import DeliveryOutcomes
 from broker_ext.events.presence import Presence
 from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses

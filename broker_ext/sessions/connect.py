@@ -40,8 +40,8 @@ from broker_ext.history.resume import (
 )
 from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client import BrokerParts
+from broker_ext.sessions.client_id_lock import ClientIdLock, ConnectDeadlines, LockTimeoutError
 from broker_ext.sessions.denials import denied_of
-from broker_ext.sessions.line import ClientIdLock, ConnectDeadlines, LockTimeoutError
 from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import (
     NOT_ACCEPTED,

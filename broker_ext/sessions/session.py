@@ -23,7 +23,7 @@ from broker_ext.sessions.authorizer import Authorizer
 from broker_ext.sessions.client import ENDED, ONLINE, BrokerParts, Client
 from broker_ext.sessions.connack import ConnackWatch
 from broker_ext.sessions.dated import DatedSubscriber
-from broker_ext.sessions.feed import note_departure, only_follows
+from broker_ext.sessions.follower import note_departure, only_follows
 from broker_ext.sessions.peer import CloseReason, ConnectRequest
 from broker_ext.sessions.publisher import Publisher
 from broker_ext.sessions.subscriber import Subscriber

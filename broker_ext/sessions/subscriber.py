@@ -39,7 +39,7 @@ from storage.rows.kv import MAX_OFFSET
 from storage.topics.filters import Filters, is_shared
 
 if TYPE_CHECKING:
-    from broker_ext.sessions.feed import FollowerSubscription
+    from broker_ext.sessions.follower import FollowerSubscription
     from broker_ext.sessions.groups.member import Member
 
 log = logging.getLogger("amqtt_durable.session")

@@ -22,7 +22,7 @@ from broker_ext.history.record import Record
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import ENDED, ONLINE
 from broker_ext.sessions.denials import Denials
-from broker_ext.sessions.feed import (
+from broker_ext.sessions.follower import (
     FOLLOWER_SUBSCRIPTIONS_MAX,
     OTHER_SHARD,
     STORED_SESSION,
@@ -444,7 +444,7 @@ class Subscriptions:
     async def read_history(
         self, grants: list[Grant], start_position: StartPosition
     ) -> tuple[list[int], ReasonString]:
-        """Make subscriptions that read from the client's own position (``sessions.feed``).
+        """Make subscriptions that read from the client's own position (``sessions.follower``).
 
         Returns the SUBACK's reason codes and reason string.
         """

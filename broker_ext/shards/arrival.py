@@ -22,7 +22,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.transport import Transport
 from broker_ext.listeners.acceptor import Acceptor, SocketHandler, has_capacity
-from broker_ext.listeners.passed import HandedOverClient, PassedHandler
+from broker_ext.listeners.handed_over import HandedOverClient, PassedHandler
 from broker_ext.shards.client_id import ConnectHead, read_head
 from broker_ext.shards.handover import HandoverListener, HomeLink, handle_passed
 from broker_ext.shards.relay import Relay

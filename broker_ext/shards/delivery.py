@@ -23,7 +23,7 @@ from typing import Final, TypeAlias
 from zlib import crc32
 
 from broker_ext.routing.audience import Receiver
-from broker_ext.routing.private import private_prefix
+from broker_ext.routing.private_copies import private_prefix
 from broker_ext.routing.router import Router
 from broker_ext.sessions.groups import Groups
 from broker_ext.shards.dates import date_now_ms, expiry_ms

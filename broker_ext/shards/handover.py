@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_ext.listeners.acceptor import AT_ONCE, BACKLOG, Acceptor, has_capacity
-from broker_ext.listeners.passed import HandedOverClient, PassedHandler
+from broker_ext.listeners.handed_over import HandedOverClient, PassedHandler
 from storage.system.platform import native
 from storage.system.tasks import Tasks
 from storage.system.unix_sockets import address

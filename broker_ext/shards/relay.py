@@ -3,7 +3,7 @@
 Rule 1. Neither side is read while the other does not take what was read, so memory is bounded.
 Rule 2. All that the client has sent reaches its home, also after it has hung up.
 Rule 3. The home has the timeouts. A relay ends LINGER_S after its home has closed, at the latest.
-Rule 4. Only a relay that is lost closes the pair before the home does (``listeners.passed``).
+Rule 4. Only a relay that is lost closes the pair before the home does (``listeners.handed_over``).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from broker_ext.connections.channel import LINGER_S
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.transport import READ_BYTES, Transport, left_in_socket
-from broker_ext.listeners.passed import is_closed_whole
+from broker_ext.listeners.handed_over import is_closed_whole
 from broker_ext.sessions.peer import NODE_LOST, CloseReason
 from broker_ext.wire import packet_kinds
 from broker_ext.wire.kinds import CONNACK

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
-from broker_ext.routing.private import private_prefix
+from broker_ext.routing.private_copies import private_prefix
 from broker_ext.routing.topics import filter_of
 from broker_ext.shards.records import GroupMembership, RecordContents
 from storage.topics.filters import Filters

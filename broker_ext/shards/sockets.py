@@ -11,7 +11,7 @@ from typing import ClassVar, Final
 from broker_ext.config.settings import Settings
 from broker_ext.config.validation import BindAddress
 from broker_ext.listeners.acceptor import bind
-from broker_ext.listeners.passed import PassedHandler
+from broker_ext.listeners.handed_over import PassedHandler
 from broker_ext.shards.directory import shard_directory
 from broker_ext.shards.handover import HandoverListener
 from broker_ext.shards.shared_ports import PortShare

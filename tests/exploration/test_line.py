@@ -10,7 +10,7 @@ import pytest
 from broker_ext.access.rate_limits import BURST_S, RateLimit
 from broker_ext.config.settings import Settings
 from broker_ext.connections.admission import COUNTED_S
-from broker_ext.sessions.line import TICK_S, ConnectDeadlines
+from broker_ext.sessions.client_id_lock import TICK_S, ConnectDeadlines
 from tests.exploration.choices import Usual
 from tests.exploration.world import World
 

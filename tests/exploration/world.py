@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from broker_ext.broker import Broker as Core
 from broker_ext.config.settings import Settings
-from broker_ext.sessions.on_behalf import subscribe
 from broker_ext.sessions.peer import CloseKind, CloseReason, Grant
+from broker_ext.sessions.plugin_subscriptions import subscribe
 from broker_ext.wire import ConnectWill, Properties
 from broker_ext.wire.properties import Property
 from storage.api import Acquire, Advance, Batch, Entry, Prune, StoreWill, Will

@@ -11,7 +11,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from broker_ext.client.clock import wall_s
-from broker_ext.client.commanding import CommandProtocol
+from broker_ext.client.command_protocol import CommandProtocol
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
 from broker_ext.wire import Connack, Decoder, encode
 from tests.simulation.clients import SECRET, Client, Link

@@ -24,7 +24,7 @@ SETTLE_S, IDLE_S = 20, 4
 PAGES = {
     "broker_ext.admin.session_scan.READ_MAX": 4,
     "broker_ext.retention.history_limit.CANDIDATES_MIN": 2,
-    "broker_ext.retention.urgency.URGENT_MAX": 2,
+    "broker_ext.retention.urgent_sessions.URGENT_MAX": 2,
     "broker_ext.retention.compaction.PRUNE_TOPICS_MIN": 4,
     "storage.engine.candidates.LOOKS_MAX": 4,
     "storage.engine.compaction.TASKS_MAX": 4,

@@ -12,7 +12,7 @@ from broker_ext.admin.all_shards.processes import shard_report
 from broker_ext.admin.all_shards.shard_set import ShardSet
 from broker_ext.admin.health import Check
 from broker_ext.admin.shards import ShardReport, ShardRow
-from broker_ext.retention.urgency import NEAR
+from broker_ext.retention.urgent_sessions import NEAR
 
 NO_CHECKS: Final = Check("process", "failing", "its checks do not answer")._asdict()
 

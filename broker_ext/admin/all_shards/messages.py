@@ -5,7 +5,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any, Final
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.all_shards.paging import page_size
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.errors import OperationRefused
@@ -44,7 +44,7 @@ async def trace(shards: ShardSet, given: Result) -> Result:
         raise OperationRefused(400, _NAME_THE_SHARD)
     arguments = {key: value for key, value in given.items() if key != "shard"}
     found = await shards.gather("trace", dict.fromkeys(asked, arguments))
-    traces: list[answers.Trace] = []
+    traces: list[responses.Trace] = []
     for shard, result in found.results.items():
         if not isinstance(result, OperationRefused):
             for row in (result["message"], *result["subscribers"]):

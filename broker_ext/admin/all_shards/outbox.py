@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from http import HTTPStatus
 from typing import Any, Final
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.admin.all_shards.overview import total
 from broker_ext.admin.all_shards.paging import (
     number_among_all,
@@ -24,7 +24,7 @@ from storage.api.outbox import SESSIONS
 NUMBERED: Final = frozenset({"id", "message_id", "new_id", "reissue_of", "reissued_as", "number"})
 """The keys whose numbers each shard counts for itself."""
 
-NO_LETTERS: Final[answers.QueueRow] = {
+NO_LETTERS: Final[responses.QueueRow] = {
     "queue": SESSIONS.decode(),
     "kind": "outbox",
     "destination": "",

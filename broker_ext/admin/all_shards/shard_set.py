@@ -16,7 +16,7 @@ from broker_ext.wire.home import home_of
 from storage.system.clock import Clock
 
 Result: TypeAlias = dict[str, Any]
-"""A result as JSON. ``broker_ext.admin.answers`` has its keys."""
+"""A result as JSON. ``broker_ext.admin.responses`` has its keys."""
 
 
 class Gathered(NamedTuple):

@@ -28,11 +28,11 @@ What happens to a delivery when its member leaves:
 A group without a durable member stores nothing. Its messages come from memory and have offsets
 below 0.
 
-    groups      all groups of a broker, their records, and deliveries that wait for a client
-    group       one group: its members, and the way of a delivery between them
-    turns       which member gets the next message, and the deliveries that no member has
-    offline     whether an offline member may read what the online members are denied
-    member      a session as a member, one delivery, and how deliveries are stored
+    groups     all groups of a broker, their records, and deliveries that wait for a client
+    group      one group: its members, and the way of a delivery between them
+    balancing  which member gets the next message, and the deliveries that no member has
+    offline    whether an offline member may read what the online members are denied
+    member     a session as a member, one delivery, and how deliveries are stored
 """
 
 from __future__ import annotations

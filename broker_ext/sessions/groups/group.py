@@ -21,9 +21,9 @@ from broker_ext.history.record import FETCH_MAX
 from broker_ext.history.stale import StaleMessages
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import PLAIN, Options
+from broker_ext.sessions.groups.balancing import MemberBalancer, Unassigned
 from broker_ext.sessions.groups.member import GroupDelivery, GroupRecord, Member, MemberOptions
 from broker_ext.sessions.groups.offline import OfflineMembers
-from broker_ext.sessions.groups.turns import MemberBalancer, Unassigned
 from storage.api import (
     AT_MOST_ONCE,
     GROUP,

@@ -21,14 +21,14 @@ from weakref import WeakSet
 
 from broker_ext.config.settings import Settings
 from broker_ext.delivery.ledger import Command
-from broker_ext.events.fates import DeliveryOutcomes
+from broker_ext.events.outcomes import DeliveryOutcomes
 from broker_ext.history.followers import records_of
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import acquire
 from broker_ext.history.resume import Verdict, verdict
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import options_of
-from broker_ext.routing.private import plain_entry, private_filter
+from broker_ext.routing.private_copies import plain_entry, private_filter
 from broker_ext.routing.router import Router
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.groups.group import QOS, Group

@@ -22,8 +22,8 @@ from storage.api import GROUP, RECEIVED, SENT, UNRECORDED, Entry
 from storage.commit.committer import Committer
 
 if TYPE_CHECKING:
+    from broker_ext.sessions.groups.balancing import MemberBalancer
     from broker_ext.sessions.groups.group import Group
-    from broker_ext.sessions.groups.turns import MemberBalancer
 
 UNACKNOWLEDGED_MAX: Final = 1024
 """Deliveries that may wait for their commit, and for the socket of a member with QoS 0."""

@@ -1,7 +1,7 @@
 """The groups of a store that is split.
 
 Rule 1. Each new shard with durable members gets the group's record, which follows the group's
-        private copies (broker_ext.routing.private).
+        private copies (broker_ext.routing.private_copies).
 Rule 2. The first of these shards is the *heir*. It alone gets what the group is still owed. If the
         store had no shards, these messages are appended to its history as private copies.
 Rule 3. A delivery stays with its member, and keeps its offset and topic. Those without a member go
@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from broker_ext.routing.private import private_filter, private_prefix
+from broker_ext.routing.private_copies import private_filter, private_prefix
 from broker_ext.routing.topics import filter_of
 from broker_ext.sessions.groups.group import QOS
 from broker_ext.shards.splitting.placement import Placement

@@ -21,9 +21,9 @@ from functools import partial
 from broker_ext.events.presence import JOURNAL
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
-from broker_ext.routing.private import private_filter
+from broker_ext.routing.private_copies import private_filter
 from broker_ext.sessions.fingerprints import FINGERPRINT_KEY
-from broker_ext.sessions.on_behalf import SESSION_DB_IMPORTED
+from broker_ext.sessions.plugin_subscriptions import SESSION_DB_IMPORTED
 from broker_ext.shards.rows import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement

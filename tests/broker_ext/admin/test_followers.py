@@ -9,7 +9,7 @@ from broker_ext.admin.losses import losses
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.problems import problems
 from broker_ext.cli.session_views import print_problems
-from broker_ext.retention import urgency
+from broker_ext.retention import urgent_sessions
 from tests.broker_ext.admin.test_page import opened
 from tests.broker_ext.mqtt import running
 from tests.broker_ext.sessions.test_feed import after, ask, last, place, publisher, reader, verdict
@@ -83,7 +83,7 @@ async def test_only_what_sessions_are_owed_puts_them_at_risk(
     limit, devices, is_at_risk, monkeypatch, tmp_path
 ):
     """The history is at 90 % of its limit in each case."""
-    monkeypatch.setattr(urgency, "URGENT_MAX", 2)
+    monkeypatch.setattr(urgent_sessions, "URGENT_MAX", 2)
     monkeypatch.setattr(health, "COUNT_TIMEOUT_S", 20)
     async with running(**KEPT, **limit) as broker:
         sender = await publisher(broker)

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from broker_ext.bridges.notes import STATE_PREFIX, PendingTask, drop_others
-from broker_ext.bridges.remote_values import Copies
+from broker_ext.bridges.inbound_retained import Copies
+from broker_ext.bridges.stored_state import STATE_PREFIX, PendingTask, drop_others
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason, Subscribe
 from storage.api.outbox import Reissue

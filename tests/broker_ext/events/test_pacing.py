@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from broker_ext.events import kept, pages, publisher, reports
+from broker_ext.events import publisher, receipt_pages, report_cache, reports
 from broker_ext.retention import compaction
 from broker_ext.sessions import subscriber
 from broker_ext.wire import Publish
@@ -53,8 +53,10 @@ async def test_receipts_do_not_reset_the_backend_that_is_to_hear_of_them(files, 
 
 @pytest.mark.parametrize("has_memory", [True, False])
 async def test_receipts_of_expired_messages_wait_for_no_read(files, monkeypatch, has_memory):
-    monkeypatch.setattr(pages, "PAGE", 2)
-    monkeypatch.setattr(kept, "BYTES_MAX", 2000 * has_memory)  # less than all rounds together
+    monkeypatch.setattr(receipt_pages, "PAGE", 2)
+    monkeypatch.setattr(
+        report_cache, "BYTES_MAX", 2000 * has_memory
+    )  # less than all rounds together
     async with running(files, **RECEIPTS) as broker:
         await listen(broker)
         await broker.sleeper(b"dev", b"cmd/dev")

@@ -9,8 +9,8 @@ import pytest
 
 from broker_ext.admin.trace import trace
 from broker_ext.config.filters import FilterRule
-from broker_ext.connections.ends import LOST
-from broker_ext.events import pages
+from broker_ext.connections.close_reasons import LOST
+from broker_ext.events import receipt_pages
 from broker_ext.retention.compaction import Admission
 from broker_ext.wire import Properties, Property, Puback, Publish, Pubrec, Pubrel, Unsubscribe
 from storage.api import NO_LOCAL, EndStale, Erase, Prune
@@ -329,13 +329,13 @@ async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monk
     await broker.sleeper(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await send(broker, b"cmd/dev", b"2", expiry=5)
-    publish_receipt = pages.ReceiptPages._dropped
+    publish_receipt = receipt_pages.ReceiptPages._dropped
 
     def publish_slowly(*args, **named):
         broker.clock.advance(ms=6000)
         publish_receipt(*args, **named)
 
-    monkeypatch.setattr(pages.ReceiptPages, "_dropped", publish_slowly)
+    monkeypatch.setattr(receipt_pages.ReceiptPages, "_dropped", publish_slowly)
     await broker.core.forget(b"dev")
     await settled(broker)
     await compact(broker, 0)
@@ -344,7 +344,7 @@ async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monk
 
 @pytest.mark.parametrize("commits", range(1, 5))
 async def test_a_crash_repeats_no_receipt_of_an_expired_broadcast(broker, commits, monkeypatch):
-    monkeypatch.setattr(pages, "PAGE", 50)
+    monkeypatch.setattr(receipt_pages, "PAGE", 50)
     for name in numbers(70):
         await broker.sleeper(name, b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
@@ -625,7 +625,7 @@ async def test_a_limit_that_deletes_a_dropped_backlog_as_it_is_read_repeats_no_r
     await heard(broker)
     await compact(broker, 60)
     await heard(broker)
-    read = pages.Reader.next
+    read = receipt_pages.Reader.next
 
     async def read_and_delete(reader, after):
         matched = await read(reader, after)
@@ -634,7 +634,7 @@ async def test_a_limit_that_deletes_a_dropped_backlog_as_it_is_read_repeats_no_r
         await broker.core.retention.compaction.run()
         return matched
 
-    monkeypatch.setattr(pages.Reader, "next", read_and_delete)
+    monkeypatch.setattr(receipt_pages.Reader, "next", read_and_delete)
     await broker.connect(b"dev", clean=True)
     assert await receipts(broker) == [("dev", b"1", "session_ended")]
 

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker_ext.config.settings import read_settings
-from broker_ext.connections.ends import LOST
+from broker_ext.connections.close_reasons import LOST
 from broker_ext.events import presence
 from broker_ext.events.publisher import LEVEL_BYTES_MAX, level_of
 from broker_ext.sessions.connect import delete_offline

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker_ext.sessions.line import ClientIdLock
+from broker_ext.sessions.client_id_lock import ClientIdLock
 from storage.api import UNCLAIMED
 
 

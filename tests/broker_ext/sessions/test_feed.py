@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sessions.feed import FOLLOWER_SUBSCRIPTIONS_MAX
+from broker_ext.sessions.follower import FOLLOWER_SUBSCRIPTIONS_MAX
 from broker_ext.wire import Disconnect, Properties, Puback, Publish, Suback
 from broker_ext.wire.properties import Property
 from storage.api import Position

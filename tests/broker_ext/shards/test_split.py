@@ -8,7 +8,7 @@ import pytest
 
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
-from broker_ext.routing.private import private_filter, private_prefix
+from broker_ext.routing.private_copies import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
 from broker_ext.shards.outgoing import OUTGOING
 from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition

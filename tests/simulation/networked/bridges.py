@@ -7,7 +7,7 @@ import errno
 import shutil
 from math import inf
 
-from broker_ext.bridges.notes import STATE_PREFIX
+from broker_ext.bridges.stored_state import STATE_PREFIX
 from storage.api import DropState
 from storage.encryption.keys import read_keys
 from storage.maintenance.backup import back_up, restore

@@ -9,7 +9,7 @@ import pytest
 
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.operations import OPERATIONS, Operations
-from broker_ext.cluster import questions
+from broker_ext.cluster import owner_requests
 from broker_ext.cluster.peers import PeerListener, Purpose
 from broker_ext.config.shards import ShardSettings
 from broker_ext.shards.directory import shard_directory
@@ -29,7 +29,12 @@ async def owned_elsewhere(fleet, shard):
     listener = PeerListener("127.0.0.1", 0, fleet.data)
     listener.open(
         key,
-        {Purpose.QUESTION: partial(questions.answer, lambda asked: owner.cluster.answerer(asked))},  # noqa: PLW0108 - a test replaces it
+        {
+            Purpose.QUESTION: partial(
+                owner_requests.answer,
+                lambda asked: owner.cluster.answerer(asked),  # noqa: PLW0108 - a test replaces it
+            )
+        },
     )
     heartbeat = SimpleNamespace(
         version=VERSION,
@@ -40,7 +45,7 @@ async def owned_elsewhere(fleet, shard):
     await fleet.controls[shard].stop()
     async with running(shards=ShardSettings(COUNT, index=shard)) as standby:
         nodes = standby.core.cluster = FakeCluster()
-        nodes.name, nodes.ask_owner = "site-2", partial(questions.ask, heartbeat)
+        nodes.name, nodes.ask_owner = "site-2", partial(owner_requests.ask, heartbeat)
         standby.core.is_loaded = False
         control = control_of(standby, shard_directory(fleet.data, shard))
         try:

@@ -11,7 +11,7 @@ recent    The remote broker has confirmed the value. Older messages for the topi
 settled   The bridge has since caught up with the remote broker's messages.
 
 A value is an *own* value unless it came from the remote broker. Only own values are ever sent.
-``remote_values`` decides about inbound values.
+``inbound_retained`` decides about inbound values.
 
 After a restore, the changes in the backup may have crossed long ago. So the change of a topic that
 is bridged both ways has a *base*: the checksum of the last value that both brokers had. A restored
@@ -26,7 +26,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from typing import Final
 
-from broker_ext.bridges.notes import NO_BASE, PendingTask, StoredBridgeState, checksum_of
+from broker_ext.bridges.stored_state import NO_BASE, PendingTask, StoredBridgeState, checksum_of
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.metrics.counters import DropReason

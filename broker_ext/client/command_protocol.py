@@ -25,9 +25,9 @@ from paho.mqtt.reasoncodes import ReasonCode
 from broker_ext import wire
 from broker_ext.client.clock import monotonic_s, wall_s
 from broker_ext.client.command import CommandState
+from broker_ext.client.config_warnings import SetupCheck
 from broker_ext.client.connection import BackendConnection, log
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
-from broker_ext.client.mistakes import SetupCheck
 from broker_ext.client.paho_hooks import client_id_of, report_qos2_answers, send_packet
 from broker_ext.client.status import SessionStatus, session_status
 from broker_ext.wire.home import home_of

@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker_ext.events.fates import DeliveryOutcomes
-from broker_ext.events.kept import ReportCache
+from broker_ext.events.outcomes import DeliveryOutcomes
 from broker_ext.events.receipts import Receipts
+from broker_ext.events.report_cache import ReportCache
 from broker_ext.history.reader import Reader
 from broker_ext.history.stale import StaleMessages
 from broker_ext.metrics.counters import DropReason

@@ -12,8 +12,8 @@ from typing import Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.history.record import acquire
+from broker_ext.sessions.client_id_lock import LockTimeoutError
 from broker_ext.sessions.connect import Registry
-from broker_ext.sessions.line import LockTimeoutError
 from broker_ext.sessions.peer import REFUSED, Grant
 from broker_ext.sessions.subscriptions import downgraded
 from broker_ext.wire import valid_filter

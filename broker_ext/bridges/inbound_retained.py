@@ -6,11 +6,12 @@ that equals the local value is skipped. Nothing follows from a copy that does no
 But a download may leave a topic out, and then a new message looks like a late copy. QoS 1 allows a
 duplicate and no loss, so a message with QoS 1 is not skipped after the download has ended.
 
-Conflicts. While a topic is not settled (see ``retained``), an inbound value may be older or newer
-than the local value. It is delivered but not retained, and its topic has a *conflict*. Once the
-topic is settled, the bridge reads it again, and the answer is the remote broker's final value.
-Only the first retained message after that request can be the answer. If the topic is not settled
-at that moment, the message may also be a new command with a familiar payload, so it is delivered.
+Conflicts. While a topic is not settled (see ``outbound_retained``), an inbound value may be older
+or newer than the local value. It is delivered but not retained, and its topic has a *conflict*.
+Once the topic is settled, the bridge reads it again, and the answer is the remote broker's final
+value. Only the first retained message after that request can be the answer. If the topic is not
+settled at that moment, the message may also be a new command with a familiar payload, so it is
+delivered.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
-from broker_ext.bridges.notes import PendingTask, StoredBridgeState
-from broker_ext.bridges.retained import OutboundRetained
+from broker_ext.bridges.outbound_retained import OutboundRetained
+from broker_ext.bridges.stored_state import PendingTask, StoredBridgeState
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.router import Router

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from broker_ext.admin import answers
+from broker_ext.admin import responses
 from broker_ext.metrics.events import Event
 
 VERSIONS: Final = {3: "3.1", 4: "3.1.1", 5: "5"}
@@ -58,7 +58,7 @@ TEMPLATES: Final = {
 """The sentence of each other kind. Its fields are those of ``Event.about`` and ``_subjects``."""
 
 
-def event_row(event: Event) -> answers.EventRow:
+def event_row(event: Event) -> responses.EventRow:
     """Return an event as the admin API has it."""
     return {
         "number": event.number,

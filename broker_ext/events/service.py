@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from typing import Final, Protocol
 
 from broker_ext.config.settings import Settings
-from broker_ext.events.fates import DeliveryOutcomes
+from broker_ext.events.outcomes import DeliveryOutcomes
 from broker_ext.events.presence import CRASH, Presence
 from broker_ext.events.publisher import EventPublisher
 from broker_ext.events.receipts import Receipts
 from broker_ext.events.reports import Reports
 from broker_ext.history.losses import Losses
 from broker_ext.metrics.events import text_of
-from broker_ext.routing.private import PRIVATE
+from broker_ext.routing.private_copies import PRIVATE
 from broker_ext.routing.router import Router
 from storage.api import GROUP, LostBacklog, is_client
 from storage.api.reports import BRIDGE
