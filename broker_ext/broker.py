@@ -386,7 +386,8 @@ class Broker:
 
     @property
     def bytes_max(self) -> int:
-        """Largest size of the history, 0 = no limit. A shard may borrow (``shards.disk_share``)."""
+        """Largest size of the history, 0 = no limit. A shard may borrow
+        (``shards.coordination.disk_share``)."""
         configured = self.settings.max_bytes
         return self.opened.bytes_max if configured is None else configured
 

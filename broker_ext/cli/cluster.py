@@ -134,7 +134,7 @@ def init_cluster(
     refuse_on_windows()
     try:
         from broker_ext.cluster.deployment import CA_FOLDER, Deployment  # noqa: PLC0415
-        from broker_ext.shards import sharded_deployment  # noqa: PLC0415
+        from broker_ext.shards.hosting import sharded_deployment  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise CannotOperate(f"{error}: install the extra `cluster`") from error
     given = (hosts, mqtt_name or [], config_dir, node_dir, nats_dir, log_name)

@@ -79,7 +79,7 @@ def _rekey_stopped(store: StoreOptions, *, seal_topics: bool) -> list[dict[str, 
     shards = stores_of_shards(store)
     if not shards:
         return [asyncio.run(_rekey_here(store, seal_topics=seal_topics))]
-    from broker_ext.shards.stopped import retire_log  # noqa: PLC0415 - needs the extra `cluster`
+    from broker_ext.shards.maintenance.stopped_log import retire_log  # noqa: PLC0415 - needs the extra `cluster`
 
     with locked(store.data):
         each = [asyncio.run(_rekey_here(one, seal_topics=seal_topics)) for one in shards]

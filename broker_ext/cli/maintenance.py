@@ -24,14 +24,19 @@ import typer
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.backup_proof import catch_up_replica, catch_up_shard
 from broker_ext.cli.options import StoreOptions
-from broker_ext.shards.backups import back_up_shards, restore_shard, restore_shards, shard_at
 from broker_ext.shards.directory import (
     LABEL,
     read_label,
     read_manifest,
     shard_directory,
 )
-from broker_ext.shards.layout import must_not_be_sharded, shards_in
+from broker_ext.shards.maintenance.backups import (
+    back_up_shards,
+    restore_shard,
+    restore_shards,
+    shard_at,
+)
+from broker_ext.shards.maintenance.layout import must_not_be_sharded, shards_in
 from storage.api.errors import (
     StoreError,
     StoreLocked,

@@ -30,7 +30,7 @@ from broker_ext.mosquitto.translate import translate
 from broker_ext.mosquitto.translation import DroppedDirective
 from broker_ext.mosquitto.volumes import HINT, IN_THE_IMAGE, Volumes
 from broker_ext.mosquitto.writing import must_be_empty, write_store
-from broker_ext.shards.layout import must_not_be_sharded
+from broker_ext.shards.maintenance.layout import must_not_be_sharded
 from storage.api import UNCLAIMED
 from storage.maintenance.files import Kind
 from storage.system.files import make_directory, write_file

@@ -1,4 +1,5 @@
-"""The supervisor's task that asks for shards of busier hosts (``broker_ext.shards.spread``)."""
+"""The supervisor's task that asks for shards of busier hosts
+(``broker_ext.shards.hosting.owner_placement``)."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.config.cluster import ClusterSettings
 from broker_ext.metrics.nodes import NodeState
-from broker_ext.shards.spread import OwnerPlacement
+from broker_ext.shards.hosting.owner_placement import OwnerPlacement
 
 LOOK_S: Final = 2.0
 """Longer than a move takes, so two looks that agree are not in the middle of one."""

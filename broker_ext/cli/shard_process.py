@@ -23,9 +23,15 @@ from typing import Any, Final
 from broker_ext.cli import running
 from broker_ext.cli.configuration import CannotServe
 from broker_ext.plugin.process import Supervision, calm_collector, claim_process
-from broker_ext.shards.children import HUNG_S, LOOK_S, RESTART, ChildStatus, LaunchOptions
-from broker_ext.shards.shared_ports import SharedPorts
-from broker_ext.shards.sockets import ShardSockets
+from broker_ext.shards.clients.shared_ports import SharedPorts
+from broker_ext.shards.clients.sockets import ShardSockets
+from broker_ext.shards.hosting.child_process import (
+    HUNG_S,
+    LOOK_S,
+    RESTART,
+    ChildStatus,
+    LaunchOptions,
+)
 from broker_ext.system.signals import run_loop
 from storage.api.errors import StoreError
 from storage.system.tasks import spawn

@@ -28,7 +28,8 @@ from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_ca
 from broker_ext.cli.owner_placement import spread_owners
 from broker_ext.cli.shard_configuration import shard_config
 from broker_ext.config.settings import read_settings
-from broker_ext.shards.children import ChildFailed, ChildProcess
+from broker_ext.shards.clients.port_reservation import addresses_of, reserve
+from broker_ext.shards.clients.shared_ports import SharedPorts
 from broker_ext.shards.directory import (
     NATS,
     ShardsManifest,
@@ -38,15 +39,14 @@ from broker_ext.shards.directory import (
     prepare_shard,
     shard_directory,
 )
-from broker_ext.shards.reservation import addresses_of, reserve
-from broker_ext.shards.shared_ports import SharedPorts
+from broker_ext.shards.hosting.child_process import ChildFailed, ChildProcess
 from storage.api.errors import StoreError, StoreLocked
 from storage.disk.lock import DirectoryLock
 from storage.system.files import make_directory
 from storage.system.tasks import Tasks, abandon
 
 if TYPE_CHECKING:
-    from broker_ext.shards.local_nats import LocalNats
+    from broker_ext.shards.hosting.local_nats import LocalNats
 
 T = TypeVar("T")
 
@@ -134,7 +134,7 @@ class Supervisor:
 
     def _prepare_nats(self, held: ExitStack) -> str:
         """Return the URL of the server. Raises StoreError, OSError."""
-        from broker_ext.shards.local_nats import LocalNats  # noqa: PLC0415 - needs the extra
+        from broker_ext.shards.hosting.local_nats import LocalNats  # noqa: PLC0415 - needs the extra
 
         server = _retry(lambda: LocalNats(self._data / NATS), StoreLocked, DYING_S)
         self._server = held.enter_context(closing(server))
@@ -252,7 +252,7 @@ def _required_programs(*, needs_server: bool) -> str:
         raise CannotServe(f"shards need the extra `cluster`: {EXTRA}")
     if not needs_server:
         return ""
-    from broker_ext.shards.local_nats import find_nats_server  # noqa: PLC0415 - needs the extra
+    from broker_ext.shards.hosting.local_nats import find_nats_server  # noqa: PLC0415 - needs the extra
 
     program = find_nats_server()
     if program is None:

@@ -2,7 +2,7 @@
 
 A cursor may come to the same message again, and compaction may find it at the same time. So a
 reader makes no receipt. It has the store end the message for all subscribers, which the store does
-once (``storage.engine.stale``).
+once (``storage.engine.reporting.stale``).
 
 A rule that is added to ``filters`` also stops the delivery of outdated messages that were stored
 earlier. The rule does not delete those messages from disk, and they still count as backlog.

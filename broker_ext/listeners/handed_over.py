@@ -65,7 +65,7 @@ class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
     version: the MQTT version of its CONNECT: 3, 4 or 5.
     identity: the user in its certificate or PROXY header.
     tls: None = the listener has no TLS.
-    reached_s: when its CONNECT has reached the host (``shards.connect_order``).
+    reached_s: when its CONNECT has reached the host (``shards.clients.connect_order``).
     """
 
     listener: str

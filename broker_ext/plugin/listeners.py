@@ -1,6 +1,6 @@
 """Binds amqtt's listeners, and takes each client from its socket to its ``Connection``: PROXY
 header, TLS handshake, the user in its certificate, ``max_connections``. With shards, a client of
-another shard leaves this way before it has a connection (``broker_ext.shards.arrival``)."""
+another shard leaves this way before it has a connection (``broker_ext.shards.clients.routing``)."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ from broker_ext.plugin.hooks import AmqttHooks
 from broker_ext.plugin.topic_checks import run_now
 from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
-from broker_ext.shards.arrival import (
+from broker_ext.shards.clients.connect_order import reached_s
+from broker_ext.shards.clients.relay import RelayedClient
+from broker_ext.shards.clients.routing import (
     AcceptedSocket,
     ClientRouter,
     RoutingResult,
     ShardAcceptor,
     UnroutedClient,
 )
-from broker_ext.shards.connect_order import reached_s
-from broker_ext.shards.relay import RelayedClient
-from broker_ext.shards.sockets import ShardSockets
+from broker_ext.shards.clients.sockets import ShardSockets
 from broker_ext.wire import Reason
 
 log = logging.getLogger("amqtt_durable.seam")

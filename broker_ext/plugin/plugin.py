@@ -60,8 +60,8 @@ from broker_ext.plugin.process import (
 from broker_ext.plugin.publish import publish
 from broker_ext.plugin.requires import IncompatibleAmqttError, broker_of
 from broker_ext.plugin.session_db import clear_queue, import_session_db
+from broker_ext.shards.clients.sockets import ShardSockets
 from broker_ext.shards.directory import check_directory
-from broker_ext.shards.sockets import ShardSockets
 from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import sender_of
 from broker_ext.sinks.sinks import reload_senders

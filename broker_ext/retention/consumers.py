@@ -1,7 +1,7 @@
 """The consumers as retention sees them: who may have a large backlog, and what each is owed.
 
-``storage.engine.backlogs`` has the one definition of a backlog. Everything here only chooses whose
-backlog is counted, so that the cost does not grow with the sessions that have none.
+``storage.engine.consumers.backlogs`` has the one definition of a backlog. Everything here only
+chooses whose backlog is counted, so that the cost does not grow with the sessions that have none.
 """
 
 from __future__ import annotations

@@ -40,8 +40,8 @@ class _Offsets:
 class Newest:
     """The newest messages of each topic that has ``keep: latest``.
 
-    A message with QoS 0 supersedes no other kind (storage.engine.latest). An offset may be missing
-    or too low. Then a client gets a message more than it needs.
+    A message with QoS 0 supersedes no other kind (storage.engine.indexing.latest). An offset may be
+    missing or too low. Then a client gets a message more than it needs.
     """
 
     def __init__(self, filters: Iterable[bytes]) -> None:

@@ -495,7 +495,8 @@ class Subscriber:
         self.sender.defer_behind_unsent()
         self.rewind()
         if (record := self.client.record) is not None and record.joined:
-            record.collect()  # before the cursor moves again: see ``storage.engine.stale``, rule 3
+            # before the cursor moves again: see ``storage.engine.reporting.stale``, rule 3
+            record.collect()
 
     def rewind(self) -> None:
         """Give back the claimed entries that were never sent, and move the cursor before them."""

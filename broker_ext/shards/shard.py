@@ -13,20 +13,20 @@ from broker_ext.metrics.shards import ShardState, SharedLogState
 from broker_ext.sessions.client import Client
 from broker_ext.sessions.peer import Peer
 from broker_ext.sessions.publisher import Publisher
-from broker_ext.shards.bypass import Bypass
-from broker_ext.shards.connect_order import ConnectOrder
-from broker_ext.shards.dates import logged
-from broker_ext.shards.delivery import LogDelivery
-from broker_ext.shards.disk_watch import DiskWatch
-from broker_ext.shards.effects import RecordEffects
-from broker_ext.shards.groups import ShardGroups
-from broker_ext.shards.membership import ShardLifecycle
-from broker_ext.shards.outgoing import OutgoingRow, OutgoingRows
-from broker_ext.shards.polls import Polls
-from broker_ext.shards.publisher import ShardPublisher
-from broker_ext.shards.records import ONLY_RETAINED, RecordCodec
-from broker_ext.shards.seats import MembershipTable
-from broker_ext.shards.writer import PendingRecord, SharedLogWriter
+from broker_ext.shards.clients.connect_order import ConnectOrder
+from broker_ext.shards.coordination.disk_watch import DiskWatch
+from broker_ext.shards.coordination.lifecycle import ShardLifecycle
+from broker_ext.shards.log.dates import logged
+from broker_ext.shards.log.records import ONLY_RETAINED, RecordCodec
+from broker_ext.shards.log.writer import PendingRecord, SharedLogWriter
+from broker_ext.shards.messages.bypass import Bypass
+from broker_ext.shards.messages.delivery import LogDelivery
+from broker_ext.shards.messages.effects import RecordEffects
+from broker_ext.shards.messages.group_assignment import MembershipTable
+from broker_ext.shards.messages.groups import ShardGroups
+from broker_ext.shards.messages.outgoing import OutgoingRow, OutgoingRows
+from broker_ext.shards.messages.polls import Polls
+from broker_ext.shards.messages.publisher import ShardPublisher
 from broker_ext.wire import Connect
 from broker_ext.wire.home import FOLLOWER, home_of
 from storage.api import RETAINED, Entry, Snapshot, Will, is_client

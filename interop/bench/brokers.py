@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import trustme
 
-from broker_ext.shards.local_nats import find_nats_server
+from broker_ext.shards.hosting.local_nats import find_nats_server
 from interop.bench.client import HOST, USER, Link, Lost
 from interop.bench.clustering import JOINED
 from storage.encryption.keys import add_key

@@ -401,7 +401,7 @@ class Prune(Operation["Pruned"]):
 
     blocks_max: blocks to delete or rewrite.
     topics_max: topics to look up, those of each block counted. This is the cost of a call.
-    marks_max: marks to keep (storage.engine.marks).
+    marks_max: marks to keep (storage.engine.deletion.watermarks).
     now_ms: messages that have expired by then are not needed, and leave no mark; 0 = none has.
     """
 
@@ -465,7 +465,7 @@ class DropQos0(Operation[int]):
 class EndStale(Operation[None]):
     """Report stale entries for all subscribers that have them queued, unless that is done.
 
-    The entries stay in the history. See ``storage.engine.stale``.
+    The entries stay in the history. See ``storage.engine.reporting.stale``.
 
     expired, superseded: their offsets.
     Outcome: None.

@@ -372,7 +372,7 @@ class Loss(NamedTuple):
 
 
 class ConsumerBacklog(NamedTuple):
-    """What a consumer is still owed. ``storage.engine.backlogs`` has the definition.
+    """What a consumer is still owed. ``storage.engine.consumers.backlogs`` has the definition.
 
     messages: how many messages, those with QoS 0 included.
     bytes: what these messages take in the history, without their topics.

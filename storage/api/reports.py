@@ -96,7 +96,7 @@ ConsumerPosition: TypeAlias = tuple[int, tuple[int, ...]]
 
 class Unresolved(msgspec.Struct, array_like=True, frozen=True):
     """A ``MessagesDeleted`` whose pending messages the store has yet to work out
-    (storage.engine.stale).
+    (storage.engine.reporting.stale).
 
     consumer_positions: by id, of the consumers that were online, since these move on.
     """

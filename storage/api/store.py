@@ -58,7 +58,7 @@ class Batch:
         (storage.disk.space).
     reports: what the operations have left for the broker to publish. The store sets it.
     older_format: the store format of the cluster's owner that wrote the batch, if that format is
-        not the current format (storage.engine.succession). Otherwise 0.
+        not the current format (storage.engine.mixed_versions). Otherwise 0.
     sent_qos0: by incarnation, the offset up to which such an owner may have sent QoS 0.
     """
 

@@ -1,10 +1,12 @@
-"""Reads of the history wait here for the next pass (storage.engine.passes), in the event loop.
+"""Reads of the history wait here for the next pass (storage.engine.reads.shared_scans), in the
+event loop.
 
 While one pass runs, the next one fills. So a lone read waits for nobody, and the more sessions
 return at once, the more of them share each block.
 
 Rule 1. Reads are served in the order in which they came. But in a crowd each priority
-        (storage.engine.lanes) has its own order and passes, so a fleet holds up only itself.
+        (storage.engine.reads.read_priorities) has its own order and passes, so a fleet holds up
+        only itself.
 Rule 2. The thread that reads has one pass of a priority at a time, so its other jobs wait for no
         more.
 Rule 3. An error fails only the reads that meet it alone.
@@ -20,9 +22,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from storage.api import HistoryRange, settle
-from storage.engine.lanes import FEW_ENTRIES, ReadPriority
-from storage.engine.passes import Answer
-from storage.engine.reading import Query
+from storage.engine.reads.read_priorities import FEW_ENTRIES, ReadPriority
+from storage.engine.reads.reading import Query
+from storage.engine.reads.shared_scans import Answer
 from storage.system.tasks import spawn
 
 READS_MAX: Final = 256

@@ -50,8 +50,10 @@ from storage.encryption.database import DatabaseKeys, unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.encryption.rekey import RekeyStep, reencrypt
 from storage.engine import batch as engine
-from storage.engine import candidates, losses, passes, reading, records, states
-from storage.engine.backlogs import (
+from storage.engine import states
+from storage.engine.check import findings
+from storage.engine.consumers import largest_backlogs, losses, records
+from storage.engine.consumers.backlogs import (
     TURN_EFFORT,
     BacklogCount,
     CountCache,
@@ -59,12 +61,12 @@ from storage.engine.backlogs import (
     backlog_owners,
     counter_of,
 )
-from storage.engine.block_ranges import UnindexedBlocks
-from storage.engine.check import findings
-from storage.engine.consumers import take_all_offline
-from storage.engine.history import WriterState
-from storage.engine.journal import Journal
-from storage.engine.lanes import ReadPriority, priorities_of
+from storage.engine.consumers.journal import Journal
+from storage.engine.consumers.operations import take_all_offline
+from storage.engine.reads import reading, shared_scans
+from storage.engine.reads.block_ranges import UnindexedBlocks
+from storage.engine.reads.read_priorities import ReadPriority, priorities_of
+from storage.engine.writer_state import WriterState
 from storage.outbox.reads import Reads
 from storage.rows.kv import Database, ReadTxn, WriteTxn
 from storage.rows.meta import (
@@ -619,8 +621,10 @@ class DurableStore(ABC):
                 return history_range._replace(loss=records.highest_loss(lost))
             query = query._replace(after=history_range.through)
 
-    async def _pass(self, queries: Sequence[reading.Query]) -> list[passes.Answer]:
-        return await self._read(partial(passes.read, queries=queries, unindexed=self._unindexed))
+    async def _pass(self, queries: Sequence[reading.Query]) -> list[shared_scans.Answer]:
+        return await self._read(
+            partial(shared_scans.read, queries=queries, unindexed=self._unindexed)
+        )
 
     async def _priorities_of(self, queries: Sequence[reading.Query]) -> list[ReadPriority]:
         return await self._read(partial(priorities_of, queries=queries, unindexed=self._unindexed))
@@ -676,8 +680,8 @@ class DurableStore(ABC):
     fetch = _reading(reading.fetch)
     stored_ms = _reading(reading.stored_ms)
     backlog_owners = _with_journal(backlog_owners)
-    first_candidates = _with_journal(candidates.first_candidates)
-    candidates_above = _with_journal(candidates.candidates_above)
+    first_candidates = _with_journal(largest_backlogs.first_candidates)
+    candidates_above = _with_journal(largest_backlogs.candidates_above)
     owner = _reading(records.owner)
     pending_resets = _reading(records.pending_resets)
     snapshot = _with_journal(records.snapshot)

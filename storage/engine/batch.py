@@ -15,12 +15,14 @@ from storage import api
 from storage.api import Batch, Entry, Opened, Outcome, Will, WillHeader, outbox
 from storage.api.errors import RecordDamaged, StoreRefusal
 from storage.api.expiry import ChangeExpiry
-from storage.engine import consumers, losses, states, succession
-from storage.engine.compaction import prune
-from storage.engine.history import WriterState
-from storage.engine.removal import drop_qos0, erase
-from storage.engine.retained_copies import keep_lent
-from storage.engine.stale import end_stale
+from storage.engine import mixed_versions, states
+from storage.engine.consumers import losses
+from storage.engine.consumers import operations as consumer_ops
+from storage.engine.consumers.retained_copies import keep_lent
+from storage.engine.deletion.compaction import prune
+from storage.engine.deletion.removal import drop_qos0, erase
+from storage.engine.reporting.stale import end_stale
+from storage.engine.writer_state import WriterState
 from storage.outbox import operations as writing
 from storage.outbox.tables import Tables
 from storage.rows.blocks import decode_message, encode_message
@@ -79,7 +81,7 @@ def _take_over(txn: WriteTxn, writer: WriterState, op: api.TakeOver) -> Opened:
     counters = writer.counters
     counters.bytes_max = counters.bytes_max or op.bytes_max
     now_ms = max(op.now_ms, counters.seen_ms)
-    consumers.detach_all(txn, writer, now_ms)
+    consumer_ops.detach_all(txn, writer, now_ms)
     log = counters.log(identity)
     filters = {one.filter: one.subscribers for one in writer.filter_states.by_id.values()}
     limits = counters.bytes_max, read_headroom(txn)
@@ -87,19 +89,19 @@ def _take_over(txn: WriteTxn, writer: WriterState, op: api.TakeOver) -> Opened:
 
 
 _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
-    api.Acquire: consumers.acquire,
-    api.Assign: consumers.assign,
-    api.Advance: consumers.advance,
-    api.MoveCursors: consumers.move_cursors,
-    api.Subscribe: consumers.subscribe,
-    api.Unsubscribe: consumers.unsubscribe,
-    api.Bind: consumers.bind,
-    api.Notify: consumers.notify,
-    api.Detach: consumers.detach,
-    api.CloseBacklog: consumers.close_backlog,
-    api.Discard: consumers.discard,
-    api.Expire: consumers.expire,
-    ChangeExpiry: consumers.change_expiry,
+    api.Acquire: consumer_ops.acquire,
+    api.Assign: consumer_ops.assign,
+    api.Advance: consumer_ops.advance,
+    api.MoveCursors: consumer_ops.move_cursors,
+    api.Subscribe: consumer_ops.subscribe,
+    api.Unsubscribe: consumer_ops.unsubscribe,
+    api.Bind: consumer_ops.bind,
+    api.Notify: consumer_ops.notify,
+    api.Detach: consumer_ops.detach,
+    api.CloseBacklog: consumer_ops.close_backlog,
+    api.Discard: consumer_ops.discard,
+    api.Expire: consumer_ops.expire,
+    ChangeExpiry: consumer_ops.change_expiry,
     api.Retain: _retain,
     api.StoreWill: _store_will,
     api.DelayWill: _delay_will,
@@ -181,9 +183,9 @@ def apply(
     writer.asked_to_end.clear()
     outcomes = _outcomes(txn, writer, batch)
     if batch.older_format:
-        succession.after(txn, writer)
+        mixed_versions.after(txn, writer)
         if batch.sent_qos0:
-            succession.pass_sent_qos0(txn, writer, batch.sent_qos0)
+            mixed_versions.pass_sent_qos0(txn, writer, batch.sent_qos0)
     writer.save(txn)
     return outcomes
 
@@ -195,9 +197,9 @@ def _only_polls(batch: Batch) -> bool:
 def _outcomes(txn: WriteTxn, writer: WriterState, batch: Batch) -> list[Outcome]:
     outcomes: list[Outcome] = []
     tables: Tables | None = None  # shared by operations of the outbox that follow each other
-    is_translated = 0 < batch.older_format <= succession.LAST_TRANSLATED_FORMAT
+    is_translated = 0 < batch.older_format <= mixed_versions.LAST_TRANSLATED_FORMAT
     operations = _OLDER_OPERATIONS if is_translated else _OPERATIONS
-    for op in succession.translated(batch.ops) if is_translated else batch.ops:
+    for op in mixed_versions.translated(batch.ops) if is_translated else batch.ops:
         work = _OUTBOX.get(type(op))
         try:
             if work is not None:
@@ -208,7 +210,7 @@ def _outcomes(txn: WriteTxn, writer: WriterState, batch: Batch) -> list[Outcome]
                 tables.close()
                 tables = None
             if batch.older_format:
-                succession.before(txn, writer, op, batch.older_format)
+                mixed_versions.before(txn, writer, op, batch.older_format)
             outcomes.append(operations[type(op)](txn, writer, op))
         except StoreRefusal as refusal:
             outcomes.append(refusal)

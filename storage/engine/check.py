@@ -23,14 +23,16 @@ from storage.api import GROUP, RETAINED_COPY, UNRECORDED, Claim, Subscription
 from storage.api.errors import RecordDamaged
 from storage.encryption.cipher import OVERHEAD_BYTES, is_encrypted
 from storage.encryption.database import key_rows
-from storage.engine import losses, marks, states
-from storage.engine.filter_state import FilterState, FilterStates
-from storage.engine.history import WriterState
+from storage.engine import states
+from storage.engine.consumers import losses
+from storage.engine.consumers.journal import ConsumerProgress, Journal
+from storage.engine.consumers.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
+from storage.engine.consumers.retained_copies import lent_faults, whole
+from storage.engine.deletion import watermarks
+from storage.engine.deletion.tasks import CompactionTask
 from storage.engine.index_check import IndexCheck
-from storage.engine.journal import ConsumerProgress, Journal
-from storage.engine.records import OWN_ROWS, progress_of, rows_of, subscriptions_of
-from storage.engine.retained_copies import lent_faults, whole
-from storage.engine.tasks import CompactionTask
+from storage.engine.indexing.filter_state import FilterState, FilterStates
+from storage.engine.writer_state import WriterState
 from storage.outbox.check import check_outbox, missing, surplus
 from storage.rows.blocks import Block, Damage, decode_message
 from storage.rows.kv import U64, ReadTxn, Space
@@ -186,8 +188,8 @@ def _watermarks(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
     for key, raw in txn.scan(Space.MARK):
         if is_encrypted(raw):
             return
-        found = marks.unpack(key, raw)
-        count += marks.weight(found)
+        found = watermarks.unpack(key, raw)
+        count += watermarks.weight(found)
         if b"" in found or max(found.values()) > counters.head:
             yield f"the marks up to {int.from_bytes(key, 'big')} are damaged"
     if count != counters.marks:

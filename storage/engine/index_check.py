@@ -8,9 +8,9 @@ from functools import cache, lru_cache
 from itertools import groupby
 from typing import Final
 
-from storage.engine import index
-from storage.engine.filter_state import FilterStates
-from storage.engine.tasks import CompactionTask
+from storage.engine.deletion.tasks import CompactionTask
+from storage.engine.indexing import index
+from storage.engine.indexing.filter_state import FilterStates
 from storage.outbox.check import missing, surplus
 from storage.rows.blocks import Block
 from storage.rows.index import OPEN, QOS0, IndexDamaged, IndexEntry, IndexSums, key_of_row

@@ -13,13 +13,14 @@ from functools import partial
 from typing import Final
 
 from storage.api import Claim, Consumer, Entry, Headroom, Loss, Prune, PutState, Subscription, Will
-from storage.engine import marks, states
-from storage.engine.compaction import prune
-from storage.engine.consumers import restore
-from storage.engine.filter_state import FilterLoss
-from storage.engine.history import WriterState
-from storage.engine.journal import ConsumerProgress
-from storage.engine.tasks import mark_ended
+from storage.engine import states
+from storage.engine.consumers.journal import ConsumerProgress
+from storage.engine.consumers.operations import restore
+from storage.engine.deletion import watermarks
+from storage.engine.deletion.compaction import prune
+from storage.engine.deletion.tasks import mark_ended
+from storage.engine.indexing.filter_state import FilterLoss
+from storage.engine.writer_state import WriterState
 from storage.outbox.reads import backlog
 from storage.outbox.rows import COUNTS_PREFIX, MessageRow
 from storage.outbox.tables import Tables
@@ -45,7 +46,7 @@ class Builder:
         self._history = WriterState(identity, replace(counters.primary(), watermark=counters.head))
         self._pending: list[Callable[[WriteTxn], object]] = [identity.write]
         self._bytes = 0
-        self._watermarks: marks.TopicWatermarks = {}
+        self._watermarks: watermarks.TopicWatermarks = {}
         self._covered = 0
 
     @property
@@ -67,7 +68,7 @@ class Builder:
         def write(txn: WriteTxn) -> None:
             for work in self._pending:
                 work(txn)
-            marks.add(txn, self.counters, self._watermarks.copy())
+            watermarks.add(txn, self.counters, self._watermarks.copy())
             self.counters.write(txn)
 
         self._history.change(self._database, write)
@@ -124,7 +125,7 @@ class Builder:
     def lose(self, topic: bytes, offset: int) -> None:
         """Add the mark of a deleted entry. b"" stands for any topic."""
         if topic:
-            marks.merge_into(self._watermarks, {topic: offset})
+            watermarks.merge_into(self._watermarks, {topic: offset})
             self.defer(lambda _: None, len(topic))
         else:
             self.counters.coarse = max(self.counters.coarse, offset)
@@ -219,7 +220,7 @@ class Builder:
                     if loss.pruned_through > found[filter_state.filter].pruned_through:
                         found[filter_state.filter] = loss
 
-        self._database.read(lambda txn: collect(marks.losses(txn)))
+        self._database.read(lambda txn: collect(watermarks.losses(txn)))
         return found
 
     def _lose(self, topic_filter: bytes, lost: FilterLoss, deleted: int, txn: WriteTxn) -> None:

@@ -11,9 +11,9 @@ from typing import Final
 from storage.api import GROUP, is_client
 from storage.api.errors import RecordDamaged
 from storage.encryption.keys import Keyring
-from storage.engine import marks
-from storage.engine.journal import Journal
-from storage.engine.records import progress_of, subscriptions_of
+from storage.engine.consumers.journal import Journal
+from storage.engine.consumers.records import progress_of, subscriptions_of
+from storage.engine.deletion import watermarks
 from storage.maintenance.files import database_file, locked, open_database, opened_with
 from storage.maintenance.inspect import Inspection, try_read
 from storage.outbox.reads import backlog
@@ -72,7 +72,7 @@ def _walk(txn: ReadTxn) -> dict[str, int | str]:
 
 
 def _history(txn: ReadTxn) -> dict[str, int]:
-    topics = {hash(loss.topic) for loss in marks.losses(txn) if loss.topic}
+    topics = {hash(loss.topic) for loss in watermarks.losses(txn) if loss.topic}
     marked, oldest_ms = len(topics), 0
     for key, raw in txn.scan(Space.HISTORY):
         with suppress(Damage):

@@ -30,12 +30,12 @@ from storage.disk.identity import Sidecar, new_identity, with_new_generation
 from storage.disk.ownership import open_own
 from storage.encryption.database import key_rows
 from storage.encryption.keys import Keyring
-from storage.engine import marks
 from storage.engine.check import SINGLE, check, consumer_faults, entry_faults
-from storage.engine.filter_state import FilterState, read_filter_state
-from storage.engine.journal import Journal
-from storage.engine.records import OWN_ROWS, progress_of, read_snapshot, subscriptions_of
-from storage.engine.tasks import CompactionTask
+from storage.engine.consumers.journal import Journal
+from storage.engine.consumers.records import OWN_ROWS, progress_of, read_snapshot, subscriptions_of
+from storage.engine.deletion import watermarks
+from storage.engine.deletion.tasks import CompactionTask
+from storage.engine.indexing.filter_state import FilterState, read_filter_state
 from storage.maintenance.builder import Builder
 from storage.maintenance.files import (
     Kind,
@@ -286,8 +286,8 @@ class _Rebuild:
         """Copy the marks. One that is missing may have been of any topic and offset."""
         count = 0
         for key, raw in self.source.all(Space.MARK):
-            found = marks.unpack(key, raw)
-            count += marks.weight(found)
+            found = watermarks.unpack(key, raw)
+            count += watermarks.weight(found)
             for topic, offset in found.items():
                 self.builder.lose(topic, min(offset, self.head))
         if self.old is not None and count != self.old.marks:

@@ -44,13 +44,14 @@ class Space(IntEnum):
     FILTER_INDEX = 2
     """filter id u64, offset u64 -> index entries up to there (storage.rows.index)"""
     IN_FLIGHT = 3
-    """deliveries of offline consumers, by offset (storage.engine.filter_state)"""
+    """deliveries of offline consumers, by offset (storage.engine.indexing.filter_state)"""
     JOURNAL = 4
-    """number u64 -> progress of online consumers (storage.engine.journal)"""
+    """number u64 -> progress of online consumers (storage.engine.consumers.journal)"""
     MARK = 5
-    """offset u64 -> last deleted offsets of some topics (storage.engine.marks)"""
+    """offset u64 -> last deleted offsets of some topics (storage.engine.deletion.watermarks)"""
     CHORE = 6
-    """compaction tasks (storage.engine.tasks). The name is a key in the output of ``check``."""
+    """compaction tasks (storage.engine.deletion.tasks). The name is a key in the output of
+    ``check``."""
     CLIENT = 7
     """name -> consumer id u64"""
     CONSUMER = 8
@@ -58,7 +59,7 @@ class Space(IntEnum):
     SUBSCRIPTION = 9
     """consumer id u64, hash of the filter -> subscription"""
     FILTER = 10
-    """name -> filter state of a filter with QoS >= 1 (storage.engine.filter_state)"""
+    """name -> filter state of a filter with QoS >= 1 (storage.engine.indexing.filter_state)"""
     CLAIM = 11
     """consumer id u64, claim number u64 -> deliveries"""
     HELD = 12
@@ -94,19 +95,21 @@ class Space(IntEnum):
     AUDIT = 26
     """number u64 -> audit record (storage.outbox.rows)"""
     LENT = 27
-    """payloads that retained copies need (storage.engine.retained_copies)"""
+    """payloads that retained copies need (storage.engine.consumers.retained_copies)"""
     LOSS = 28
-    """number u64 -> lost backlog (storage.engine.losses)"""
+    """number u64 -> lost backlog (storage.engine.consumers.losses)"""
     LATEST = 29
-    """name -> offset of the newest message of a topic (storage.engine.latest)"""
+    """name -> offset of the newest message of a topic (storage.engine.indexing.latest)"""
     RANK = 30
-    """measure u8, value u64, filter id u64 -> nothing: filters by backlog (storage.engine.index)"""
+    """measure u8, value u64, filter id u64 -> nothing: filters by backlog
+    (storage.engine.indexing.index)"""
     WIDE = 31
     """subscriptions u64, consumer id u64 -> nothing: consumers with several subscriptions"""
     STATE = 32
     """key -> a value that a part of the broker keeps (storage.engine.states)"""
     QOS0_INDEX = 33
-    """key in FILTER_INDEX -> nothing: the rows that have QoS 0 entries (storage.engine.index)"""
+    """key in FILTER_INDEX -> nothing: the rows that have QoS 0 entries
+    (storage.engine.indexing.index)"""
     OUTBOX_EXPIRY = 34
     """expires_ms u64, message id u64 -> nothing: waiting, with a deadline"""
 

@@ -96,7 +96,7 @@ class StoreCounters:
 
     head: the last offset.
     floor: every entry up to here is deleted.
-    coarse: one mark for all topics (storage.engine.marks).
+    coarse: one mark for all topics (storage.engine.deletion.watermarks).
     seen_ms: the latest time of a batch, to about SEEN_MS.
     bytes_max: as in Opened; 0 means that it is not known yet.
     next_...: the next ids of consumers and filter states; in the outbox, those of messages, claims,
@@ -106,15 +106,15 @@ class StoreCounters:
     messages: how many entries the history has.
     marks: how many marks are stored.
     marks_merged: how many marks there were after the last merge.
-    indexed: the frontier of the index (storage.engine.compaction).
+    indexed: the frontier of the index (storage.engine.deletion.compaction).
     cleaned: the frontier up to which blocks were cleaned.
     watermark: retention has never touched a later entry.
     released: where the RELEASE tasks continue.
     revisited: where the REVISIT tasks continue.
-    journal_...: see storage.engine.journal.
+    journal_...: see storage.engine.consumers.journal.
     lost: no filter has lost a later entry (``FilterState.lost``).
     forced: no later entry was deleted without regard to who needed it.
-    ended: no later entry has the mark ENDED (storage.engine.tasks).
+    ended: no later entry has the mark ENDED (storage.engine.deletion.tasks).
     """
 
     head: int = 0

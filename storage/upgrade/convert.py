@@ -17,9 +17,9 @@ from storage.api.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
 from storage.api.outbox import Failure, State
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
-from storage.engine import losses
 from storage.engine.check import check
-from storage.engine.filter_state import FilterLoss
+from storage.engine.consumers import losses
+from storage.engine.indexing.filter_state import FilterLoss
 from storage.maintenance.builder import Builder
 from storage.maintenance.files import Kind, Step, open_database, opened_with
 from storage.outbox.rows import MessageRow, encode_audit

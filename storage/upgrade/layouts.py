@@ -226,7 +226,7 @@ class OldStore(ABC):
 
     def lent(self) -> Iterator[tuple[bytes, Entry | None]]:
         """Return the rows about payloads that retained copies share
-        (storage.engine.retained_copies)."""
+        (storage.engine.consumers.retained_copies)."""
         return iter(())
 
     def filter_losses(self) -> dict[bytes, tuple[Loss, bytes, Loss]]:

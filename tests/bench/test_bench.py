@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.shards.writer import SPACING_S
+from broker_ext.shards.log.writer import SPACING_S
 from interop.bench.shards.costs import RECORDS_PER_S
 
 pytestmark = pytest.mark.campaign

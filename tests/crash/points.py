@@ -33,9 +33,11 @@ from storage.disk.lmdb import LmdbDatabase
 from storage.disk.sqlite import SqliteDatabase
 from storage.disk.store import DurableStore
 from storage.engine import batch as engine
-from storage.engine import compaction, index, journal, marks
-from storage.engine.history import WriterState
-from storage.engine.removal import Removal
+from storage.engine.consumers import journal
+from storage.engine.deletion import compaction, watermarks
+from storage.engine.deletion.removal import Removal
+from storage.engine.indexing import index
+from storage.engine.writer_state import WriterState
 from storage.rows.blocks import Block
 
 SIDECARS: Final = (".identity.json.new",)
@@ -188,7 +190,7 @@ def make_small(window: int) -> None:
     journal.CAPACITY_BYTES_MIN = 4 << 10
     journal.ROW_CONSUMERS = 2
     compaction.YOUNG_BLOCKS_MAX = 2
-    marks.ROW_WATERMARKS = marks.MERGE_WATERMARKS = marks.OPEN_BYTES = 2
+    watermarks.ROW_WATERMARKS = watermarks.MERGE_WATERMARKS = watermarks.OPEN_BYTES = 2
     original = Core.__init__
 
     def init(self: Core, store: Any, settings: Any, *rest: Any) -> None:
@@ -230,7 +232,7 @@ POINTS: Final[dict[str, Point]] = {
     "compact.released": Point(10, _after(index.FilterIndex, "release")),
     "compact.rewriting": Point(2, _before(Block, "keeping")),
     "compact.deleted": Point(10, _before(Removal, "_leave_gap")),
-    "compact.committing": Point(4, lambda fuse: _wrap(marks, "fold", after=fuse.soon)),
+    "compact.committing": Point(4, lambda fuse: _wrap(watermarks, "fold", after=fuse.soon)),
     "commit.before": Point(60, _wrap_work),
     "commit.during": Point(60, lambda fuse: _wrap_work(fuse.soon)),
     "commit.after": Point(60, _after(DurableStore, "_commit")),

@@ -21,7 +21,7 @@ from storage.api.errors import LeadershipLost, ReplicaMismatch, StoreUnavailable
 from storage.disk.identity import IdentityFile, new_identity
 from storage.disk.store import DurableStore
 from storage.disk.thread import StoreThread
-from storage.engine.reading import fetch
+from storage.engine.reads.reading import fetch
 from storage.log.api import LogEnds
 from storage.log.records import digest, read_head
 from storage.log.replica import ReplicatedStore

@@ -219,7 +219,9 @@ async def dump(kind, data, keys):
             content["states"] = {key.hex(): await store.state(key) for key in opened.states}
         if hasattr(store, "losses"):
             content["losses"] = await store.losses()
-        if marks := find("storage.engine.marks:losses"):
+        if marks := find(
+            "storage.engine.deletion.watermarks:losses", "storage.engine.marks:losses"
+        ):
             rows = await store._read(lambda txn: sorted(marks(txn)))
             content["marks"] = {topic.decode("latin-1"): offset for topic, offset in rows}
         content["headroom"] = getattr(opened, "headroom", None)

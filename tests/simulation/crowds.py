@@ -26,11 +26,11 @@ PAGES = {
     "broker_ext.retention.history_limit.CANDIDATES_MIN": 2,
     "broker_ext.retention.urgent_sessions.URGENT_MAX": 2,
     "broker_ext.retention.compaction.PRUNE_TOPICS_MIN": 4,
-    "storage.engine.candidates.LOOKS_MAX": 4,
-    "storage.engine.compaction.TASKS_MAX": 4,
-    "storage.engine.compaction.RELEASE_ENTRIES_MIN": 4,
-    "storage.engine.compaction.YOUNG_BLOCKS_MAX": 4,
-    "storage.engine.compaction.YOUNG_ENTRIES_MAX": 8,
+    "storage.engine.consumers.largest_backlogs.LOOKS_MAX": 4,
+    "storage.engine.deletion.compaction.TASKS_MAX": 4,
+    "storage.engine.deletion.compaction.RELEASE_ENTRIES_MIN": 4,
+    "storage.engine.deletion.compaction.YOUNG_BLOCKS_MAX": 4,
+    "storage.engine.deletion.compaction.YOUNG_ENTRIES_MAX": 8,
 }
 """Constants that only a crowd reaches."""
 

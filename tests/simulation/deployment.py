@@ -112,7 +112,9 @@ class Deployment:
 
     def excuse(self, finding, evidence):
         """Return the sentence of the manual (``judge.manual``) that allows a finding, or None."""
-        has_little_effort = "storage.engine.backlogs.BATCH_EFFORT" in self.world.plan.constants
+        has_little_effort = (
+            "storage.engine.consumers.backlogs.BATCH_EFFORT" in self.world.plan.constants
+        )
         is_about_sessions = (finding.rule, finding.client) == ("wrong-counter", SESSIONS)
         may_estimate = has_little_effort and any(evidence.time.values("filters"))
         return manual.ESTIMATE if is_about_sessions and may_estimate else None

@@ -111,7 +111,7 @@ MUTATIONS = {
         "groups",
     ),
     "own-messages-stay-under-no-local": Mutation(
-        "storage.engine.filter_state.FilterState.own_entries",
+        "storage.engine.indexing.filter_state.FilterState.own_entries",
         lambda *_: None,
         "needless-reset wrong-count",
         "max_history,no_local",
@@ -124,10 +124,14 @@ MUTATIONS = {
         "shards",
     ),
     "backup-leaves-the-shared-log-out": Mutation(
-        "broker_ext.shards.backups.back_up_log", lambda *_: True, "lost", "backups", "shards"
+        "broker_ext.shards.maintenance.backups.back_up_log",
+        lambda *_: True,
+        "lost",
+        "backups",
+        "shards",
     ),
     "shard-that-was-given-up-resumes-sessions": Mutation(
-        "broker_ext.shards.membership.ShardLifecycle.confirm",
+        "broker_ext.shards.coordination.lifecycle.ShardLifecycle.confirm",
         _do_nothing,
         "present-with-gap",
         "give_up",

@@ -19,17 +19,17 @@ from typing import Final, NamedTuple
 
 from broker_ext.config.shards import SHARDS_MAX
 from broker_ext.shards.directory import MANIFEST, read_label, shard_directory, write_layout
-from broker_ext.shards.layout import describe, is_unfinished, mark_unfinished, shards_in
+from broker_ext.shards.maintenance.layout import describe, is_unfinished, mark_unfinished, shards_in
+from broker_ext.shards.maintenance.stopped_log import finish_polls, why_log_is_needed
 from broker_ext.shards.splitting.placement import Placement
-from broker_ext.shards.splitting.portion import ShardBuilder
+from broker_ext.shards.splitting.shard_builder import ShardBuilder
 from broker_ext.shards.splitting.source import SourceStore, copy_source, locked_unchanged
-from broker_ext.shards.stopped import finish_polls, why_log_is_needed
 from storage.api.errors import StoreCorrupt, StoreUnusable
 from storage.disk.identity import Sidecar, with_new_generation
 from storage.disk.space import DiskSpace
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
-from storage.engine.records import records
+from storage.engine.consumers.records import records
 from storage.maintenance.files import (
     Kind,
     Step,

@@ -20,9 +20,9 @@ from broker_ext.sessions.groups.group import QOS
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, NAME_BYTES_MAX, Claim, Entry, Subscription
 from storage.api.errors import StoreUnusable
-from storage.engine.journal import Journal
+from storage.engine.consumers.journal import Journal
+from storage.engine.consumers.records import load, progress_of, records, subscriptions_of
 from storage.engine.owed import start_of
-from storage.engine.records import load, progress_of, records, subscriptions_of
 from storage.rows.kv import ReadTxn, Space
 from storage.rows.records import ConsumerRow, decode_subscription
 from storage.topics.filters import is_shared

@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from broker_ext.shards.rows import LogPosition
-from broker_ext.shards.stopped import position_in
+from broker_ext.shards.log.states import LogPosition
+from broker_ext.shards.maintenance.stopped_log import position_in
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnusable
 from storage.disk.identity import Sidecar, changed
 from storage.disk.marker import Markers

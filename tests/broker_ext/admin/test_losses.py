@@ -262,7 +262,7 @@ async def test_metric_labels_are_printable_and_distinct(broker):
 
 
 async def test_clean_starts_do_not_evict_a_reset(disk, monkeypatch):
-    monkeypatch.setattr("storage.engine.losses.LOSSES_MAX", 2)
+    monkeypatch.setattr("storage.engine.consumers.losses.LOSSES_MAX", 2)
     monkeypatch.setattr("broker_ext.history.losses.LOSSES_MAX", 2)
     async with running(disk, max_held_messages=1) as broker:
         for name in (b"0", b"reset", b"1", b"2", b"reset too", b"3"):

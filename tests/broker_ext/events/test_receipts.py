@@ -15,7 +15,7 @@ from broker_ext.retention.compaction import Admission
 from broker_ext.wire import Properties, Property, Puback, Publish, Pubrec, Pubrel, Unsubscribe
 from storage.api import NO_LOCAL, EndStale, Erase, Prune
 from storage.api.errors import StoreUnavailable
-from storage.engine import stale
+from storage.engine.reporting import stale
 from tests.broker_ext.events.backend import (
     OPTIONS,
     assert_nothing_is_left,

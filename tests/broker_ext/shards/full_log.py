@@ -5,7 +5,9 @@ import shutil
 import sys
 from pathlib import Path
 
-from broker_ext.shards import giving_up, heartbeats, local_nats, membership, writer
+from broker_ext.shards.coordination import giving_up, heartbeats, lifecycle
+from broker_ext.shards.hosting import local_nats
+from broker_ext.shards.log import writer
 from broker_ext.wire import Puback
 from tests.broker_ext.shards.rig import Shards, until
 from tests.broker_ext.shards.test_local_nats import watched
@@ -16,7 +18,7 @@ SIZE = 200_000
 
 def hurry():
     for name in ("TICK_S", "HEARTBEAT_S", "SAVE_S", "TRIM_S"):
-        setattr(membership, name, 0.05)
+        setattr(lifecycle, name, 0.05)
     local_nats.LOOK_S = 0.05
     writer.SEND_AGAIN_S, writer.STUCK_S = 0.1, 0.3
     heartbeats.SILENT_S, heartbeats.BEHIND_S = 1, 0.3

@@ -11,7 +11,7 @@ from websockets.client import ClientProtocol
 from websockets.frames import Frame, Opcode
 from websockets.uri import parse_uri
 
-from broker_ext.shards.sockets import ShardSockets
+from broker_ext.shards.clients.sockets import ShardSockets
 from broker_ext.wire.home import home_of
 from tests.broker_ext.access.deployment import TCP, TLS, client_context, deployed
 from tests.broker_ext.mqtt import PATIENCE_S, Client, open_connection

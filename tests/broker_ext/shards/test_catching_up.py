@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker_ext.shards import pacing
+from broker_ext.shards.log import pacing
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.rig import sharded
 

@@ -10,8 +10,8 @@ import pytest
 
 from broker_ext.cli import running
 from broker_ext.cli.supervisor import _until_served
-from broker_ext.shards import children
-from broker_ext.shards.children import (
+from broker_ext.shards.hosting import child_process
+from broker_ext.shards.hosting.child_process import (
     RESTART,
     ChildFailed,
     ChildProcess,
@@ -76,8 +76,8 @@ async def test_any_other_child_is_started_again_ever_later_with_its_input(end, c
 
 
 async def test_a_child_that_falls_silent_is_warned_of_killed_and_started_again(caplog, monkeypatch):
-    monkeypatch.setattr(children, "LOOK_S", 0.01)
-    monkeypatch.setattr(children, "LATE_S", 0.02)
+    monkeypatch.setattr(child_process, "LOOK_S", 0.01)
+    monkeypatch.setattr(child_process, "LATE_S", 0.02)
     heard, ends = [], []
     options = {"silence_s_max": 0.05, "after": lambda: ends.append(True)}
     child = shell("echo serves; exec sleep 600", heard, **options)
@@ -89,7 +89,7 @@ async def test_a_child_that_falls_silent_is_warned_of_killed_and_started_again(c
 
 
 async def test_a_pause_of_the_supervisor_counts_as_one_look(monkeypatch):
-    monkeypatch.setattr(children, "LOOK_S", 0.01)
+    monkeypatch.setattr(child_process, "LOOK_S", 0.01)
     child = shell("echo serves; exec sleep 600", [], silence_s_max=0.2)
     async with kept(child):
         await child.has_served.wait()
@@ -122,7 +122,7 @@ async def test_a_start_goes_on_without_an_unfit_child_unless_all_are(monkeypatch
 
 
 async def test_a_child_that_ignores_sigterm_is_killed(monkeypatch):
-    monkeypatch.setattr(children, "STOP_S", 0.05)
+    monkeypatch.setattr(child_process, "STOP_S", 0.05)
     child = shell("trap '' TERM; echo serves; exec sleep 600", [])
     async with kept(child):
         await child.has_served.wait()

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker_ext.shards.client_id import read_head
+from broker_ext.shards.clients.client_id import read_head
 from broker_ext.wire import Connect, Decoder, Properties, Property, encode
 
 BYTES_MAX = 1 << 17

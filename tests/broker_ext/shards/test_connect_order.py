@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from broker_ext.shards import connect_order
-from broker_ext.shards.connect_order import ConnectOrder, reached_s
+from broker_ext.shards.clients import connect_order
+from broker_ext.shards.clients.connect_order import ConnectOrder, reached_s
 from broker_ext.wire import Reason
 from storage.system.clock import SystemClock
 from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from broker_ext.connections import unauthenticated
-from broker_ext.shards import arrival, handover, relay
+from broker_ext.shards.clients import handover, relay, routing
 from broker_ext.wire import (
     Connack,
     Connect,
@@ -44,7 +44,7 @@ PROXIED = {"proxy_from": [HOST], "allow_anonymous": True}
 @pytest.fixture(autouse=True)
 def ca(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(arrival, "STOP_S", 0)
+    monkeypatch.setattr(routing, "STOP_S", 0)
     authority = Authority("ca")
     authority.issue("server")
     authority.revoke()

@@ -7,8 +7,9 @@ import shutil
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.shards import disk_watch, giving_up, rejoin, writer
-from broker_ext.shards.disk_watch import DiskWatch
+from broker_ext.shards.coordination import disk_watch, giving_up, rejoin
+from broker_ext.shards.coordination.disk_watch import DiskWatch
+from broker_ext.shards.log import writer
 from broker_ext.wire import Puback
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.encryption.keys import Key, Keyring

@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from broker_ext.metrics.counters import DropReason
-from broker_ext.shards.outgoing import OutgoingRows
-from broker_ext.shards.records import GroupMembership, RecordContents
-from broker_ext.shards.seats import VACATED, MembershipTable
+from broker_ext.shards.log.records import GroupMembership, RecordContents
+from broker_ext.shards.messages.group_assignment import VACATED, MembershipTable
+from broker_ext.shards.messages.outgoing import OutgoingRows
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason
 from tests.broker_ext.shards.quick import _quick_timers, impatient, patient, shards  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until

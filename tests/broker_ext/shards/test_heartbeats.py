@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from broker_ext.shards.heartbeats import ShardHeartbeat, ShardWatch
+from broker_ext.shards.coordination.heartbeats import ShardHeartbeat, ShardWatch
 
 
 async def test_only_a_stored_record_ends_the_time_that_a_shard_pins_the_log():

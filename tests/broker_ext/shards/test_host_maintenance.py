@@ -7,7 +7,7 @@ from signal import SIGKILL
 import pytest
 
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.shards import records
+from broker_ext.shards.log import records
 from storage.rows import meta
 from tests.broker_ext.cluster.hosts import generated, loopback_names, start, until
 from tests.broker_ext.cluster.test_failover import queue_messages, resumes

@@ -11,9 +11,9 @@ from dataclasses import replace
 import nats
 import pytest
 
-from broker_ext.shards import children, local_nats
-from broker_ext.shards.children import ChildProcess
-from broker_ext.shards.local_nats import LocalNats, find_nats_server
+from broker_ext.shards.hosting import child_process, local_nats
+from broker_ext.shards.hosting.child_process import ChildProcess
+from broker_ext.shards.hosting.local_nats import LocalNats, find_nats_server
 from storage.system.tasks import Tasks
 from tests.broker_ext.shards.rig import until
 
@@ -71,7 +71,7 @@ async def test_after_a_failed_write_it_is_restarted_when_the_disk_has_room(tmp_p
 
 
 async def test_it_is_replaced_if_it_hangs(tmp_path, monkeypatch):
-    monkeypatch.setattr(children, "LOOK_S", 0.05)
+    monkeypatch.setattr(child_process, "LOOK_S", 0.05)
     async with watched(tmp_path, silence_s_max=0.5) as (_, child):
         child.signal(signal.SIGSTOP)
         await until(lambda: child.restarts)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker_ext.shards import log_disk
+from broker_ext.shards.log import log_disk
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.rig import sharded
 from tests.broker_ext.shards.test_membership import trimmed

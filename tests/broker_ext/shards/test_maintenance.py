@@ -11,11 +11,11 @@ import pytest
 
 from broker_ext.cli import maintenance
 from broker_ext.shards.directory import prepare_layout, read_manifest
-from broker_ext.shards.outgoing import OUTGOING, OutgoingRow
-from broker_ext.shards.polls import POLLS, _Poll
-from broker_ext.shards.position import read_position
-from broker_ext.shards.records import PollAnswer
-from broker_ext.shards.rows import POSITION, LogPosition
+from broker_ext.shards.log.position import read_position
+from broker_ext.shards.log.records import PollAnswer
+from broker_ext.shards.log.states import POSITION, LogPosition
+from broker_ext.shards.messages.outgoing import OUTGOING, OutgoingRow
+from broker_ext.shards.messages.polls import POLLS, _Poll
 from storage.api.errors import StoreUnusable
 from storage.maintenance.files import files_in, kind_in, locked
 from storage.rows.kv import Space

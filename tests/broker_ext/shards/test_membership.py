@@ -7,9 +7,10 @@ from dataclasses import replace
 import nats
 import pytest
 
-from broker_ext.shards import membership, writer
-from broker_ext.shards.position import read_position
-from broker_ext.shards.rows import POSITION
+from broker_ext.shards.coordination import lifecycle
+from broker_ext.shards.log import writer
+from broker_ext.shards.log.position import read_position
+from broker_ext.shards.log.states import POSITION
 from broker_ext.wire import Property, Puback, Pubcomp, Pubrec, Pubrel, Reason
 from storage.api.errors import StoreUnusable
 from tests.broker_ext.shards.quick import _quick_timers, impatient, shards  # noqa: F401
@@ -288,7 +289,7 @@ async def test_shards_that_stop_together_have_one_position(tmp_path, monkeypatch
     async with sharded(tmp_path, 3, events=True) as shards:
         for index in range(3):
             await (await shards.connect(index)).deliver(b"t", b"m")
-        monkeypatch.setattr(membership, "HEARTBEAT_S", 5)
+        monkeypatch.setattr(lifecycle, "HEARTBEAT_S", 5)
         first = asyncio.ensure_future(shards[0].stop())  # its signal has come a moment sooner
         await until(lambda: shards[0].member._phase == "stopped")
         await shards.stop()

@@ -8,8 +8,8 @@ import msgspec
 import nats
 import pytest
 
-from broker_ext.shards import writer
-from broker_ext.shards.outgoing import OUTGOING
+from broker_ext.shards.log import writer
+from broker_ext.shards.messages.outgoing import OUTGOING
 from broker_ext.wire import (
     Properties,
     Property,

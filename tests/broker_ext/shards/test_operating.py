@@ -8,7 +8,7 @@ import pytest
 
 from broker_ext.admin import shards as operations
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.shards.stream import SharedStream
+from broker_ext.shards.log.stream import SharedStream
 from storage.api.errors import StoreUnusable
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from broker_ext.shards.stream import SharedStream
+from broker_ext.shards.log.stream import SharedStream
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, patient  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until
 from tests.broker_ext.shards.test_membership import trimmed

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from broker_ext.shards import polls
-from broker_ext.shards.polls import POLLS
+from broker_ext.shards.messages import polls
+from broker_ext.shards.messages.polls import POLLS
 from broker_ext.wire import Properties, Property, Puback
 from tests.broker_ext.shards.quick import _quick_timers, impatient  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext.shards import receipt_room
+from broker_ext.shards.messages import receipt_quota
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.rig import sharded, until
 
@@ -39,5 +39,5 @@ async def test_a_shard_that_is_down_holds_receipts_back_only_for_a_while(shards,
     await backend.publishes(2)
     await until(lambda: not shards[0].core.event_service.reports.is_busy)
     await backend.quiet()
-    monkeypatch.setattr(receipt_room, "READER_TIMEOUT_S", 0)
+    monkeypatch.setattr(receipt_quota, "READER_TIMEOUT_S", 0)
     await backend.publishes(COMMANDS - 2)

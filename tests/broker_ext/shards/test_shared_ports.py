@@ -9,7 +9,7 @@ import pytest
 
 from broker_ext.config.validation import BindAddress
 from broker_ext.listeners.acceptor import Acceptor
-from broker_ext.shards.shared_ports import SharedPorts
+from broker_ext.shards.clients.shared_ports import SharedPorts
 from tests.broker_ext.cluster.hosts import until
 from tests.programs import HOST, free_port
 

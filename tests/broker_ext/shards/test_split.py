@@ -10,8 +10,8 @@ from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
 from broker_ext.routing.private_copies import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
-from broker_ext.shards.outgoing import OUTGOING
-from broker_ext.shards.rows import MEMBERS, POSITION, LogPosition
+from broker_ext.shards.log.states import MEMBERS, POSITION, LogPosition
+from broker_ext.shards.messages.outgoing import OUTGOING
 from broker_ext.wire import Properties, Property, Publish
 from broker_ext.wire.home import home_of
 from storage.api import GROUP, Position, Prune
@@ -20,7 +20,7 @@ from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.expiry import APPLIED_EXPIRY
 from storage.api.outbox import SESSIONS, Trim
 from storage.disk.space import HISTORY_BYTES_MIN, DiskSpace
-from storage.engine import stale
+from storage.engine.reporting import stale
 from storage.rows.checksum import with_crc
 from storage.rows.kv import Space
 from storage.rows.meta import Applied

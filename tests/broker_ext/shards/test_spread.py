@@ -4,7 +4,7 @@ from collections import Counter
 from itertools import product
 
 from broker_ext.metrics.nodes import NodeState
-from broker_ext.shards.spread import OwnerPlacement, ShardMove, next_move
+from broker_ext.shards.hosting.owner_placement import OwnerPlacement, ShardMove, next_move
 
 
 def cluster(owners, hosts="abc", troubled=""):

@@ -5,8 +5,8 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from broker_ext.shards import writer
-from broker_ext.shards.stream import SharedStream
+from broker_ext.shards.log import writer
+from broker_ext.shards.log.stream import SharedStream
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel, Reason
 from storage.api import Advance
 from storage.api.errors import StoreUnusable

@@ -20,8 +20,8 @@ from broker_ext.cli.running import _atomic_writes
 from broker_ext.cli.shard_configuration import shard_config
 from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import BindAddress
+from broker_ext.shards.clients.port_reservation import reserve
 from broker_ext.shards.directory import check_layout, write_layout
-from broker_ext.shards.reservation import reserve
 from broker_ext.wire import Connect, encode
 from tests.broker_ext.cli.processes import run
 from tests.broker_ext.shards.served import NATS, PATIENCE_S, Served, client_id_on, served

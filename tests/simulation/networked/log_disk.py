@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker_ext.shards.log_disk import LogDisk
+from broker_ext.shards.log.log_disk import LogDisk
 from storage.disk.space import DiskSpace
 from tests.simulation.loop import CURRENT
 from tests.simulation.machine import DISK_BYTES

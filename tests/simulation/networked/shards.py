@@ -253,8 +253,8 @@ class Shards(Servers):
         "storage.log.links.NatsConnection": nats.Connection,
         "broker_ext.plugin.plugin.restart_process": restart_process,
         "broker_ext.plugin.listeners.ShardSockets": SimpleNamespace(of=lambda _: None),
-        "broker_ext.shards.log_disk.DiskSpace": SimpleNamespace(of=log_disk.space),
-        "broker_ext.shards.membership.LogDisk": log_disk.WatchedLogDisk,
+        "broker_ext.shards.log.log_disk.DiskSpace": SimpleNamespace(of=log_disk.space),
+        "broker_ext.shards.coordination.lifecycle.LogDisk": log_disk.WatchedLogDisk,
     }
 
     @classmethod
@@ -274,11 +274,11 @@ class Shards(Servers):
             plan.speeds["give_up_after"] = chance.choice([0, 6, 6])
             if plan.chance("log disk").random() < 0.4:
                 plan.speeds["log_disk_bytes"] = LOG_BYTES
-                plan.constants["broker_ext.shards.log_disk.MARKER_BYTES"] = LOG_BYTES // 128
+                plan.constants["broker_ext.shards.log.log_disk.MARKER_BYTES"] = LOG_BYTES // 128
         if "large" in plan.features:
             plan.speeds["payload_max"] = 5000
         if "disk_faults" in plan.features and chance.random() < 0.5:
-            plan.constants["broker_ext.shards.disk_watch.HUNG_S"] = 8
+            plan.constants["broker_ext.shards.coordination.disk_watch.HUNG_S"] = 8
         plan.speeds["pending_max"] = chance.choice([12, 50, 10_000])
         ShardScript(plan).write()
 

@@ -23,7 +23,7 @@ from storage.api import (
 )
 from storage.api.errors import EntryGone
 from storage.disk import store
-from storage.engine import index
+from storage.engine.indexing import index
 from tests.storage.harness import NOW_MS, A, Database, Memory, matching, message
 
 

@@ -23,12 +23,13 @@ from storage.api import (
     Unsubscribe,
 )
 from storage.disk import store
-from storage.engine import consumers, removal
-from storage.engine.backlogs import BacklogCounter, _Queued
-from storage.engine.block_ranges import BlockFinder
-from storage.engine.compaction import _Pruning
-from storage.engine.filter_state import FilterState
-from storage.engine.journal import Journal
+from storage.engine.consumers import operations as consumer_ops
+from storage.engine.consumers.backlogs import BacklogCounter, _Queued
+from storage.engine.consumers.journal import Journal
+from storage.engine.deletion import removal
+from storage.engine.deletion.compaction import _Pruning
+from storage.engine.indexing.filter_state import FilterState
+from storage.engine.reads.block_ranges import BlockFinder
 from storage.rows.blocks import Block
 from storage.rows.index import IndexRow
 from storage.rows.kv import Space
@@ -255,7 +256,7 @@ async def test_other_reads_take_turns_with_a_long_count(db, calls, monkeypatch):
 
 async def test_a_batch_that_deletes_many_long_backlogs_counts_only_some(db, calls, monkeypatch):
     await fleet_with_one_backlog(db, 10, half_expired(2000), b"t/#")
-    monkeypatch.setattr(consumers, "BATCH_EFFORT", 5000)
+    monkeypatch.setattr(consumer_ops, "BATCH_EFFORT", 5000)
     count_calls(monkeypatch, calls, BacklogCounter, "_consider")
     why = Cause("reset", 410, "max_bytes", NOW_MS + 1)
     lost = await db.write(*(Discard(n, A, why=why) for n in range(1, 11)))

@@ -4,7 +4,9 @@ import pytest
 
 from storage.api import Batch, Entry, Erase, Prune
 from storage.api.errors import EntryDamaged
-from storage.engine import batch, block_heads, block_ranges
+from storage.engine import batch
+from storage.engine.deletion import block_heads
+from storage.engine.reads import block_ranges
 from storage.rows.blocks import Block
 from storage.rows.kv import U64, Space
 from tests.storage.harness import NOW_MS

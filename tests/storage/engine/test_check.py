@@ -219,7 +219,7 @@ async def test_a_spoiled_row_is_told(
         found = files.alter(check)
     else:
         # the opening would put some of it right
-        monkeypatch.setattr("storage.engine.consumers.detach_all", lambda *_: None)
+        monkeypatch.setattr("storage.engine.consumers.operations.detach_all", lambda *_: None)
         db = files.database()
         await db.open()
         found = await db.store.check()

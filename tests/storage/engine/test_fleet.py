@@ -24,7 +24,8 @@ from storage.api import (
 )
 from storage.api.errors import StoreCorrupt
 from storage.disk import lmdb, sqlite
-from storage.engine import journal, losses, marks
+from storage.engine.consumers import journal, losses
+from storage.engine.deletion import watermarks
 from storage.maintenance.repair import repair
 from storage.rows.kv import Space
 from storage.topics.prefilter import Prefilter
@@ -288,8 +289,8 @@ async def test_new_topics_elsewhere_are_no_loss_to_a_reader_of_history_filters(d
 @pytest.mark.parametrize("seed", range(4))
 async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed, monkeypatch):
     """Devices with overlapping filters come and go, beside small steps of compaction."""
-    monkeypatch.setattr(marks, "ROW_WATERMARKS", 2)
-    monkeypatch.setattr(marks, "MERGE_WATERMARKS", 2)
+    monkeypatch.setattr(watermarks, "ROW_WATERMARKS", 2)
+    monkeypatch.setattr(watermarks, "MERGE_WATERMARKS", 2)
     rng = random.Random(seed)  # noqa: S311 - it chooses steps
     filters = dict(enumerate([b"a/1", b"a/1", b"a/+", b"+/2", b"b/3/#"], 1))
     for n, topic_filter in filters.items():
@@ -331,7 +332,7 @@ async def test_the_marks_of_a_fleet_have_short_rows_before_and_after_a_merge(db)
         sent = await db.append(*map(message, topics))
         await compact(db)
         assert await longest_row(db, Space.MARK) < 3 * 4096
-        found = await db.store._read(lambda txn: dict(sorted(marks.losses(txn))))
+        found = await db.store._read(lambda txn: dict(sorted(watermarks.losses(txn))))
         assert found == {entry.topic: entry.offset for entry in sent}
 
 
@@ -411,7 +412,7 @@ async def test_a_resume_passes_over_thousands_of_small_new_blocks(db, calls, mon
 async def test_compaction_leaves_the_index_to_a_returning_fleet_and_then_drops_whole_rows(
     db, calls, monkeypatch
 ):
-    monkeypatch.setattr("storage.engine.compaction.RELEASE_MAX", 2)
+    monkeypatch.setattr("storage.engine.deletion.compaction.RELEASE_MAX", 2)
     ids = await devices(db, 8, b"f/%d/x")
     for _ in range(40):
         await db.append(*(message(b"f/%d/x" % n) for n in ids))

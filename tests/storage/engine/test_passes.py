@@ -9,8 +9,8 @@ import pytest
 
 from storage.api.errors import EntryDamaged, StoreUnavailable
 from storage.disk import readers
-from storage.engine import lanes, passes
-from storage.engine.block_ranges import UnindexedBlocks
+from storage.engine.reads import read_priorities, shared_scans
+from storage.engine.reads.block_ranges import UnindexedBlocks
 from tests.storage.engine.raw import Files
 from tests.storage.engine.test_reading import Counting, as_subscriber, damaged, query, two_topics
 from tests.storage.harness import Database, matching, message
@@ -38,13 +38,13 @@ async def after_an_outage(files: Files, before=None, *, indexes=True) -> Databas
 @pytest.fixture
 def passes_made(monkeypatch):
     """The answers of each pass."""
-    made, read = [], passes.read
+    made, read = [], shared_scans.read
 
     def noting(*args, **options):
         made.append(read(*args, **options))
         return made[-1]
 
-    monkeypatch.setattr(passes, "read", noting)
+    monkeypatch.setattr(shared_scans, "read", noting)
     return made
 
 
@@ -54,7 +54,9 @@ async def test_a_fleet_fetches_an_indexed_block_once_and_a_newer_one_twice(files
 
     def work(txn):
         counting = Counting(txn)
-        answers = passes.read(counting, [query(0, topic) for topic in DEVICES], UnindexedBlocks())
+        answers = shared_scans.read(
+            counting, [query(0, topic) for topic in DEVICES], UnindexedBlocks()
+        )
         return counting.blocks, {len(answer.entries) for answer in answers}
 
     assert files.alter(work) == (ROUNDS + 2 * 2, {ROUNDS + 2})
@@ -70,21 +72,27 @@ async def test_a_fleet_gets_one_copy_of_a_large_message(files: Files, is_indexed
         await db.prune(topics_max=10**6)
     await db.stop()
     queries = [query(0, b"firmware") for _ in DEVICES]
-    answers = files.alter(lambda txn: passes.read(txn, queries, UnindexedBlocks()))
+    answers = files.alter(lambda txn: shared_scans.read(txn, queries, UnindexedBlocks()))
     payloads = [entry.payload for answer in answers for entry, _ in answer.entries]
     assert len(payloads) == len(DEVICES)
     assert len(set(map(id, payloads))) == 1
 
 
 @pytest.mark.parametrize(
-    "limit", [None, "passes.MEMORY_BYTES_MAX", "passes.FETCHED_BYTES_MAX", "extension.EFFORT_MAX"]
+    "limit",
+    [
+        None,
+        "reads.shared_scans.MEMORY_BYTES_MAX",
+        "reads.shared_scans.FETCHED_BYTES_MAX",
+        "indexing.extension.EFFORT_MAX",
+    ],
 )
 async def test_a_read_finds_the_same_in_any_company(files, monkeypatch, passes_made, limit) -> None:
     db = await after_an_outage(files)
     history, draw = await db.history(), random.Random(1)  # noqa: S311
     if limit:
         monkeypatch.setattr(f"storage.engine.{limit}", 50)
-    monkeypatch.setattr(passes, "EXTEND_MIN", 15)
+    monkeypatch.setattr(shared_scans, "EXTEND_MIN", 15)
 
     async def check(after, filters, most, subscribed):
         accept, found = matching(*filters), []
@@ -113,7 +121,7 @@ async def test_a_read_finds_the_same_in_any_company(files, monkeypatch, passes_m
 
 async def test_each_read_of_a_pass_has_its_share_of_memory(files, monkeypatch) -> None:
     db = await after_an_outage(files)
-    monkeypatch.setattr(passes, "MEMORY_BYTES_MAX", 3 * 1000)
+    monkeypatch.setattr(shared_scans, "MEMORY_BYTES_MAX", 3 * 1000)
     found = await asyncio.gather(
         as_subscriber(db, 0, b"d/#"), as_subscriber(db, 0, b"d/1"), as_subscriber(db, 300, b"d/#")
     )
@@ -163,8 +171,8 @@ async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name, ind
         await db.append(message(b"late"))
 
     db = await after_an_outage(files, with_a_late_device, indexes=indexes)
-    monkeypatch.setattr(lanes, "FEW_ENTRIES", 4)
-    monkeypatch.setattr(lanes, "FLEET_MIN", 8)
+    monkeypatch.setattr(read_priorities, "FEW_ENTRIES", 4)
+    monkeypatch.setattr(read_priorities, "FLEET_MIN", 8)
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 1)
     monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
     fleet = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
@@ -189,7 +197,7 @@ async def test_a_backend_passes_a_fleet_that_reads_a_broadcast(files, monkeypatc
     await db.append(*(message(topic) for topic in (b"all", b"state") * ROUNDS))
     if indexes:
         await db.prune(topics_max=10**6)
-    monkeypatch.setattr(lanes, "FLEET_MIN", 8)
+    monkeypatch.setattr(read_priorities, "FLEET_MIN", 8)
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 1)
     monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
     fleet = [asyncio.ensure_future(as_subscriber(db, 0, b"all")) for _ in DEVICES]
@@ -217,8 +225,8 @@ async def test_each_of_a_crowd_has_its_first_entries_before_the_fleet_has_all(fi
     await fleet[0]
     for _ in range(3):  # it reconnects
         first = await asyncio.wait_for(first_read(DEVICES[0]), 20)
-        assert first.entries == whole[: lanes.FEW_ENTRIES]
-        assert first.through == whole[lanes.FEW_ENTRIES][0].offset - 1
+        assert first.entries == whole[: read_priorities.FEW_ENTRIES]
+        assert first.through == whole[read_priorities.FEW_ENTRIES][0].offset - 1
     assert sum(read.done() for read in fleet) < len(DEVICES) // 3
     monkeypatch.setattr(readers, "TURN_S_MAX", 0)
     await db.append(message(b"live"))

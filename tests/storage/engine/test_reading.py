@@ -9,9 +9,9 @@ import pytest
 
 from storage.api import Advance, Claim, Delivery, Entry, Prune
 from storage.api.errors import EntryDamaged
-from storage.engine import passes
-from storage.engine.block_ranges import UnindexedBlocks
-from storage.engine.reading import Query
+from storage.engine.reads import shared_scans
+from storage.engine.reads.block_ranges import UnindexedBlocks
+from storage.engine.reads.reading import Query
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from tests.storage.engine.raw import Files
@@ -64,7 +64,7 @@ def cost(files: Files, after: int, *filters: bytes) -> tuple[list[Entry], Counti
 
     def work(txn: WriteTxn) -> tuple[list[Entry], Counting]:
         counting = Counting(txn)
-        (chunk,) = passes.read(counting, [query(after, *filters)], UnindexedBlocks())
+        (chunk,) = shared_scans.read(counting, [query(after, *filters)], UnindexedBlocks())
         assert chunk.through == chunk.head
         return [entry for entry, _ in chunk.entries], counting
 

@@ -145,7 +145,7 @@ async def test_a_subscription_costs_the_same_however_many_there_are(
         looked_at.append(consumer_id)
         return decode_subscription(consumer_id, raw)
 
-    monkeypatch.setattr("storage.engine.consumers.decode_subscription", decode)
+    monkeypatch.setattr("storage.engine.consumers.operations.decode_subscription", decode)
     for wanted in (
         Subscription(b"new", 1, 0),
         Subscription(b"new", 2, 5),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 from storage.api import Acquire, Advance, Retain
-from storage.engine import retained_copies
+from storage.engine.consumers import retained_copies
 from storage.rows.kv import Space, WriteTxn
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, A, message

@@ -1,6 +1,6 @@
 """A fleet that returns before its backlogs are indexed decodes their blocks once for all."""
 
-from storage.engine.block_ranges import SHARED_BLOCKS_MAX
+from storage.engine.reads.block_ranges import SHARED_BLOCKS_MAX
 from storage.rows import blocks
 from tests.storage.engine.test_fleet import db, devices  # noqa: F401
 from tests.storage.harness import matching, message

@@ -1,0 +1,1 @@
+"""Accepts clients at any shard, and takes each client to the shard that owns its client id."""

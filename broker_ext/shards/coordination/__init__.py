@@ -1,0 +1,1 @@
+"""How a shard starts and stops, watches the other shards, and continues when one fails."""

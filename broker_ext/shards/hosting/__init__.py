@@ -1,0 +1,1 @@
+"""The processes of a sharded broker, and their deployment on one or several hosts."""

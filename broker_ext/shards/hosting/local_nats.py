@@ -1,0 +1,230 @@
+"""The nats-server of a sharded broker on one machine.
+
+It listens on loopback, where every user of the machine can connect. So it has a random password,
+which is only in the server's environment and in the memory of the shards.
+
+Rule 1. After one failed write the server takes no record until it is restarted. The supervisor does
+        that as soon as the disk has room.
+Rule 2. The server never starts without room, because it may then fail to open its stream. A file
+        keeps that room free, so that the broker starts on a full disk.
+Rule 3. That file also has room to trim a large log (``log.log_disk``). A failed write releases
+        that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import json
+import logging
+import os
+import re
+import secrets
+import shutil
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+from string import Template
+from typing import Final
+
+from broker_ext.shards.hosting.child_process import ChildProcess, ChildStatus, LaunchOptions
+from broker_ext.shards.log.log_disk import LARGE_BYTES, file_bytes
+from storage.api.errors import StoreLocked
+from storage.disk.ownership import open_own
+from storage.disk.space import RESERVE_BYTES_MAX
+from storage.log.servers import QUESTION
+from storage.system.files import make_directory, write_file
+
+HOST: Final = "127.0.0.1"
+USER: Final = "shard"
+LOOK_S: Final = 1.0
+ROOM_BYTES: Final = 1 << 20
+"""Free space that the server needs to start."""
+START_BYTES: Final = 4 << 20
+RESERVE_BYTES: Final = START_BYTES + RESERVE_BYTES_MAX
+SPARE_BYTES: Final = 40 << 20
+"""Free space from which the reserve is taken again."""
+
+_PASSWORD: Final = "AMQTT_DURABLE_NATS_PASSWORD"  # noqa: S105 - the name of a variable
+_CONFIG: Final = Template("""\
+# Written at each start of the broker.
+server_name: local
+listen: "$host:$port"
+logtime: false
+# Seconds for a login. Shards that start together on a busy machine may need more than 2.
+authorization { timeout: 30 }
+
+jetstream {
+  store_dir: $store
+  # Also with durability os: a shard whose store has a record that the log lost cannot start.
+  sync_interval: always
+  # The stream has the limit. By default a disk that has filled up would refuse the stream.
+  max_file_store: 1024TB
+}
+
+# The export and the import let the shards check sync_interval.
+system_account: SYS
+accounts {
+  SYS: { exports: [{ service: $question, response_type: Stream }] }
+  BROKER: {
+    jetstream: enabled
+    imports: [{ service: { account: SYS, subject: $question } }]
+    users: [{ user: $user, password: $password }]
+  }
+}
+""")
+_LINE: Final = re.compile(r"(?:\[\d+\] )?\[(INF|WRN|ERR|FTL)\] ?(.*)")
+_WRITE_FAILED: Final = re.compile(
+    "Critical write error|failed to store a msg|will be DISABLED|Error recreating stream"
+)
+"""What the server logs, depending on its version and on where the write was."""
+
+log = logging.getLogger("amqtt_durable.nats")
+
+
+def find_nats_server() -> str | None:
+    """Return the nats-server of this Python's environment or of the PATH, None = there is none."""
+    return shutil.which("nats-server", path=Path(sys.executable).parent) or shutil.which(
+        "nats-server"
+    )
+
+
+class LocalNats:
+    """The directory, port and password of the server, until ``close``.
+
+    The constructor raises OSError, and StoreLocked while an earlier server has the directory.
+
+    url: for the shards, with the password.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        make_directory(directory)
+        # nats-server locks nothing, so it inherits this lock, which then lasts as long as it does
+        self._lock = open_own(directory / "lock")
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(self._lock)
+            raise StoreLocked(
+                str(directory), "only one process at a time can use a data directory", 0
+            ) from None
+        self._reserve = directory / "reserve"
+        self._has_failed = False
+        # while the server is down, the system gives a bound port to nobody who asks for a free one
+        self._reservation = socket.socket()
+        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._reservation.bind((HOST, 0))
+        self._port = self._reservation.getsockname()[1]
+        self._password = f"p{secrets.token_hex(24)}"  # with a digit first, NATS reads a number
+        self.url = f"nats://{USER}:{self._password}@{HOST}:{self._port}"
+
+    def launch(self, program: str) -> LaunchOptions:
+        """Write the configuration, and return how the server is started. Raises OSError."""
+        file = self._directory.absolute() / "nats.conf"
+        config = _CONFIG.substitute(
+            host=HOST,
+            port=self._port,
+            store=json.dumps(str(file.parent), ensure_ascii=False),
+            question=json.dumps(QUESTION),
+            user=USER,
+            password=f"${_PASSWORD}",
+        )
+        self._make_room()
+        write_file(file, config, create=open_own)
+        environment = {**os.environ, _PASSWORD: self._password}
+        return LaunchOptions(
+            (program, "-c", str(file)),
+            environment,
+            "stderr",
+            self._read,
+            inherited=(self._lock,),
+            before=self._make_room,
+        )
+
+    def _make_room(self) -> None:
+        """Prepare a start of the server (rule 2). Raises OSError."""
+        self._has_failed = False
+        if not self._has_room():
+            self._reserve.unlink(missing_ok=True)
+            if not self._has_room():
+                raise OSError(errno.ENOSPC, f"nothing can be written to {self._directory}")
+
+    def _has_room(self) -> bool:
+        """Try it out: free space says nothing of quotas, inodes and read-only disks."""
+        trial = self._directory / "trial"
+        has_room = _allocate(trial, ROOM_BYTES)
+        with suppress(OSError):  # it was not made
+            trial.unlink()
+        return has_room
+
+    def _keep_reserve(self) -> None:
+        with suppress(OSError):  # the next look tries again
+            is_whole = self._reserve.exists() and self._reserve.stat().st_size >= RESERVE_BYTES
+            if not is_whole and shutil.disk_usage(self._directory).free > SPARE_BYTES:
+                _allocate(self._reserve, RESERVE_BYTES)
+
+    def _finds_room(self) -> bool:
+        """Return whether the server can start again, if need be by rule 3."""
+        if self._has_room():
+            return True
+        with suppress(OSError):  # there is no reserve
+            is_large = file_bytes(self._directory) > LARGE_BYTES
+            if is_large and self._reserve.stat().st_size > START_BYTES:
+                with os.fdopen(open_own(self._reserve), "wb") as opened:
+                    opened.truncate(START_BYTES)
+        return self._has_room()
+
+    async def watch(self, server: ChildProcess) -> None:
+        """Look after the server, until this is cancelled."""
+        while True:
+            if await self._greets():
+                server.note_life()
+            if not self._has_failed:
+                await asyncio.to_thread(self._keep_reserve)
+            elif await asyncio.to_thread(self._finds_room):
+                server.replace("it has failed to write, and its disk has room now")
+            await asyncio.sleep(LOOK_S)
+
+    async def _greets(self) -> bool:
+        with suppress(OSError):  # TimeoutError is one
+            async with asyncio.timeout(LOOK_S):
+                reader, writer = await asyncio.open_connection(HOST, self._port)
+                try:
+                    return bool(await reader.readline())
+                finally:
+                    writer.close()
+        return False
+
+    def close(self) -> None:
+        """Give up the port and the directory."""
+        self._reservation.close()
+        os.close(self._lock)
+
+    def _read(self, line: str) -> tuple[ChildStatus, str]:
+        """Pass a line of the server's log on to ours."""
+        found = _LINE.fullmatch(line)
+        level, text = found.groups() if found else ("", line)
+        if text == "Server is ready":
+            return ChildStatus.SERVES, ""
+        is_routine = level == "INF" or text.startswith("Plaintext passwords detected")
+        log.log(logging.DEBUG if is_routine else logging.WARNING, "%s", text)
+        if not self._has_failed and _WRITE_FAILED.search(text):
+            self._has_failed = True
+            log.error("the shared log cannot be written: it goes on when its disk has room")
+        is_fatal = level == "FTL" or text.startswith("nats-server: ")
+        return ChildStatus.FAILS if is_fatal else ChildStatus.NOTHING, text
+
+
+def _allocate(file: Path, size: int) -> bool:
+    """Make a file that takes so much of its disk. Returns False, and leaves none, if that fails."""
+    try:
+        with os.fdopen(open_own(file), "wb") as opened:
+            os.posix_fallocate(opened.fileno(), 0, size)
+    except OSError:
+        with suppress(OSError):  # it was not made
+            file.unlink()
+        return False
+    return True

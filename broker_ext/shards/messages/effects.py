@@ -1,0 +1,176 @@
+"""What one record does to a shard. All of it is in the batch that has the record's position.
+
+Some of it is done only by the shard that wrote the record, and only once: that may be ahead of the
+position (``log.look_ahead``), so it has a position of its own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from broker_ext.broker import Broker
+from broker_ext.shards.coordination.skipped_records import GIVEN_UP, record_losses
+from broker_ext.shards.log.records import RecordCodec, RecordContents, RecordHeader, RetainedLimits
+from broker_ext.shards.log.writer import SharedLogWriter
+from broker_ext.shards.messages.delivery import LogDelivery
+from broker_ext.shards.messages.group_assignment import MembershipTable
+from broker_ext.shards.messages.groups import ShardGroups
+from broker_ext.shards.messages.outgoing import OutgoingRows
+from broker_ext.shards.messages.polls import Polls
+from storage.api import RETAINED, Advance, Outcome
+
+log = logging.getLogger("amqtt_durable.shards")
+
+
+def _ignore(_: Outcome) -> None:
+    """A record that was deleted meanwhile needs no packet id."""
+
+
+@dataclass(slots=True)
+class RecordEffects:
+    """Implements ``reader.RecordHandler``.
+
+    joined: a bit for each shard that has written to the log.
+    own_through: see ``LogPosition``.
+    retained_limits: likewise. It is replaced, not changed.
+    has_fenced: a record of this process is in the log, so no earlier process can write.
+    on_moved: is called after each record, with whether it has changed the memberships.
+    on_fatal: is called with the reason why the shard cannot go on. Nothing may be committed then.
+    """
+
+    broker: Broker
+    codec: RecordCodec
+    writer: SharedLogWriter
+    table: MembershipTable
+    groups: ShardGroups
+    delivery: LogDelivery
+    outgoing: OutgoingRows
+    polls: Polls
+    joined: int = 0
+    own_through: int = 0
+    retained_limits: dict[int, RetainedLimits] = field(default_factory=dict)
+    has_fenced: bool = False
+    _own_read: int = 0
+    """Like ``own_through``, but it may be a fragment."""
+    on_moved: Callable[[bool], None] = field(init=False)
+    on_fatal: Callable[[str], None] = field(init=False)
+
+    async def prepare(self, header: RecordHeader, contents: RecordContents) -> None:
+        if contents.polled and header.shard == self.codec.shard:
+            await self.polls.prepare(contents)
+
+    def take(self, number: int, header: RecordHeader, contents: RecordContents | None) -> None:
+        with self._applying(number):
+            is_own = header.shard == self.codec.shard
+            is_unapplied = is_own and self._is_unapplied(number)
+            if is_unapplied and self._ends_shard(header):
+                return
+            changed = set() if contents is None else self._apply(number, header, contents)
+            self.on_moved(bool(changed))
+            if is_unapplied:
+                self._take_own(number, header, contents)
+            if changed:
+                self.groups.update(changed)
+
+    def take_ahead(
+        self, number: int, header: RecordHeader, contents: RecordContents | None
+    ) -> None:
+        """Apply the next record of this shard as its writer. The reader has not come to it."""
+        with self._applying(number):
+            if self._is_unapplied(number) and not self._ends_shard(header):
+                self.on_moved(False)
+                self._take_own(number, header, contents)
+
+    def limit_retained(self, limits: dict[int, RetainedLimits]) -> None:
+        """Keep what every shard can keep, so that all have the same retained messages."""
+        self.retained_limits = limits
+        retained, known = self.broker.retained, limits.values() or [self.own_limits]
+        retained.messages_max = min(one.messages for one in known)
+        retained.bytes_max = min(one.bytes for one in known)
+
+    @property
+    def own_limits(self) -> RetainedLimits:
+        """Those that this shard is configured with."""
+        settings = self.broker.settings
+        return RetainedLimits(settings.max_retained_messages, settings.max_retained_bytes)
+
+    @contextmanager
+    def _applying(self, number: int) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            # to go on would pass over the rest of the record; the next start reads it again
+            log.exception("record %d of the shared log could not be applied", number)
+            self.on_fatal("it has met an unexpected error")
+
+    def _is_unapplied(self, number: int) -> bool:
+        return number > self.own_through and number > self._own_read
+
+    def _ends_shard(self, header: RecordHeader) -> bool:
+        """End the shard if it cannot go on after a record of its own. Returns whether it has."""
+        is_replaced = header.mark != self.codec.mark and self.has_fenced
+        if is_replaced:
+            self.on_fatal("another process writes for it")
+        return is_replaced
+
+    def _apply(self, number: int, header: RecordHeader, contents: RecordContents) -> set[bytes]:
+        """Do what every shard does. Returns the groups whose memberships have changed."""
+        changed: set[bytes] = set()
+        is_own = header.shard == self.codec.shard
+        self.joined |= 1 << header.shard
+        if (limit := contents.retained_limits) is not None:
+            self.limit_retained(self.retained_limits | {header.shard: limit})
+        for shard in contents.given_up if is_own else ():  # a second verdict finds no memberships
+            record_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)
+        if contents.starts or contents.memberships or contents.silent or contents.given_up:
+            changed = self.table.apply(header.shard, contents)
+        if contents.polled or contents.answers:
+            self.polls.take(number, header.shard, contents)
+        self.delivery.route(number, contents, are_own=is_own)
+        if is_own and header.mark == self.codec.mark:
+            self.delivery.is_replaying = False
+        elif is_own:
+            for message in contents.messages:
+                if message[2] & RETAINED:
+                    self.broker.wills.predates_outage(message[0])
+        if self.codec.shard in contents.silent or self.codec.shard in contents.given_up:
+            self.groups.presumed_down()
+        if contents.padding and not is_own:
+            self.writer.next()
+        return changed
+
+    def _take_own(self, number: int, header: RecordHeader, contents: RecordContents | None) -> None:
+        is_of_this_process = header.mark == self.codec.mark
+        self._own_read = number
+        if contents is not None:
+            self.own_through = number
+            self._store_packet_ids(contents)
+            for client_id, incarnation in contents.wills:
+                self.broker.wills.published(client_id, incarnation)
+            self.outgoing.written(contents.outgoing)
+            if contents.settled:
+                self.groups.settle(contents.settled)
+        if is_of_this_process:
+            self.has_fenced = True
+            self.writer.read_back(number)
+        else:
+            self.writer.superseded(number)
+
+    def _store_packet_ids(self, contents: RecordContents) -> None:
+        offline: dict[tuple[int, bytes], dict[int, int]] = {}
+        fingerprints = iter(contents.fingerprints)
+        for client_id, consumer_id, incarnation, packet_id in contents.packet_ids:
+            fingerprint = next(fingerprints, 0)
+            session = self.broker.online(client_id)
+            if session is None or session.record is None or session.incarnation != incarnation:
+                offline.setdefault((consumer_id, incarnation), {})[packet_id] = fingerprint
+            elif packet_id in session.publisher.inbound:  # else its PUBREL has come before PUBREC
+                session.record.receive_inbound(packet_id, fingerprint)
+        # each operation rewrites all that the store has of an offline session
+        for (consumer_id, incarnation), received in offline.items():
+            op = Advance(consumer_id, incarnation, received=list(received))
+            op.fingerprints = list(received.values())
+            self.broker.committer.submit(op, _ignore)

@@ -1,0 +1,167 @@
+"""Which shard gets a message of a group.
+
+Records announce each shard's *membership* in a group. All shards apply them in the order of the
+log, so all have the same table at each record, and compute the same assignment from nothing local.
+
+Rule 1. Shards get messages in proportion to their members that take messages. If no shard has any,
+        the shards with other members take turns, and keep the messages. A shard that is stalled
+        gets some only if no other has members. One that is down comes last: it may just be paused,
+        or its members are durable.
+Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
+Rule 3. A shard that may not have read all that it was assigned keeps a membership, at least LEFT.
+        So the table names the groups that lose messages with it (``coordination.skipped_records``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+from broker_ext.routing.private_copies import private_prefix
+from broker_ext.routing.topics import filter_of
+from broker_ext.shards.log.records import GroupMembership, RecordContents
+from storage.topics.filters import Filters
+
+NO_MEMBERSHIP: Final = GroupMembership()
+VACATED: Final = GroupMembership(has_record=True)
+"""It is not known to have members."""
+LEFT: Final = GroupMembership(has_record=True, is_stalled=True)
+"""It has said that it has none, and gets no more messages."""
+SLOTS_MAX: Final = 1000
+"""A shard counts with so many members at most."""
+
+Memberships: TypeAlias = dict[bytes, dict[int, GroupMembership]]
+"""Group -> shard -> its membership."""
+
+
+class GroupAssignment(NamedTuple):
+    """Where the messages of one group go.
+
+    name: the group.
+    prefix: that of the group's private copies.
+    slots: a shard for each turn. It is not empty.
+    """
+
+    name: bytes
+    prefix: bytes
+    slots: list[int]
+
+
+def _slots(memberships: Mapping[int, GroupMembership]) -> list[int]:
+    is_durable = any(membership.has_durable for membership in memberships.values())
+    able = sorted(
+        (n, membership)
+        for n, membership in memberships.items()
+        if membership.has_record or not is_durable
+    )
+    able = [(shard, membership) for shard, membership in able if membership != LEFT]
+    most = min(max((membership.active_members for _, membership in able), default=0), SLOTS_MAX)
+    # interleaved, so that a few messages in a row go to different shards
+    taking = [
+        shard
+        for turn in range(most)
+        for shard, membership in able
+        if turn < membership.active_members
+    ]
+    keeping = [
+        shard for shard, membership in able if membership.has_members and not membership.is_stalled
+    ]
+    stalled = [shard for shard, membership in able if membership.has_members]
+    absent = [shard for shard, membership in able if membership.has_durable or not is_durable]
+    return taking or keeping or stalled or absent
+
+
+class MembershipTable:
+    """The memberships of all shards in all groups.
+
+    changes: how often an assignment has changed.
+    """
+
+    def __init__(self) -> None:
+        self.memberships: Memberships = {}
+        self.changes = 0
+        self._by_filter: Filters[dict[bytes, GroupAssignment]] = Filters()
+        self._by_name: dict[bytes, GroupAssignment] = {}
+
+    def replace(self, memberships: Memberships) -> None:
+        """Continue from a stored table."""
+        names = self.memberships.keys() | memberships.keys()
+        self.memberships = memberships
+        for name in names:
+            self._assign(name)
+
+    def membership(self, name: bytes, shard: int) -> GroupMembership:
+        """Return a shard's membership in a group."""
+        return self.memberships.get(name, {}).get(shard, NO_MEMBERSHIP)
+
+    def assignment(self, name: bytes) -> GroupAssignment | None:
+        """Return where the messages of a group go, None = no shard has members."""
+        return self._by_name.get(name)
+
+    def matching(self, topic: bytes) -> tuple[GroupAssignment, ...]:
+        """Return the assignments of the groups that match a topic."""
+        if not self._by_name:
+            return ()
+        return tuple(one for groups in self._by_filter.match(topic) for one in groups.values())
+
+    def is_durable(self, name: bytes) -> bool:
+        """Return whether a group has a durable member on any shard."""
+        return any(membership.has_durable for membership in self.memberships.get(name, {}).values())
+
+    def groups_of(self, shard: int) -> list[bytes]:
+        """Return the groups in which a shard has a membership."""
+        return [name for name, memberships in self.memberships.items() if shard in memberships]
+
+    def apply(self, shard: int, contents: RecordContents) -> set[bytes]:
+        """Apply what a shard has written. Returns the groups that have changed."""
+        changed: set[bytes] = set()
+        for name, number, membership in self._changes(shard, contents):
+            if membership != self.membership(name, number):
+                changed.add(name)
+                self._set(name, number, membership)
+        for name in changed:
+            self._assign(name)
+        return changed
+
+    def _changes(
+        self, shard: int, contents: RecordContents
+    ) -> Iterable[tuple[bytes, int, GroupMembership]]:
+        if contents.starts:
+            yield from ((name, shard, NO_MEMBERSHIP) for name in self.groups_of(shard))
+        yield from ((name, shard, membership) for name, membership in contents.memberships)
+        for silent in contents.silent:
+            for name in self.groups_of(silent):
+                yield name, silent, without_connections(self.membership(name, silent))
+        for gone in contents.given_up:
+            yield from ((name, gone, NO_MEMBERSHIP) for name in self.groups_of(gone))
+
+    def _set(self, name: bytes, shard: int, membership: GroupMembership) -> None:
+        memberships = self.memberships.setdefault(name, {})
+        memberships[shard] = membership
+        if membership == NO_MEMBERSHIP:
+            del memberships[shard]
+            if not memberships:
+                del self.memberships[name]
+
+    def _assign(self, name: bytes) -> None:
+        topic_filter = filter_of(name)
+        if topic_filter is None:
+            return
+        self.changes += 1
+        groups = self._by_filter.get(topic_filter) or {}
+        if slots := _slots(self.memberships.get(name, {})):
+            groups[name] = self._by_name[name] = GroupAssignment(name, private_prefix(name), slots)
+        else:
+            groups.pop(name, None)
+            self._by_name.pop(name, None)
+        if groups:
+            self._by_filter[topic_filter] = groups
+        else:
+            self._by_filter.drop(topic_filter)
+
+
+def without_connections(membership: GroupMembership) -> GroupMembership:
+    """Return the membership of a shard that is down: only its durable members are left."""
+    return (
+        membership if membership == LEFT else VACATED._replace(has_durable=membership.has_durable)
+    )

@@ -1,0 +1,123 @@
+"""The messages that a client publishes on a shard.
+
+Rule 1. A message is acknowledged when its shard has read it from the log (P1). All answers to the
+        messages of a connection wait in that line [MQTT-4.6.0-2].
+Rule 2. The packet id of a persistent session's QoS 2 message is in the message's record. The store
+        gets it in the commit that has the position of that record, and PUBREC waits for this
+        commit. So a replay never brings back an id that was released (P5).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from broker_ext.metrics.counters import DropReason
+from broker_ext.sessions.client import Client
+from broker_ext.sessions.publisher import Publisher, encode_answer
+from broker_ext.shards.log.dates import shift_ms
+from broker_ext.shards.log.records import LoggedMessage
+from broker_ext.shards.log.writer import PendingRecord, SharedLogWriter
+from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Publish, Reason
+from storage.api import RETAINED, Snapshot
+
+
+class ShardPublisher(Publisher):
+    """A client that publishes to the shared log.
+
+    bypass: see ``Bypass.takes``.
+    """
+
+    __slots__ = ("_answering", "_bypass", "_takes", "_writer")
+
+    def __init__(
+        self,
+        client: Client,
+        snapshot: Snapshot,
+        writer: SharedLogWriter,
+        bypass: Callable[[LoggedMessage], bool],
+    ) -> None:
+        super().__init__(client, snapshot)
+        self._writer = writer
+        self._bypass = bypass
+        self._takes = client.parts.settings.allows_name
+        self._answering: PendingRecord | None = None
+        """The contents that the last answer waits for."""
+
+    def receive(
+        self,
+        topic: bytes,
+        payload: bytes,
+        qos: int,
+        packet_id: int,
+        *,
+        retain: bool,
+        expires_ms: int = 0,
+        properties: bytes = b"",
+    ) -> None:
+        if qos == 2 and packet_id in self.inbound:  # a repetition [MQTT-4.3.3-2]
+            self._in_line(self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id])
+            return
+        if not self._takes(topic) or (
+            retain and qos and self._is_refused(topic, payload, properties)
+        ):
+            self._refuse(topic, qos, packet_id)
+            return
+        date_ms = expires_ms + shift_ms(self.router.committer) if expires_ms else 0
+        flags = qos | RETAINED if retain else qos
+        message = topic, payload, flags, self.client_id, date_ms, properties
+        if not qos and self._writer.is_stuck and self._bypass(message):
+            return
+        unwritten = self._writer.newest(len(topic) + len(payload) + len(properties))
+        unwritten.contents.messages.append(message)
+        unwritten.publishers.add(self.client_id)
+        if not qos:
+            return
+        self._answering = unwritten
+        if qos == 1:
+            unwritten.answers.append((self._send, PUBACK_HEAD + PACKET_ID[packet_id]))
+            return
+        self.inbound.add(packet_id)
+        if (record := self.record) is not None:
+            owner = self.client_id, record.consumer_id, record.incarnation
+            unwritten.contents.packet_ids.append((*owner, packet_id))
+            unwritten.contents.fingerprints.append(self.fingerprints.of(packet_id, topic, payload))
+        unwritten.answers.append((self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id]))
+
+    def _is_refused(self, topic: bytes, payload: bytes, properties: bytes) -> bool:
+        """Return whether a retained message is refused. Only MQTT 5 can say so."""
+        return self.peer.version == 5 and not self.router.retained.takes(topic, payload, properties)
+
+    def _refuse(self, topic: bytes, qos: int, packet_id: int) -> None:
+        reason = Reason.QUOTA_EXCEEDED if self._takes(topic) else Reason.TOPIC_NAME_INVALID
+        if reason == Reason.QUOTA_EXCEEDED:
+            self.router.metrics.refused_quota += 1
+        else:
+            self.router.refuse(topic)
+        if qos and self.peer.version == 5:
+            self.answer(encode_answer(qos, packet_id, reason))
+            return
+        self.router.metrics.drop(DropReason.PUBLISH_DENIED)
+        if qos:
+            self.answer((PUBACK_HEAD if qos == 1 else PUBREC_HEAD) + PACKET_ID[packet_id])
+
+    def answer(self, data: bytes) -> None:
+        self._in_line(self._send, data)
+
+    def _in_line(self, send: Callable[[bytes], None], data: bytes) -> None:
+        if self._answering is None or self._answering.is_read_back:
+            send(data)
+        else:
+            self._answering = self._writer.newest(0)
+            self._answering.answers.append((send, data))
+
+    def _send(self, data: bytes) -> None:
+        if self.peer.ended is None:
+            self.peer.acknowledge(data, stored=False)
+
+    def _send_after_commit(self, data: bytes) -> None:
+        if self.peer.ended is None:
+            self.peer.acknowledge(data, stored=self.record is not None)
+
+    def needs_space(self, packet: Publish) -> bool:
+        """A shard with a full disk pins the log, so its messages would fill that up."""
+        return packet.qos == 1 or (packet.qos == 2 and packet.packet_id not in self.inbound)

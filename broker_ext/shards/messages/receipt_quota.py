@@ -1,0 +1,165 @@
+"""How many receipts of reports the readers on all shards can take (``retention.report_pace``).
+
+Rule 1. A shard that has receipts to publish asks all shards, itself too. An answer counts if it was
+        measured behind the last events of the asker in the log. Each shard takes an equal part of
+        the least room, since all may publish at once.
+Rule 2. A shard that is not up, or does not answer, is taken to have room once. Then receipts wait
+        for it as for a reader without room: for READER_TIMEOUT_S, if another reader is online.
+
+Questions and answers are plain messages of NATS. Nothing here waits: the caller asks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
+from nats.aio.msg import Msg
+
+from broker_ext.broker import Broker
+from broker_ext.events.reports import Quota
+from broker_ext.retention.report_pace import READER_TIMEOUT_S
+from broker_ext.shards.coordination.heartbeats import ShardWatch
+from broker_ext.shards.log.reader import SharedLogReader
+from broker_ext.shards.log.stream import SharedStream
+from broker_ext.shards.messages.outgoing import OutgoingRows
+from storage.api.errors import StoreError
+
+ANSWER_S: Final = 2.0
+
+
+class _QuotaAnswer(msgspec.Struct, frozen=True):
+    """What the readers of one shard can take.
+
+    at: the record that the shard had read before it measured.
+    quota: None = nothing.
+    has_reader: one of them is online.
+    """
+
+    shard: int
+    at: int
+    quota: Quota | None = msgspec.field(name="room")
+    has_reader: bool
+
+
+class _SilentShard(NamedTuple):
+    """until: the room of a silent shard, in terms of the publisher's counts."""
+
+    since_s: float
+    until: Quota
+
+
+_decode_question: Final = msgspec.msgpack.Decoder(int).decode
+_decode_answer: Final = msgspec.msgpack.Decoder(_QuotaAnswer).decode
+
+
+class ReceiptQuota:
+    """Takes the place of the shard's own ``ReportPace``, and answers for it."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        stream: SharedStream,
+        reader: SharedLogReader,
+        outgoing: OutgoingRows,
+        watch: ShardWatch,
+    ) -> None:
+        assert broker.shard is not None
+        self._index, self._count = broker.shard.index, broker.shard.count
+        self._committer = broker.committer
+        self._pace = broker.retention.report_pace
+        self._reports = broker.event_service.reports
+        self._publisher = broker.event_service.publisher
+        self._stream = stream
+        self._reader = reader
+        self._outgoing = outgoing
+        self._watch = watch
+        self._loop = asyncio.get_running_loop()
+        self._row: int | None = None
+        """The last row with events that the open question is about. None = none is open."""
+        self._asked: tuple[int, float] | None = None
+        """A record behind that row, and when the shards were first asked about it."""
+        self._answers: dict[int, _QuotaAnswer] = {}
+        self._silences: dict[int, _SilentShard] = {}
+        self._is_asked = asyncio.Event()
+        self._reports.quota = self.quota
+        stream.listen(stream.subjects.quota_question, self._heard_question)
+        stream.listen(stream.subjects.quota_answer, self._heard_answer)
+
+    # ------------------------------------------------------------------------------- asking
+
+    async def quota(self) -> Quota | None:
+        """Return what may be published now, None = nothing. Raises StoreError."""
+        if self._row is None:
+            self._publisher.flush()
+            self._row = self._outgoing.last
+        if not self._outgoing.has_written(self._row):
+            return None
+        if self._asked is None:
+            self._asked = self._reader.at, self._loop.time()
+        rooms = [self._quota_of(shard, *self._asked) for shard in range(self._count)]
+        known = [quota for quota in rooms if quota is not None]
+        if len(known) < len(rooms):
+            question = msgspec.msgpack.encode(self._asked[0])
+            self._stream.tell(self._stream.subjects.quota_question, question)
+            return None
+        self._row = self._asked = None
+        return Quota(min(quota.messages for quota in known), min(quota.bytes for quota in known))
+
+    def _quota_of(self, shard: int, at: int, asked_s: float) -> Quota | None:
+        answer = self._answers.get(shard)
+        if self._watch.phase(shard) == "up":
+            if answer is not None and answer.at >= at:
+                self._silences.pop(shard, None)
+                return answer.quota and self._part_of(answer.quota)
+            if self._loop.time() - asked_s < ANSWER_S:
+                return None
+        return self._quota_of_silent(shard)
+
+    def _quota_of_silent(self, shard: int) -> Quota | None:
+        """Apply rule 2."""
+        publisher, part, now_s = self._publisher, self._part_of(self._pace.half), self._loop.time()
+        until = Quota(publisher.events + part.messages, publisher.bytes + part.bytes)
+        since_s, until = self._silences.setdefault(shard, _SilentShard(now_s, until))
+        is_abandoned = now_s - since_s >= READER_TIMEOUT_S and self._has_reader_beside(shard)
+        if is_abandoned or self._watch.is_left_behind(shard):
+            return part
+        left = Quota(until.messages - publisher.events, until.bytes - publisher.bytes)
+        return left if min(left) > 0 else None
+
+    def _part_of(self, quota: Quota) -> Quota:
+        return Quota(max(quota.messages // self._count, 1), max(quota.bytes // self._count, 1))
+
+    def _has_reader_beside(self, shard: int) -> bool:
+        others = (one for one in self._answers.values() if one.shard != shard)
+        return any(one.has_reader and self._watch.phase(one.shard) == "up" for one in others)
+
+    async def _heard_answer(self, message: Msg) -> None:
+        with suppress(msgspec.DecodeError):
+            answer = _decode_answer(message.data)
+            if 0 <= answer.shard < self._count:
+                self._answers[answer.shard] = answer
+
+    # ---------------------------------------------------------------------------- answering
+
+    async def _heard_question(self, message: Msg) -> None:
+        with suppress(msgspec.DecodeError):
+            if _decode_question(message.data) <= self._reader.at:
+                self._is_asked.set()
+
+    async def answer(self) -> None:
+        """Measure whenever a shard asks, until this is cancelled. All shards hear the answer."""
+        while True:
+            await self._is_asked.wait()
+            self._is_asked.clear()
+            at = self._reader.at
+            self._pace.has_reader_elsewhere = self._has_reader_beside(self._index)
+            with suppress(StoreError):  # the committer reports it
+                await self._committer.barrier()
+                quota = await self._pace.quota()
+                answer = _QuotaAnswer(self._index, at, quota, self._reports.has_reader_beside(b""))
+                self._stream.tell(
+                    self._stream.subjects.quota_answer, msgspec.msgpack.encode(answer)
+                )

@@ -1,0 +1,454 @@
+"""Deletes entries anywhere in the history. The others keep their offsets.
+
+Rule 1. Index, filter states, marks and floor change in the transaction that deletes.
+Rule 2. An entry that has QoS 0, or has expired, is no loss to anybody.
+Rule 3. A superseded entry is no loss to a subscriber, and neither is its own under No Local. Both
+        leave a mark for other readers.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from heapq import merge
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from typing import Final, TypeAlias
+
+from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, DropQos0, Erase, Loss
+from storage.engine.consumers.records import (
+    client_id_of,
+    find,
+    progress_of,
+    subscriptions_by_name,
+    subscriptions_of,
+)
+from storage.engine.deletion import watermarks
+from storage.engine.deletion.tasks import CompactionTask
+from storage.engine.deletion.unneeded import UnneededEntries
+from storage.engine.indexing import index
+from storage.engine.indexing.filter_state import BUCKET, FilterState, OwnEntries, in_flight_offline
+from storage.engine.indexing.index import FilterIndex, Measure
+from storage.engine.indexing.latest import LatestOffsets
+from storage.engine.owed import start_of
+from storage.engine.reads.block_ranges import BlockRange
+from storage.engine.reporting.stale import unmark
+from storage.engine.writer_state import WriterState
+from storage.rows.blocks import Block, encode_sparse
+from storage.rows.index import IndexDamaged, IndexEntry
+from storage.rows.kv import U64, Space, WriteTxn
+
+DROP_MAX: Final = 2048
+DROP_BYTES_MAX: Final = 4 << 20
+DROP_BLOCKS_MAX: Final = 64
+"""Messages with QoS 0 that one operation drops, their bytes, and the blocks that it rewrites."""
+
+Matches: TypeAlias = dict[FilterState, list[int]]
+"""The positions in a block of the entries of each filter."""
+
+
+class Removal:
+    """The deletions of one operation, during which no consumer moves. Call ``close`` at its end.
+
+    now_ms: entries that have expired by then are no loss.
+    blocks: how many blocks were changed.
+    """
+
+    def __init__(self, txn: WriteTxn, writer: WriterState, now_ms: int = 0) -> None:
+        self._txn = txn
+        self._writer = writer
+        self._counters = writer.counters
+        self._now_ms = now_ms
+        self._visited_through = writer.counters.watermark
+        self._floor_before = writer.counters.floor
+        self._slowest: dict[FilterState, int] = {}
+        self._own_entries: dict[FilterState, OwnEntries | None] = {}
+        self._in_flight_offline: dict[int, set[int]] = {}
+        self._watermarks: watermarks.TopicWatermarks = {}
+        self._to_index: dict[FilterState, list[IndexEntry]] = defaultdict(list)
+        self._to_index_again: dict[FilterState, set[IndexEntry]] = defaultdict(set)
+        self._to_unindex: dict[FilterState, list[int]] = defaultdict(list)
+        self._is_index_damaged = False
+        self.latest = LatestOffsets(txn)
+        self.unneeded = UnneededEntries(txn)
+        self.blocks = 0
+
+    def close(self) -> None:
+        """Store the marks, and the changes of the index: once for each filter."""
+        self._raise_floor()
+        watermarks.add(self._txn, self._counters, self._watermarks)
+        self.latest.close()
+        for filter_state in self._to_index | self._to_index_again | self._to_unindex:
+            with self.repairing(filter_state):
+                changed = FilterIndex(self._txn, filter_state)
+                changed.add(self._to_index.get(filter_state, ()))
+                changed.add(sorted(self._to_index_again.get(filter_state, ())))
+                changed.remove(self._to_unindex.get(filter_state, ()))
+                changed.save()
+        if self._is_index_damaged:
+            self._counters.indexed = self._counters.cleaned = 0
+
+    @contextmanager
+    def repairing(self, filter_state: FilterState) -> Iterator[None]:
+        """Drop the index of a filter if it turns out to be damaged. Compaction builds it again."""
+        try:
+            yield
+        except IndexDamaged:
+            index.forget(self._txn, filter_state)
+            self._is_index_damaged = True
+
+    def add_to_index(self, filter_state: FilterState, entries: Iterable[IndexEntry]) -> None:
+        """Index entries. Their offsets ascend from one call to the next."""
+        self._to_index[filter_state] += entries
+
+    def index_again(self, block: Block, ahead: Matches, kept: Container[int]) -> None:
+        """Index the entries of an indexed block that stay for dropped backlogs. They may have been
+        unneeded until a further backlog was dropped, and nothing else would free them."""
+        for filter_state, positions in ahead.items():
+            through, offsets = filter_state.dropped_through, block.offsets
+            if through < block.first:
+                continue
+            through = min(through, filter_state.slowest_reader(self._txn))
+            if theirs := [at for at in positions if at in kept and offsets[at] <= through]:
+                self._to_index_again[filter_state].update(block.index_entries(theirs))
+
+    # ------------------------------------------------------------------------- who needs what
+
+    def slowest(self, filter_state: FilterState) -> int:
+        """See ``FilterState.slowest``."""
+        found = self._slowest.get(filter_state)
+        if found is None:
+            found = self._slowest[filter_state] = filter_state.slowest(self._txn)
+        return found
+
+    def own_entries(self, filter_state: FilterState) -> OwnEntries | None:
+        """See ``FilterState.own_entries``."""
+        if filter_state not in self._own_entries:
+            self._own_entries[filter_state] = filter_state.own_entries(self._txn)
+        return self._own_entries[filter_state]
+
+    def queued(self, block: Block, ahead: Matches) -> set[int]:
+        """Return the entries that a subscriber has queued, of those that are ``ahead`` of one."""
+        found: set[int] = set()
+        for filter_state, positions in ahead.items():
+            own = self.own_entries(filter_state)
+            if own is None or not (client_id := client_id_of(self._txn, own.consumer_id)):
+                found.update(positions)
+                continue
+            offsets = block.offsets
+            found.update(
+                at for at in positions if offsets[at] > own.through or block.origin(at) != client_id
+            )
+        return found
+
+    def ahead(self, block: Block, matches: Matches) -> Matches:
+        """Return those of the matches that a subscriber has yet to read."""
+        offsets, found = block.offsets, {}
+        for filter_state, positions in matches.items():
+            if (slowest := self.slowest(filter_state)) < offsets[positions[-1]]:
+                later = positions[bisect_left(positions, bisect_right(offsets, slowest)) :]
+                if later := self.unneeded.others(filter_state, block, later):
+                    found[filter_state] = later
+        return found
+
+    def is_passed(self, block: Block, topics: set[bytes]) -> bool:
+        """Return whether all subscribers have passed a block, and no filter keeps track of it.
+        That is the usual case, and needs no look at single entries."""
+        filter_states = set(chain.from_iterable(self._writer.filter_states.of_topics(topics)))
+        return filter_states.isdisjoint(self._followed) and all(
+            self.slowest(one) >= block.last and not index.is_indexed(self._txn, one)
+            for one in filter_states
+        )
+
+    def in_flight(self, block: Block) -> set[int]:
+        """Return the positions of the entries that are in flight to any consumer."""
+        offsets = block.offsets
+        found = self.in_flight_online.intersection(offsets)
+        for bucket in {block.first // BUCKET, block.last // BUCKET} if block.count else ():
+            if bucket not in self._in_flight_offline:
+                self._in_flight_offline[bucket] = in_flight_offline(self._txn, bucket)
+            if self._in_flight_offline[bucket]:
+                found |= self._in_flight_offline[bucket].intersection(offsets)
+        return {bisect_left(offsets, offset) for offset in found}
+
+    @cached_property
+    def in_flight_online(self) -> set[int]:
+        """The offsets that are in flight to online consumers."""
+        return set(self._writer.journal.in_flight())
+
+    @cached_property
+    def _followed(self) -> set[FilterState]:
+        subs = subscriptions_by_name(self._txn, HISTORY_CLIENT_ID)
+        return {filter_state for filter_state, _ in self._writer.filter_states.of(subs)}
+
+    def owners_of_damaged(self, block_range: BlockRange) -> dict[FilterState, list[int]]:
+        """Return the filters that may need entries of a damaged block, with the offsets. An
+        unindexed block counts as its last offset. This looks at all filters."""
+        found: dict[FilterState, list[int]] = {}
+        first, last, _, _ = block_range
+        for filter_state in self._writer.filter_states.match(b""):
+            slowest = self.slowest(filter_state)
+            offsets = [last] if max(self._counters.indexed, slowest) < last else []
+            try:
+                for offset, _ in index.places(self._txn, filter_state.id, max(first - 1, slowest)):
+                    if offset > last:
+                        break
+                    offsets.append(offset)
+            except IndexDamaged:
+                offsets += [last] if slowest < last else []
+            if offsets:
+                found[filter_state] = offsets
+        return found
+
+    # ------------------------------------------------------------------------------- deleting
+
+    def mark(self, block: Block, going: Sequence[int], matches: Matches) -> None:
+        """Note the deletion of these entries for readers whose position is not stored."""
+        watermarks.merge_into(self._watermarks, block.last_promised(going, self._now_ms))
+        followed = {one: matches[one] for one in self._followed if one in matches}
+        for filter_state, loss in self._highest(block, going, followed):
+            filter_state.note_deletion(self._txn, loss.pruned_through)
+
+    def lose(
+        self, block: Block, going: Sequence[int], matches: Matches, superseded: Container[int] = ()
+    ) -> None:
+        """Note that these entries are deleted whoever needs them."""
+        self.mark(block, going, matches)
+        self._counters.forced = max(self._counters.forced, block.offsets[going[-1]])
+        lost = {at for at in going if at not in superseded and block.is_promised(at, self._now_ms)}
+        for filter_state, positions in self.ahead(block, matches).items():
+            last_first = (at for at in reversed(positions) if at in lost)
+            # the last one, and the last one of another publisher
+            for origin, run in islice(groupby(last_first, block.origin), 2):
+                at = next(run)
+                loss = Loss(block.topics[at], block.offsets[at])
+                filter_state.lose(self._txn, self._counters, loss, origin)
+
+    def _highest(
+        self, block: Block, going: Sequence[int], matches: Matches
+    ) -> Iterator[tuple[FilterState, Loss]]:
+        """Yield the last promised one of these entries, for each filter that matches one."""
+        is_going = set(going).__contains__ if matches else None
+        for filter_state, positions in matches.items():
+            if lost := block.last_promised(list(filter(is_going, positions)), self._now_ms):
+                yield filter_state, Loss(*max(lost.items(), key=itemgetter(1)))
+
+    def keep_only(
+        self, block_range: BlockRange, block: Block, kept: Collection[int], matches: Matches
+    ) -> None:
+        """Delete all other entries of a sound block."""
+        staying = set(kept)
+        if block.first <= self._counters.ended:
+            unmark(self._txn, block, staying)
+        if block_range.first <= self._visited_through:
+            self._forget(block, staying, matches)
+        # this may read the bodies, so it comes before the deletion of the row
+        rewritten = block.keeping(sorted(staying)) if staying else b""
+        self._take_out(block_range, block.count - len(staying))
+        if not staying:
+            self._leave_gap(block_range, block.stored_ms)
+            return
+        self._writer.put_block(self._txn, block_range.first, rewritten)
+        if block_range.first <= self._counters.floor + 1:
+            self._counters.floor = block.offsets[min(staying)] - 1
+
+    def _forget(self, block: Block, staying: set[int], matches: Matches) -> None:
+        """Delete the rows that lead to the other entries of a block."""
+        txn, offsets = self._txn, block.offsets
+        for filter_state, positions in matches.items():
+            if not staying.issuperset(positions) and index.is_indexed(txn, filter_state):
+                going = (offsets[at] for at in positions if at not in staying)
+                self._to_unindex[filter_state] += going
+        for at in block.replaceable():
+            if at not in staying:
+                self.latest.forget(block.topics[at], offsets[at])
+        if block.last <= self._counters.cleaned:
+            self._move_expiry(CompactionTask.EXPIRE, block, staying)
+        self._move_expiry(CompactionTask.END, block, staying)
+
+    def _move_expiry(self, task: CompactionTask, block: Block, staying: set[int]) -> None:
+        """Keep the task EXPIRE or END of a block only for an entry that stays."""
+        deadlines = block.deadlines()
+        for expires_ms in sorted(set(deadlines.values())):
+            if task.delete(self._txn, expires_ms, block.last):
+                left = [ms for at, ms in deadlines.items() if at in staying and ms >= expires_ms]
+                if left:
+                    task.add(self._txn, min(left), block.last)
+                return
+
+    def drop_damaged(self, block_range: BlockRange) -> None:
+        """Delete a damaged block. Nobody knows its topics."""
+        first, last, _, _ = block_range
+        for filter_state, offsets in self.owners_of_damaged(block_range).items():
+            filter_state.lose(self._txn, self._counters, Loss(b"", max(offsets)))
+            self._to_unindex[filter_state] += offsets
+        for filter_state in self._followed:
+            filter_state.note_deletion(self._txn, last)
+        self._counters.coarse = max(self._counters.coarse, last)
+        self._counters.forced = max(self._counters.forced, last)
+        self._take_out(block_range, min(last - first + 1, BLOCK_ENTRIES_MAX))
+        self._leave_gap(block_range, 0)
+
+    def erase(
+        self, offsets: Sequence[int], *, is_loss: bool, of: Container[FilterState] | None = None
+    ) -> None:
+        """Delete entries, given in ascending order, unless their block is damaged.
+
+        of: those stay that a subscriber of another filter than these has yet to read.
+        """
+        counters, unwanted, done = self._counters, set(offsets), 0
+        for offset in offsets:
+            if not max(done, counters.floor) < offset <= counters.head:
+                continue
+            block_range = self._writer.heads.range_at(self._txn, counters, offset)
+            done, block = block_range.last, block_range.block
+            if block is None or unwanted.isdisjoint(block.offsets):
+                continue
+            going = [at for at, one in enumerate(block.offsets) if one in unwanted]
+            matches = self._writer.filter_states.in_block(block)
+            if of is not None:
+                others = {one: matches[one] for one in matches if one not in of}
+                going = sorted(set(going).difference(*self.ahead(block, others).values()))
+                if not going:
+                    continue
+            if is_loss:
+                self.lose(block, going, matches)
+            self.keep_only(block_range, block, set(range(block.count)).difference(going), matches)
+
+    def sent_qos0(self, offsets: Sequence[int]) -> int:
+        """Return how many of some entries with QoS 0, in ascending order, no session waits for."""
+        unneeded = UnneededEntries(self._txn, self._online_cursor)
+        needed, done = set[int](), 0
+        for offset in offsets:
+            if not max(done, self._counters.floor) < offset <= self._counters.head:
+                continue
+            block_range = self._writer.heads.range_at(self._txn, self._counters, offset)
+            done, block = block_range.last, block_range.block
+            if block is None:
+                needed.update(one for one in offsets if offset <= one <= done)
+                continue
+            for filter_state, positions in self._writer.filter_states.in_block(block).items():
+                wanted = unneeded.others(filter_state, block, positions)
+                needed.update(block.offsets[at] for at in wanted)
+        return len(set(offsets) - needed)
+
+    def _online_cursor(self, consumer_id: int) -> int:
+        progress = self._writer.journal.online.get(consumer_id)
+        return 0 if progress is None else progress.cursor
+
+    def _take_out(self, block_range: BlockRange, messages: int) -> None:
+        # also before a rewrite: a database merges thin pages only when a row is deleted
+        self._writer.delete_block(self._txn, block_range)
+        self._counters.messages = max(self._counters.messages - messages, 0)
+        self._counters.watermark = max(self._counters.watermark, block_range.last)
+        self.blocks += 1
+
+    def _leave_gap(self, block_range: BlockRange, stored_ms: int) -> None:
+        """Raise the floor, or cover a deleted block and its empty neighbours with one row."""
+        txn, counters = self._txn, self._counters
+        first, last = block_range.first, block_range.last
+        if last < counters.watermark and (gap := self._take_gap(last + 1)):
+            last = gap.last
+        if first > counters.floor + 1 and (gap := self._take_gap(first - 1)):
+            first, stored_ms = gap.first, gap.stored_ms
+        if first > counters.floor + 1:
+            self._writer.put_block(txn, first, encode_sparse(first, last, (), stored_ms))
+        else:
+            counters.floor = last
+
+    def _raise_floor(self) -> None:
+        """Pass the entries that the new oldest block has lost at its beginning."""
+        counters = self._counters
+        if self._floor_before < counters.floor < counters.watermark:
+            block = self._writer.heads.range_at(self._txn, counters, counters.floor + 1).block
+            if block is not None and block.count:
+                counters.floor = block.offsets[0] - 1
+
+    def _take_gap(self, offset: int) -> Block | None:
+        """Delete the block with an offset and return it, if it is empty."""
+        block_range = self._writer.heads.range_at(self._txn, self._counters, offset)
+        if block_range.block is None or block_range.block.count:
+            return None
+        self._writer.delete_block(self._txn, block_range)
+        return block_range.block
+
+
+def erase(txn: WriteTxn, writer: WriterState, op: Erase) -> int:
+    """See storage.api.Erase."""
+    before, removal = writer.counters.messages, Removal(txn, writer)
+    removal.erase(op.offsets, is_loss=op.is_marked)
+    removal.close()
+    return before - writer.counters.messages
+
+
+def drop_qos0(txn: WriteTxn, writer: WriterState, op: DropQos0, *, by_count: bool = False) -> int:
+    """See storage.api.DropQos0.
+
+    by_count: rank the filters only by their number of messages, as store formats up to 15 did.
+    """
+    if op.client_id:
+        return _drop_qos0_of_session(txn, writer, op)
+    before, removal = writer.counters.messages, Removal(txn, writer)
+    fullest = _fullest(txn, Measure.QOS0)
+    if fullest and op.bytes and not by_count:
+        # Dropping many small messages frees little space. The ranking by count still follows,
+        # because the largest backlogs may contain no QoS 0.
+        fullest = _fullest(txn, Measure.BYTES) | fullest
+    queued = chain.from_iterable(_queued_qos0(txn, filter_id, 0) for filter_id in fullest)
+    offsets = _enough(queued, op)
+    sent = removal.sent_qos0(offsets)
+    removal.erase(offsets, is_loss=False)
+    removal.close()
+    return max(before - writer.counters.messages - sent, 0)
+
+
+def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
+    """Return the largest backlogs by filter id, in descending order."""
+    return {filter_id: size for size, filter_id in islice(index.ranked(txn, measure), DROP_MAX)}
+
+
+def _drop_qos0_of_session(txn: WriteTxn, writer: WriterState, op: DropQos0) -> int:
+    if (record := find(txn, op.client_id)) is None:
+        return 0
+    cursor = progress_of(txn, writer.journal, record).cursor
+    starts = {
+        filter_state: max(start_of(sub, cursor), record.qos0_after)
+        for filter_state, sub in writer.filter_states.of(subscriptions_of(txn, record.id))
+    }
+    offsets = _enough(merge(*(_queued_qos0(txn, one.id, starts[one]) for one in starts)), op)
+    if not offsets:
+        return 0
+    record.qos0_after = offsets[-1]
+    writer.acquired.pop(record.id, None)
+    txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
+    before, removal = writer.counters.messages, Removal(txn, writer)
+    removal.erase(offsets, is_loss=False, of=starts)
+    removal.close()
+    if before - writer.counters.messages < len(offsets):
+        for filter_state in starts:
+            CompactionTask.RELEASE.add(txn, filter_state.id)
+    return len(offsets)
+
+
+def _enough(entries: Iterable[IndexEntry], op: DropQos0) -> list[int]:
+    """Return the offsets of the first entries, as many as the operation wants and may take."""
+    sizes: dict[int, int] = {}
+    blocks: set[int] = set()
+    size = 0
+    for entry in entries:
+        is_enough = len(sizes) >= op.messages and size >= op.bytes
+        blocks.add(entry.offset - entry.distance)
+        is_spent = len(sizes) >= DROP_MAX or size >= DROP_BYTES_MAX or len(blocks) > DROP_BLOCKS_MAX
+        if is_enough or is_spent:
+            break
+        size += 0 if entry.offset in sizes else entry.bytes
+        sizes[entry.offset] = entry.bytes
+    return sorted(sizes)
+
+
+def _queued_qos0(txn: WriteTxn, filter_id: int, after: int) -> Iterator[IndexEntry]:
+    with suppress(IndexDamaged):  # compaction builds it again
+        yield from index.qos0_entries(txn, filter_id, after)

@@ -1,0 +1,135 @@
+"""Marks: the last deleted offset of each topic, for readers whose position is not stored.
+
+Subscribers have their filter states (storage.engine.indexing.filter_state). Marks answer for any
+other filter and position. They are written all the time and seldom read, so many share a row:
+
+    key    the highest offset in the row u64
+    value  topic -> offset, in MessagePack; checksum
+
+A topic may be in several rows, which are merged now and then. A client can invent a topic for each
+message, so a merge keeps ``marks_max`` marks at most. The lower ones become
+``StoreCounters.coarse``, one mark for all topics. A damaged row counts for all topics, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from operator import itemgetter
+from typing import Final, TypeAlias
+
+import msgspec
+
+from storage.api import Loss, Missed
+from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
+from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
+from storage.rows.meta import StoreCounters
+from storage.topics.prefilter import Prefilter
+
+TopicWatermarks: TypeAlias = dict[bytes, int]
+
+ROW_WATERMARKS: Final = 512
+"""Marks in a row. Long rows would fragment an LMDB file."""
+MERGE_WATERMARKS: Final = 4096
+"""The unit in which marks may pile up between merges."""
+OPEN_BYTES: Final = 4096
+"""The last row takes more marks while it is smaller than this."""
+MARK_BYTES: Final = 64
+"""Long topics count as one mark for so many bytes."""
+
+_decode: Final = msgspec.msgpack.Decoder(TopicWatermarks).decode
+
+
+def unpack(key: bytes, raw: bytes) -> TopicWatermarks:
+    """Decode a row. A damaged one has the topic b""."""
+    highest = int.from_bytes(key, "big")
+    return _decode(raw[:-CRC_BYTES]) if is_sound(raw, highest) else {b"": highest}
+
+
+def weight(watermarks: TopicWatermarks) -> int:
+    """Return how many marks a row counts for in ``StoreCounters.watermarks``."""
+    return max(len(watermarks), sum(map(len, watermarks)) // MARK_BYTES)
+
+
+def merge_into(watermarks: TopicWatermarks, others: Mapping[bytes, int]) -> None:
+    """Raise marks."""
+    for topic, offset in others.items():
+        if watermarks.get(topic, 0) < offset:
+            watermarks[topic] = offset
+
+
+def add(txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks) -> None:
+    """Store marks. The dictionary is changed."""
+    if watermarks:
+        last = next(txn.scan(Space.MARK, reverse=True), None)
+        if last is not None and len(last[1]) < OPEN_BYTES:
+            _absorb(txn, counters, watermarks, last[0])
+        rest = iter(watermarks.items())
+        while row := dict(islice(rest, ROW_WATERMARKS)):
+            _put(txn, counters, row)
+
+
+def _absorb(
+    txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks, key: bytes
+) -> None:
+    """Move the marks of a row, if it exists, into ``watermarks``."""
+    if (raw := txn.get(Space.MARK, key)) is not None:
+        found = unpack(key, raw)
+        txn.delete(Space.MARK, key)
+        counters.marks = max(counters.marks - weight(found), 0)
+        counters.coarse = max(counters.coarse, found.pop(b"", 0))
+        merge_into(watermarks, found)
+
+
+def _put(txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks) -> None:
+    highest = max(watermarks.values())
+    _absorb(txn, counters, watermarks, U64.pack(highest))
+    txn.put(Space.MARK, U64.pack(highest), with_crc(msgspec.msgpack.encode(watermarks), highest))
+    counters.marks += weight(watermarks)
+
+
+def fold(txn: WriteTxn, counters: StoreCounters, marks_max: int) -> None:
+    """Merge the rows if their marks have about doubled, and keep the highest ``marks_max``."""
+    slack = marks_max - marks_max % MERGE_WATERMARKS
+    if counters.marks <= min(marks_max + slack, 2 * counters.marks_merged + 4 * MERGE_WATERMARKS):
+        return
+    watermarks: TopicWatermarks = {}
+    for key in [key for key, _ in txn.scan(Space.MARK)]:
+        _absorb(txn, counters, watermarks, key)
+    ordered = sorted(watermarks.items(), key=itemgetter(1))
+    counters.marks = 0
+    while ordered and counters.marks < marks_max:
+        capacity = min(ROW_WATERMARKS, marks_max - counters.marks)
+        row = dict(ordered[-capacity:])
+        while len(row) > 1 and weight(row) > capacity:  # long topics
+            row = dict(ordered[-(len(row) // 2) :])
+        del ordered[-len(row) :]
+        _put(txn, counters, row)
+    if ordered:
+        counters.coarse = max(counters.coarse, ordered[-1][1])
+    counters.marks_merged = counters.marks
+
+
+def losses(txn: ReadTxn) -> Iterator[Loss]:
+    """Yield all marks."""
+    for key, raw in txn.scan(Space.MARK):
+        yield from map(Loss._make, unpack(key, raw).items())
+
+
+def loss_after(
+    txn: ReadTxn, coarse: int, after: int, prefilter: Prefilter, is_missed: Missed
+) -> Loss | None:
+    """Return the highest deleted entry above ``after`` that a reader would have received."""
+    found = None
+    if coarse > after and is_missed(b"", coarse, b""):
+        found, after = Loss(b"", coarse), coarse
+    for key, raw in txn.scan(Space.MARK, U64.pack(after + 1), reverse=True):
+        highest = int.from_bytes(key, "big")
+        if highest <= after:
+            break
+        if prefilter.excludes(raw) and is_sound(raw, highest):
+            continue
+        for topic, offset in reversed(unpack(key, raw).items()):
+            if offset > after and is_missed(topic, offset, b""):
+                found, after = Loss(topic, offset), offset
+    return found

@@ -1,0 +1,1 @@
+"""Finds the messages in the history that match a consumer's subscriptions."""

@@ -1,0 +1,134 @@
+"""Reads share one pass over the history.
+
+The backlogs of a fleet are interleaved: a device needs one entry of each of many blocks. So each
+search (storage.engine.reads.reading) waits at the block that it needs next, and the pass serves the
+lowest of these. A block is fetched, checked and decoded once for all. A lone read is a pass of one.
+
+Rule 1. A read finds the same entries in any company, only perhaps fewer of them at a time.
+Rule 2. The reads of a pass have equal shares of its limits, so none can starve another.
+Rule 3. A pass often lets the other threads run: a live message changes threads some ten times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from functools import cache, partial
+from heapq import heappop, heappush
+from typing import Final, TypeAlias
+
+from storage.api import HistoryRange
+from storage.api.errors import EntryDamaged
+from storage.engine.indexing.extension import IndexExtension
+from storage.engine.reads.block_ranges import (
+    UnindexedBlocks,
+    block_range_at,
+    indexed_block_range,
+)
+from storage.engine.reads.reading import ROW_BYTES, Given, Query, Search, Wanted
+from storage.rows.blocks import PICK_PART
+from storage.rows.kv import ReadTxn
+from storage.rows.meta import StoreCounters, read_counters
+from storage.system.clock import let_threads_run
+
+MEMORY_BYTES_MAX: Final = 8 << 20
+"""What the entries of one pass take. Beyond that, each read gets one entry of any size."""
+FETCHED_BYTES_MAX: Final = 128 << 20
+"""Blocks that one pass fetches. Those that want a block share its cost."""
+PAUSE_STEPS: Final = 64
+"""Blocks that are given to searches between two pauses: for a fleet, half a millisecond."""
+SHARED_MIN: Final = 16
+"""A block of which so many entries are wanted stays decoded for the next passes."""
+EXTEND_MIN: Final = 32
+"""For so many subscribers it pays to extend the index over the newest blocks."""
+
+Answer: TypeAlias = HistoryRange | EntryDamaged
+_Running: TypeAlias = Generator[Wanted, Given, Answer]
+_Waiting: TypeAlias = tuple[int, _Running, list[int] | None]
+"""The number of a query, its search, and the offsets that it wants of a block."""
+
+
+def read(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> list[Answer]:
+    """Answer each query, in their order."""
+    searches = _Searches(txn)
+    memory_bytes, slice_bytes = MEMORY_BYTES_MAX // len(queries), FETCHED_BYTES_MAX // len(queries)
+    extension: Callable[[], IndexExtension | None]
+    extension = partial(_extension, txn, searches.counters, queries)
+    if len(queries) >= EXTEND_MIN:  # else there is none, and a cache would cost a lone read 10 us
+        extension = cache(extension)
+    for number, query in enumerate(queries):
+        search = Search(
+            txn,
+            searches.counters,
+            unindexed,
+            query,
+            extension=extension,
+            memory_bytes=memory_bytes,
+            slice_bytes=slice_bytes,
+        )
+        searches.go_on(number, search.run(), None)
+    searches.run()
+    return [searches.answers[number] for number in range(len(queries))]
+
+
+def _extension(
+    txn: ReadTxn, counters: StoreCounters, queries: Sequence[Query]
+) -> IndexExtension | None:
+    subscribers = [query for query in queries if query.subscribed]
+    if len(subscribers) < EXTEND_MIN:
+        return None
+    filters = (name for query in subscribers for name in query.filters)
+    return IndexExtension(txn, counters, filters, min(query.after for query in subscribers))
+
+
+class _Searches:
+    """The searches of one transaction, by the block that each waits for."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self.counters = read_counters(txn)
+        self.answers: dict[int, Answer] = {}
+        self._waiting: dict[int, list[_Waiting]] = {}
+        self._keys: list[int] = []
+        """The keys of ``_waiting``, as a heap."""
+        self._since_pause = 0
+
+    def go_on(self, number: int, search: _Running, given: Given | None) -> None:
+        """Let a search go on to its next block, or its end. given: None = it begins."""
+        try:
+            key, offsets = next(search) if given is None else search.send(given)
+        except StopIteration as end:
+            self.answers[number] = end.value
+            return
+        if key not in self._waiting:
+            self._waiting[key] = []
+            heappush(self._keys, key)
+        self._waiting[key].append((number, search, offsets))
+
+    def run(self) -> None:
+        """Serve blocks until all searches have ended."""
+        while self._keys:
+            key = heappop(self._keys)
+            self._serve(key, self._waiting.pop(key))
+
+    def _serve(self, key: int, waiting: list[_Waiting]) -> None:
+        txn, counters, wanted = self._txn, self.counters, 0
+        for _, _, offsets in waiting:
+            wanted += len(offsets or ())
+        given: Given | None = None
+        for number, search, offsets in waiting:
+            offset = offsets[0] if offsets else key
+            # the range is the same for all, unless damage has hidden where the block ends
+            if given is None or not given[0].first <= offset <= given[0].last:
+                block_range = (
+                    indexed_block_range(txn, counters, offset, key, is_shared=wanted >= SHARED_MIN)
+                    if offsets
+                    else block_range_at(txn, counters, offset)
+                )
+                block = block_range.block
+                are_few = block is not None and wanted * PICK_PART < block.count
+                given = block_range, are_few, (len(block_range.raw) + ROW_BYTES) // len(waiting)
+            self.go_on(number, search, given)
+            self._since_pause += 1
+            if self._since_pause >= PAUSE_STEPS:
+                self._since_pause = 0
+                let_threads_run()

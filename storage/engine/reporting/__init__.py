@@ -1,0 +1,1 @@
+"""Stores reports of deleted sessions and messages, which become events and receipts."""
