@@ -17,29 +17,25 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Coroutine
 from dataclasses import KW_ONLY, dataclass, field
-from enum import Enum, auto
 from math import inf
 from typing import Final
 
 from broker_ext.connections.authentication import Authentication, method_of
 from broker_ext.connections.channel import LINGER_S, Channel, Pause
-from broker_ext.connections.close_reasons import (
-    ANSWER_TOO_LARGE,
-    BY_CLIENT,
-    KEEP_ALIVE,
-    LOST,
-    TOKEN_EXPIRED,
-    UNREAD,
-)
+from broker_ext.connections.close_reasons import ANSWER_TOO_LARGE, BY_CLIENT, KEEP_ALIVE, LOST
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.dialling_bridge import answer_bridge
+from broker_ext.connections.event_log import record_connected, record_disconnected, record_refused
 from broker_ext.connections.handshake import Handshake
 from broker_ext.connections.hooks import ClientAcl, PluginHooks
 from broker_ext.connections.inbound import Inbound
 from broker_ext.connections.mqtt5 import ANY, Mqtt5, keep_alive_s, reason_properties
 from broker_ext.connections.reading import SizedReads
 from broker_ext.connections.receipts_setup import describe_receipts
+from broker_ext.connections.state import ConnectionState
+from broker_ext.connections.takeover import wait_for_last_packets
 from broker_ext.connections.throttle import Throttle
+from broker_ext.connections.timeouts import DRAIN_S, check_timeouts
 from broker_ext.connections.timers import Timer
 from broker_ext.connections.transport import Transport, left_in_socket
 from broker_ext.connections.upload import Upload
@@ -66,19 +62,13 @@ from broker_ext.wire import (
     valid_reason,
 )
 from broker_ext.wire.kinds import CONNACK
-from storage.api import RECEIVED, Entry
+from storage.api import Entry
 from storage.rows.names import NameCache
 
 log = logging.getLogger("amqtt_durable.connection")
 
-DRAIN_S: Final = 60.0
-"""How long the packets of a client that has hung up may wait for plugins and the store."""
 THROTTLED_DRAIN_S: Final = 10.0
-"""How long such packets may wait for the client's rate limit."""
-TOKEN_CHECK_S: Final = 600.0
-"""How often the expiry of a token is compared with the wall clock, which may have been set."""
-READ_AGAIN_S: Final = 0.01
-"""Time for the event loop to read a socket that was paused."""
+"""How long the packets of a client that has hung up may wait for its rate limit."""
 DRAINING_BYTES: Final = 8 << 10
 """About the memory of such a connection, beside its packets."""
 BRIDGE_INFLIGHT_MAX: Final = 20
@@ -87,25 +77,8 @@ HEADS_MAX: Final = 32_768
 HEADS_BYTES_MAX: Final = 2 << 20
 """Limits of the cache of PUBLISH headers: their number, and the bytes of their topics."""
 
-_STORE_PAUSES: Final = frozenset({Pause.STORE, Pause.COMMIT, Pause.UPLOAD})
 _CONNACKS: Final = {present: encode(Connack(present)) for present in (False, True)}
 _heads: NameCache[tuple[int, bytes, int], bytes] = NameCache(HEADS_MAX, HEADS_BYTES_MAX)
-
-
-class ConnectionState(Enum):
-    """The life of a connection. It may skip states, and never goes back."""
-
-    NEW = auto()
-    """No CONNECT has arrived yet."""
-    CONNECTING = auto()
-    """The CONNECT is being handled."""
-    CONNECTED = auto()
-    """The client has its session."""
-    DRAINING = auto()
-    """The socket is gone, but packets that came through it are still being handled."""
-    CLOSING = auto()
-    """The connection has ended; the socket is not gone yet."""
-    CLOSED = auto()
 
 
 # slots save memory for each client, and time for each message
@@ -159,11 +132,11 @@ class Connection(asyncio.Protocol):
     published: int = 0
     delivered: int = 0
     """Numbers of messages, from the client and to it."""
-    _first: FirstMessage | None = None
+    first_message: FirstMessage | None = None
     """The first message with QoS 1 or 2 that the client was sent."""
-    _names: tuple[bytes, bytes] = b"", b""
+    names: tuple[bytes, bytes] = b"", b""
     """Client id and user, for events."""
-    _keep_alive_s: float = inf
+    keep_alive_s: float = inf
     _gone: asyncio.Future[None] | None = None
 
     registry: Registry = field(init=False)
@@ -200,10 +173,6 @@ class Connection(asyncio.Protocol):
     def has_hung_up(self) -> bool:
         """Whether the socket is gone, and only its last packets are still handled."""
         return self.state is ConnectionState.DRAINING
-
-    def _note(self, kind: str, about: dict[str, object]) -> None:
-        """Record an event of this connection."""
-        self.connection_set.events.record(kind, self._names, self.peername, self.version, about)
 
     # ----------------------------------------------------------------------------------- reading
 
@@ -257,7 +226,8 @@ class Connection(asyncio.Protocol):
             self.throttle.lift(after_s)
 
     @property
-    def _is_throttled(self) -> bool:
+    def is_throttled(self) -> bool:
+        """Whether messages of the client wait for its rate limit."""
         return self.throttle is not None and self.throttle.is_waiting
 
     # ----------------------------------------------------------------------------------- CONNECT
@@ -266,7 +236,7 @@ class Connection(asyncio.Protocol):
         self.state = ConnectionState.CONNECTING
         self.version = connect.version
         self.is_bridge = connect.is_bridge
-        self._names = connect.client_id, connect.username or b""
+        self.names = connect.client_id, connect.username or b""
         if connect.is_bridge:
             self.receive_maximum = BRIDGE_INFLIGHT_MAX
         if connect.version == 5:
@@ -313,13 +283,9 @@ class Connection(asyncio.Protocol):
         """
         session = self.session
         assert session is not None
-        self._names = connect.client_id, session.user
+        self.names = connect.client_id, session.user
         self.since_ms = self.registry.committer.clock.now_ms()
-        state = "resumed" if session_present else "new" if session.durable else "transient"
-        about: dict[str, object] = {"session": state}
-        if self.mqtt5 and not (connect.clean_start or self.mqtt5.options.expiry_s):
-            about["no_expiry"] = True
-        self._note("connected", about)
+        record_connected(self, session, connect, session_present=session_present)
         if self.mqtt5 is None:
             self.channel.write(_CONNACKS[session_present])
         else:
@@ -343,7 +309,7 @@ class Connection(asyncio.Protocol):
         if self.state is ConnectionState.CONNECTING:
             self.state = ConnectionState.CONNECTED
             self.connection_set.unauthenticated.forget(self)
-            self._keep_alive_s = seconds or inf
+            self.keep_alive_s = seconds or inf
             self.timer.restart_keep_alive()
             self._limit_reads(inbound)
         else:
@@ -372,9 +338,9 @@ class Connection(asyncio.Protocol):
         """
         if self.ended is None:
             if user:
-                self._names = self._names[0], user
+                self.names = self.names[0], user
             self.registry.metrics.connects_refused += 1
-            self._note("refused", {"code": int(reason), "why": text.decode() or reason.text})
+            record_refused(self, reason, text.decode() or reason.text)
             self.finish(LOST, self._refusing_connack(reason, text))
 
     def _refusing_connack(self, reason: int, text: bytes = b"") -> bytes | None:
@@ -432,8 +398,8 @@ class Connection(asyncio.Protocol):
         """
         topic = entry.topic
         payload = entry.payload
-        if self._first is None and qos:
-            self._first = FirstMessage(topic, len(payload), entry.offset, packet_id)
+        if self.first_message is None and qos:
+            self.first_message = FirstMessage(topic, len(payload), entry.offset, packet_id)
         fields = PACKET_ID[packet_id] if qos else b""
         if self.mqtt5 is not None:
             now_ms = self.registry.committer.clock.now_ms() if entry.expires_ms else 0
@@ -471,56 +437,10 @@ class Connection(asyncio.Protocol):
         if self.session is not None and self.ended is None:
             self.session.subscriber.send_more()
 
-    # ---------------------------------------------------------------------------------- timeouts
+    # ----------------------------------------------------------------------------------- the end
 
     def _check_timeouts(self, now_s: float) -> float:
-        """End the connection if its time is over. Returns when to check again."""
-        token_due_s = self._token_due_s(now_s)
-        if token_due_s <= now_s:
-            if self._is_throttled:  # what waits was sent in time
-                self.stop_reading()
-                return now_s
-            self.finish(TOKEN_EXPIRED)
-            return self.timer.deadline_s
-        if self.has_hung_up and self.upload and self.upload.has_file and not self._is_throttled:
-            # on a slow disk a burst of files takes minutes, so the limit starts after loading
-            self.timer.limit(DRAIN_S)
-            return now_s
-        due_s = min(self._due_s(), token_due_s)
-        if now_s < due_s:
-            return due_s
-        if self.state is ConnectionState.CLOSING:
-            self.transport.abort()
-            return inf
-        if self.state is ConnectionState.CONNECTED:
-            self.finish(UNREAD if self.channel.paused else KEEP_ALIVE)
-        elif self.state is ConnectionState.NEW:
-            log.info("client %s sent no CONNECT in time; closing", self.peername)
-            self.finish(LOST)
-        else:
-            log.warning("client %s: its last packets were not handled in time", self.peername)
-            self.finish(LOST)
-        return self.timer.deadline_s
-
-    def _token_due_s(self, now_s: float) -> float:
-        """Return when the token of a connected client expires, or is to be looked at again."""
-        if not self.token_expires_ms or self.state is not ConnectionState.CONNECTED:
-            return inf
-        left_ms = self.token_expires_ms - self.registry.committer.clock.wall_ms()
-        return now_s + min(left_ms / 1000, TOKEN_CHECK_S)
-
-    def _due_s(self) -> float:
-        """Return when the connection times out: never while it waits for the broker."""
-        if self.state is ConnectionState.CONNECTING:
-            return inf
-        if self.state is not ConnectionState.CONNECTED or Pause.UNREAD in self.channel.paused:
-            return self.timer.deadline_s
-        if self.channel.paused or self._is_throttled:
-            return inf
-        silence_s = self._keep_alive_s + self.registry.settings.timeout_disconnect_delay_s
-        return self.timer.heard.ended_s + 1.5 * silence_s  # [MQTT-3.1.2-24]
-
-    # ----------------------------------------------------------------------------------- the end
+        return check_timeouts(self, now_s)
 
     def malformed(self, error: MalformedPacket) -> None:
         """End the connection because of a packet that breaks the protocol."""
@@ -531,7 +451,7 @@ class Connection(asyncio.Protocol):
         reason_string = ReasonString(f"{error.what} [{error.clause}]".encode())
         connack = None
         if self.session is None:
-            self._note("refused", {"code": int(reason), "why": reason_string.text.decode()})
+            record_refused(self, reason, reason_string.text.decode())
             # only a CONNECT is answered, if its version has a code for the error
             has_code = self.decoder.level == 5 and valid_reason(CONNACK, reason)
             if has_code or reason == Reason.UNSUPPORTED_PROTOCOL_VERSION:
@@ -580,29 +500,9 @@ class Connection(asyncio.Protocol):
         return gone
 
     def _leave(self, session: Session, close_reason: CloseReason) -> None:
-        seconds = (self.registry.committer.clock.now_ms() - self.since_ms) / 1000
-        about: dict[str, object] = {
-            "reason": close_reason.kind.value,
-            "seconds": seconds,
-            "published": self.published,
-            "delivered": self.delivered,
-        }
-        if close_reason.reason_string.text:
-            about["why"] = close_reason.reason_string.text.decode()
-        self._note("disconnected", about)
-        if self._first is not None:
-            self._note_hang_up(session, self._first)
+        record_disconnected(self, session, close_reason)
         self.registry.leave(session, close_reason)
         self.hooks.disconnected(session, close_reason)
-
-    def _note_hang_up(self, session: Session, first: FirstMessage) -> None:
-        """Tell ``problems`` whether the connection ends at its first message."""
-        problems = self.connection_set.events.problems
-        inflight = session.subscriber.window.inflights.get(first.packet_id)
-        if inflight is None or inflight.state & RECEIVED:
-            problems.acknowledged(session.client_id)
-        else:
-            problems.hung_up(session.client_id, first, self.registry.committer.clock.now_ms())
 
     def _close_socket(self, close_reason: CloseReason, last_packet: bytes | None) -> None:
         if last_packet is not None:
@@ -663,51 +563,8 @@ class Connection(asyncio.Protocol):
             self.finish(LOST)
 
     async def drained(self) -> None:
-        """Wait for the last packets of a client that has left, before its next connection takes
-        over.
-
-        The wait takes at most half of the time that the new CONNECT has.
-        """
-        loop = self.connection_set.loop
-        wait_s = self.registry.settings.takeover_timeout_s / 2
-        until_s = loop.time() + wait_s
-        if self._is_throttled:
-            await self._drain_throttled(wait_s / 2, until_s)
-        while self.inbound and loop.time() < until_s:
-            # a socket that is not read, behind a full inbox or store, does not show a hang-up
-            inbox = self.inbound.inbox
-            is_unread = Pause.INBOX in self.channel.paused
-            if inbox and (self.has_hung_up or inbox.disconnect is not None or is_unread):
-                await asyncio.wait([inbox.task], timeout=until_s - loop.time())
-            elif self._waits_for_store:
-                while self._waits_for_store and loop.time() < until_s:  # noqa: ASYNC110 - seldom
-                    await asyncio.sleep(READ_AGAIN_S)
-            else:
-                return
-            if self.ended is None:
-                await asyncio.sleep(READ_AGAIN_S)
-
-    async def _drain_throttled(self, lift_after_s: float, until_s: float) -> None:
-        """Wait until a throttled client has no more messages, in the inbox or in its socket.
-
-        lift_after_s: the limit holds so long, or a client would escape it by reconnecting.
-        """
-        loop, published = self.connection_set.loop, None
-        self.lift_throttle(lift_after_s)
-        while self.ended is None and self.inbound and loop.time() < until_s:
-            if self.inbound.inbox is not None:
-                await asyncio.wait([self.inbound.inbox.task], timeout=until_s - loop.time())
-            elif published == self.published and not self._waits_for_store:
-                break
-            published = self.published
-            await asyncio.sleep(READ_AGAIN_S)
-        is_ending = self.has_hung_up or Pause.SHUTDOWN in self.channel.paused
-        if self.throttle is not None and not is_ending:
-            self.throttle.restore()  # the new CONNECT may give up, and this connection stay
-
-    @property
-    def _waits_for_store(self) -> bool:
-        return self.ended is None and not _STORE_PAUSES.isdisjoint(self.channel.paused)
+        """Wait for the client's last packets, before its next connection takes over."""
+        await wait_for_last_packets(self)
 
     def _release(self) -> None:
         self.state = ConnectionState.CLOSED

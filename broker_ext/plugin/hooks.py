@@ -18,9 +18,10 @@ from amqtt.session import IncomingApplicationMessage
 
 from broker_ext.access.errors import LoginRefusedError
 from broker_ext.connections.authentication import Exchange
-from broker_ext.connections.connection import Connection, ConnectionState
+from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.mqtt5 import ConnectOptions
+from broker_ext.connections.state import ConnectionState
 from broker_ext.metrics.problems import IgnoredName
 from broker_ext.plugin.amqtt_plugins import Plugins
 from broker_ext.plugin.context import Context

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from broker_ext.connections import unauthenticated
-from broker_ext.connections.connection import DRAIN_S, ConnectionState
+from broker_ext.connections.state import ConnectionState
+from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.wire import Connack, Disconnect, Publish, Subscribe, SubscribeFilter, Unsubscribe
 from tests.broker_ext.mqtt import running, will
 

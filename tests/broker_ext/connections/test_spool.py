@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.config.rate_limit import PublishRate, RateLimitSettings
-from broker_ext.connections.connection import DRAIN_S
 from broker_ext.connections.connection_set import Traffic
 from broker_ext.connections.spool_file import SpoolFile
+from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, encode
 from storage.disk.space import DiskSpace
 from tests.broker_ext.mqtt import PATIENCE_S, running, will

@@ -9,7 +9,8 @@ from broker_ext.access.rate_limits import ADVANCE_S
 from broker_ext.admin.problems import problems
 from broker_ext.config.rate_limit import UNLIMITED, PublishRate
 from broker_ext.config.settings import read_settings
-from broker_ext.connections.connection import DRAIN_S, THROTTLED_DRAIN_S
+from broker_ext.connections.connection import THROTTLED_DRAIN_S
+from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.wire import (
     Disconnect,
     Pingresp,

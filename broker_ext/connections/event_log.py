@@ -1,0 +1,65 @@
+"""Records for operators that a client has connected, was refused, or has disconnected."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from broker_ext.metrics.problems import FirstMessage
+from broker_ext.sessions.peer import CloseReason
+from broker_ext.sessions.session import Session
+from broker_ext.wire import Connect
+from storage.api import RECEIVED
+
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
+
+
+def record_connected(
+    connection: Connection, session: Session, connect: Connect, *, session_present: bool
+) -> None:
+    """Record that a client was accepted, and whether its session resumed."""
+    state = "resumed" if session_present else "new" if session.durable else "transient"
+    about: dict[str, object] = {"session": state}
+    if connection.mqtt5 and not (connect.clean_start or connection.mqtt5.options.expiry_s):
+        about["no_expiry"] = True
+    _record(connection, "connected", about)
+
+
+def record_refused(connection: Connection, reason: int, why: str) -> None:
+    """Record that a client was refused with this reason code."""
+    _record(connection, "refused", {"code": int(reason), "why": why})
+
+
+def record_disconnected(
+    connection: Connection, session: Session, close_reason: CloseReason
+) -> None:
+    """Record the end of an accepted connection, with its duration and message counts."""
+    seconds = (connection.registry.committer.clock.now_ms() - connection.since_ms) / 1000
+    about: dict[str, object] = {
+        "reason": close_reason.kind.value,
+        "seconds": seconds,
+        "published": connection.published,
+        "delivered": connection.delivered,
+    }
+    if close_reason.reason_string.text:
+        about["why"] = close_reason.reason_string.text.decode()
+    _record(connection, "disconnected", about)
+    if connection.first_message is not None:
+        _record_hang_up(connection, session, connection.first_message)
+
+
+def _record(connection: Connection, kind: str, about: dict[str, object]) -> None:
+    """Record an event of this connection."""
+    connection.connection_set.events.record(
+        kind, connection.names, connection.peername, connection.version, about
+    )
+
+
+def _record_hang_up(connection: Connection, session: Session, first: FirstMessage) -> None:
+    """Tell ``problems`` whether the connection ends at its first message."""
+    problems = connection.connection_set.events.problems
+    inflight = session.subscriber.window.inflights.get(first.packet_id)
+    if inflight is None or inflight.state & RECEIVED:
+        problems.acknowledged(session.client_id)
+    else:
+        problems.hung_up(session.client_id, first, connection.registry.committer.clock.now_ms())

@@ -1,0 +1,68 @@
+"""Delays a takeover until the older connection has handled its last packets.
+
+A client may publish, disconnect and reconnect while its packets still wait for a plugin, the store
+or a rate limit. Closing the older connection immediately would lose those packets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from broker_ext.connections.channel import Pause
+
+if TYPE_CHECKING:
+    from broker_ext.connections.connection import Connection
+
+READ_AGAIN_S: Final = 0.01
+"""Time for the event loop to read a socket that was paused."""
+_STORE_PAUSES: Final = frozenset({Pause.STORE, Pause.COMMIT, Pause.UPLOAD})
+
+
+async def wait_for_last_packets(connection: Connection) -> None:
+    """Wait for the last packets of a client that has left, before its next connection takes
+    over.
+
+    The wait takes at most half of the time that the new CONNECT has.
+    """
+    loop = connection.connection_set.loop
+    wait_s = connection.registry.settings.takeover_timeout_s / 2
+    until_s = loop.time() + wait_s
+    if connection.is_throttled:
+        await _drain_throttled(connection, wait_s / 2, until_s)
+    while connection.inbound and loop.time() < until_s:
+        # a socket that is not read, behind a full inbox or store, does not show a hang-up
+        inbox = connection.inbound.inbox
+        is_unread = Pause.INBOX in connection.channel.paused
+        if inbox and (connection.has_hung_up or inbox.disconnect is not None or is_unread):
+            await asyncio.wait([inbox.task], timeout=until_s - loop.time())
+        elif _waits_for_store(connection):
+            while _waits_for_store(connection) and loop.time() < until_s:  # noqa: ASYNC110 - seldom
+                await asyncio.sleep(READ_AGAIN_S)
+        else:
+            return
+        if connection.ended is None:
+            await asyncio.sleep(READ_AGAIN_S)
+
+
+async def _drain_throttled(connection: Connection, lift_after_s: float, until_s: float) -> None:
+    """Wait until a throttled client has no more messages, in the inbox or in its socket.
+
+    lift_after_s: the limit holds so long, or a client would escape it by reconnecting.
+    """
+    loop, published = connection.connection_set.loop, None
+    connection.lift_throttle(lift_after_s)
+    while connection.ended is None and connection.inbound and loop.time() < until_s:
+        if connection.inbound.inbox is not None:
+            await asyncio.wait([connection.inbound.inbox.task], timeout=until_s - loop.time())
+        elif published == connection.published and not _waits_for_store(connection):
+            break
+        published = connection.published
+        await asyncio.sleep(READ_AGAIN_S)
+    is_ending = connection.has_hung_up or Pause.SHUTDOWN in connection.channel.paused
+    if connection.throttle is not None and not is_ending:
+        connection.throttle.restore()  # the new CONNECT may give up, and this connection stay
+
+
+def _waits_for_store(connection: Connection) -> bool:
+    return connection.ended is None and not _STORE_PAUSES.isdisjoint(connection.channel.paused)
