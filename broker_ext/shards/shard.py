@@ -92,27 +92,27 @@ class Shard:
         )
 
     @property
-    def _member(self) -> ShardLifecycle:
+    def _started(self) -> ShardLifecycle:
         assert self._lifecycle is not None, "the broker has started"
         return self._lifecycle
 
     async def load(self) -> None:
-        await self._member.load()
+        await self._started.load()
 
     async def catch_up(self) -> None:
-        await self._member.catch_up()
+        await self._started.catch_up()
 
     async def flush(self) -> None:
-        await self._member.flush()
+        await self._started.flush()
 
     async def close(self) -> None:
-        await self._member.close()
+        await self._started.close()
 
     def reload(self) -> list[str]:
         """Read the certificates and credentials for NATS again. Returns what has failed."""
         try:
             if self._lifecycle is not None:
-                self._lifecycle.reload()
+                self._lifecycle.member.reload()
         except StoreUnusable as error:
             return [str(error)]
         return []
@@ -158,7 +158,7 @@ class Shard:
         if self._has_events and is_crowded and self._writer.is_stuck:  # they would pile up
             raise StoreUnavailable("the shared log takes no events")
         if not connect.clean_start:
-            await self._member.confirm()
+            await self._started.monitor.confirm()
 
     async def barrier(self, client_id: bytes) -> None:
         writer, own = self._writer, self._writer.last_of(client_id)
@@ -172,7 +172,7 @@ class Shard:
 
     @property
     def is_behind(self) -> bool:
-        return self._member.is_behind
+        return self._started.member.is_behind
 
     async def publish_will(self, will: Will, message: Entry) -> None:
         unwritten = self._add(message)
@@ -183,13 +183,13 @@ class Shard:
     # --------------------------------------------------------------------- for an operator
 
     def states(self) -> list[ShardState]:
-        return [self._member.watch.state(shard) for shard in range(self.count)]
+        return [self._started.member.watch.state(shard) for shard in range(self.count)]
 
     def log_state(self) -> SharedLogState:
-        return self._member.log_state()
+        return self._started.monitor.log_state()
 
     async def store_all(self) -> None:
-        await self._member.store_all()
+        await self._started.member.store_all()
 
     async def scrub_log(self, note_wait: Callable[[str], None]) -> None:
         """Clear the log's files of all earlier records. A standby leaves that to the owner.
@@ -200,4 +200,4 @@ class Shard:
             await self._lifecycle.scrub_log(note_wait)
 
     async def give_up(self, number: int) -> None:
-        await self._member.give_up(number)
+        await self._started.give_up(number)

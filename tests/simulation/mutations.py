@@ -131,7 +131,7 @@ MUTATIONS = {
         "shards",
     ),
     "shard-that-was-given-up-resumes-sessions": Mutation(
-        "broker_ext.shards.coordination.lifecycle.ShardLifecycle.confirm",
+        "broker_ext.shards.coordination.log_monitor.LogMonitor.confirm",
         _do_nothing,
         "present-with-gap",
         "give_up",

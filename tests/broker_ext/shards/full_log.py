@@ -5,7 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from broker_ext.shards.coordination import giving_up, heartbeats, lifecycle
+from broker_ext.shards.coordination import giving_up, heartbeats, joining, lifecycle
 from broker_ext.shards.hosting import local_nats
 from broker_ext.shards.log import writer
 from broker_ext.wire import Puback
@@ -19,6 +19,7 @@ SIZE = 200_000
 def hurry():
     for name in ("TICK_S", "HEARTBEAT_S", "SAVE_S", "TRIM_S"):
         setattr(lifecycle, name, 0.05)
+    joining.HEARTBEAT_S = 0.05
     local_nats.LOOK_S = 0.05
     writer.SEND_AGAIN_S, writer.STUCK_S = 0.1, 0.3
     heartbeats.SILENT_S, heartbeats.BEHIND_S = 1, 0.3
@@ -53,7 +54,7 @@ async def others_fill_the_disk_of_the_log(shards, disk, nats):
     """NATS fails to write. The shard is given up, and the other files stay."""
     await shards[1].crash()
     await flood(shards, 200)
-    publisher, log_disk = await shards.connect(0), shards[0].member._stream.disk
+    publisher, log_disk = await shards.connect(0), shards[0].member.stream.disk
     with disks.filled(disk):
         log_disk.takes = lambda _: True  # it has not looked yet
         publisher.publish(b"t", bytes(SIZE))

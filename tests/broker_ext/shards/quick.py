@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker_ext.shards.coordination import heartbeats, lifecycle
+from broker_ext.shards.coordination import heartbeats, joining, lifecycle
 from broker_ext.shards.log import writer
 from broker_ext.shards.messages import groups
 from storage.api import SaveTimeline
@@ -16,6 +16,7 @@ from tests.broker_ext.shards.rig import sharded
 def _quick_timers(monkeypatch):
     for name in ("TICK_S", "HEARTBEAT_S", "SAVE_S", "TRIM_S"):
         monkeypatch.setattr(lifecycle, name, 0.05)
+    monkeypatch.setattr(joining, "HEARTBEAT_S", 0.05)
     monkeypatch.setattr(writer, "SEND_AGAIN_S", 0.1)
 
 

@@ -88,7 +88,11 @@ class InProcessShard(Broker):
 
     @property
     def member(self):
-        return self.shard._member
+        return self.lifecycle.member
+
+    @property
+    def lifecycle(self):
+        return self.shard._started
 
     async def start(self, **settings):
         try:
@@ -105,12 +109,12 @@ class InProcessShard(Broker):
     async def crash(self):
         self.is_running = False
         member = self.member
-        member._writer.stop()
-        member._reader.halt()
+        member.writer.stop()
+        member.reader.halt()
         self.core.committer.close()
-        await member._tasks.cancel()
-        await member._effects.groups.stop()
-        await member._stream.close()
+        await self.lifecycle._tasks.cancel()
+        await member.effects.groups.stop()
+        await member.stream.close()
         await super().crash()
         for task in self.core.wills._publishing.values():
             task.cancel()
@@ -163,7 +167,7 @@ class Shards(list):
         for one in running * 2:
             await one.core.wills.settle()
             await one.core.committer.drain()
-            if (tail := one.member._writer.tail) is not None:
+            if (tail := one.member.writer.tail) is not None:
                 await tail.read_back()
             await one.shard.barrier(b"")
             await one.core.committer.drain()

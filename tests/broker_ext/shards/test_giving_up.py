@@ -52,7 +52,7 @@ async def pass_by(shards, index):
     other = shards[1 - index]
     publisher = await shards.connect(1 - index)
     await publisher.deliver(b"t", b"missed")
-    missed = other.member._writer.last
+    missed = other.member.writer.last
     await publisher.deliver(b"other", b"m")
     await until(lambda: other.member.watch.is_down(index))
     await other.shard.give_up(index)
@@ -94,7 +94,7 @@ async def test_a_shard_that_dies_amid_a_large_message_does_not_fill_the_log(tmp_
     async with sharded(tmp_path, **SMALL_LOG | {"log_max_bytes": 4 << 20}) as shards:
         watcher, publisher = await shards.subscriber(0, b"t"), await shards.connect(1)
         await shards.settle()
-        stream, sent = shards[1].member._stream, []
+        stream, sent = shards[1].member.stream, []
         append = stream.append
 
         def only_first_fragment(record, after, **how):
@@ -104,11 +104,11 @@ async def test_a_shard_that_dies_amid_a_large_message_does_not_fill_the_log(tmp_
 
         stream.append = only_first_fragment
         publisher.publish(b"t", os.urandom(700_000))
-        await until(lambda: shards[0].member._reader.last_fragment(1))
+        await until(lambda: shards[0].member.reader.last_fragment(1))
         await shards[1].crash()
         publisher = await shards.connect(0)
         await publisher.deliver(b"flood", bytes(900_000))
-        await until(lambda: not shards[0].member._reader.last_fragment(1))
+        await until(lambda: not shards[0].member.reader.last_fragment(1))
         for _ in range(2):
             await flood(publisher)
         await shards[1].start()
@@ -120,7 +120,7 @@ async def test_the_records_of_a_shard_that_is_down_are_trimmed_for_it(tmp_path):
         await shards[2].crash()
         publisher = await shards.connect(1)
         await publisher.deliver(b"t", bytes(200_000))
-        early = shards[1].member._writer.last
+        early = shards[1].member.writer.last
         await publisher.deliver(b"t", bytes(200_000))
         await shards.settle()
         await until(lambda: shards[0].member.watch.needs(1) > early)
@@ -164,7 +164,7 @@ async def test_a_shard_that_is_given_up_and_then_restored_keeps_the_sessions_of_
 
 
 async def test_the_last_record_of_an_idle_shard_does_not_stay_at_the_start_of_the_log(shards):
-    publisher, fence = await shards.connect(0), shards[1].member._writer.last
+    publisher, fence = await shards.connect(0), shards[1].member.writer.last
     for _ in range(20):
         await publisher.deliver(b"t", b"m")
     await trimmed(shards, 1, fence)
@@ -187,7 +187,7 @@ async def test_the_log_fits_its_disk_and_grows_with_it(tmp_path, monkeypatch):
 async def test_a_shard_that_returns_before_the_log_is_trimmed_has_lost_nothing(shards):
     name = await shards.sleeper(1, b"$share/g/t")
     await shards.settle()
-    await until(lambda: shards[0].member.watch.needs(1) == shards[1].member._writer.last)
+    await until(lambda: shards[0].member.watch.needs(1) == shards[1].member.writer.last)
     await shards[1].crash()
     await until(lambda: shards[0].member.watch.is_down(1))
     await shards[0].shard.give_up(1)
@@ -297,7 +297,7 @@ async def test_a_shard_whose_disk_hangs_slows_nobody_and_ends(shards, monkeypatc
         await publisher.deliver(b"t", bytes(2000))
     await until(lambda: shards[0].shard.states()[1].lag_s > 0.5)
     await until(lambda: shards[0].shard.states()[1].state == "stalled")
-    await until(lambda: not shards[0].member._writer.is_slowed)
+    await until(lambda: not shards[0].member.writer.is_slowed)
     monkeypatch.setattr(disk_watch, "HUNG_S", 0.2)
     await until(lambda: shards[1].has_given_way)
     monkeypatch.setattr(disk_watch, "HUNG_S", 3600)
@@ -321,7 +321,7 @@ def test_the_time_of_a_rekey_or_without_nats_is_not_held_against_the_disk():
 
 async def test_shards_that_return_at_once_write_no_mark_of_each_other_back(tmp_path):
     async with sharded(tmp_path, 3) as shards:
-        stream = shards[0].member._stream
+        stream = shards[0].member.stream
         for index in (1, 2):
             await shards[index].crash()
             await stream.mark_given_up(index, is_given_up=True)

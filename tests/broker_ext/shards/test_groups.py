@@ -146,16 +146,16 @@ async def test_a_crash_while_a_backlog_is_handed_back_neither_loses_nor_doubles(
     await shards.sleeper(0, (GROUP, 2))
     await (await shards.connect(0)).deliver(b"t/a", *numbered(10), qos=2)
     await shards.settle()
-    leaver, append, handed_back = shards[0].member, shards[0].member._stream.append, asyncio.Event()
+    leaver, append, handed_back = shards[0].member, shards[0].member.stream.append, asyncio.Event()
 
     def intercept(record, after, **how):
         if b"009" in record:
-            leaver._reader.halt()
+            leaver.reader.halt()
             handed_back.set()
         if in_the_log or not handed_back.is_set():
             append(record, after, **how)
 
-    leaver._stream.append = intercept
+    leaver.stream.append = intercept
     member = await shards.subscriber(1, (GROUP, 2))
     await until(handed_back.is_set)
     await shards[0].crash_and_restart()
@@ -168,7 +168,7 @@ async def test_a_stop_while_a_backlog_is_handed_back_doubles_nothing(shards):
     await (await shards.connect(0)).deliver(b"t/a", *numbered(10), qos=2)
     await shards.settle()
     leaver, held = shards[0], []
-    append, close = leaver.member._stream.append, leaver.shard.close
+    append, close = leaver.member.stream.append, leaver.shard.close
 
     def hold_back(record, after, **how):
         if b"009" in record:
@@ -177,13 +177,13 @@ async def test_a_stop_while_a_backlog_is_handed_back_doubles_nothing(shards):
             append(record, after, **how)
 
     async def let_through_and_close():
-        leaver.member._stream.append = append
+        leaver.member.stream.append = append
         await close()
 
     async def skip():
         pass
 
-    leaver.member._stream.append = hold_back
+    leaver.member.stream.append = hold_back
     leaver.shard.flush, leaver.shard.close = skip, let_through_and_close
     member = await shards.subscriber(1, (GROUP, 2))
     await until(lambda: held)
@@ -265,7 +265,7 @@ async def test_a_member_that_takes_nothing_keeps_only_its_window(tmp_path):
 async def test_a_shard_that_is_down_is_assigned_nothing_more(shards):
     _, member = [await shards.subscriber(n, GROUP) for n in (1, 0)]
     await shards[1].crash()
-    await until(lambda: not shards[0].member._effects.table.membership(GROUP, 1).active_members)
+    await until(lambda: not shards[0].member.effects.table.membership(GROUP, 1).active_members)
     await (await shards.connect(0)).deliver(b"t/a", *numbered(20))
     assert await member.payloads(20) == numbered(20)
 

@@ -37,7 +37,7 @@ async def test_a_trim_deletes_no_more_records_than_the_disk_has_room_to_mark(tmp
     monkeypatch.setattr(log_disk, "MARKER_BYTES", space.free // 15)
     async with sharded(tmp_path) as shards:
         await shards[1].crash()
-        publisher, stream = await shards.connect(0), shards[0].member._stream
+        publisher, stream = await shards.connect(0), shards[0].member.stream
         for _ in range(30):
             await publisher.deliver(b"t", b"m")
         ask, purged = stream._ask, []
@@ -48,7 +48,7 @@ async def test_a_trim_deletes_no_more_records_than_the_disk_has_room_to_mark(tmp
             return answer
 
         stream._ask = counted
-        last = shards[0].member._writer.last
+        last = shards[0].member.writer.last
         await shards[1].start()
         await trimmed(shards, 0, last - 1)
         assert max(purged) == 5

@@ -24,7 +24,7 @@ async def trimmed(shards, index, number):
     """Wait until the log has lost a record."""
 
     async def is_gone():
-        return await shards[index].member._stream.record(number) is None
+        return await shards[index].member.stream.record(number) is None
 
     await until(is_gone)
 
@@ -45,16 +45,16 @@ def resume_of(client):
 async def test_an_idle_broker_writes_nothing_and_its_log_is_trimmed(shards):
     publisher = await shards.connect(0)
     await publisher.deliver(b"t", bytes(50_000))
-    large = shards[0].member._writer.last
+    large = shards[0].member.writer.last
     await publisher.deliver(b"t", b"last")
     await trimmed(shards, 0, large)
     await shards.settle()
-    await until(lambda: len({one.member._reader.at for one in shards}) == 1)
+    await until(lambda: len({one.member.reader.at for one in shards}) == 1)
     for one in shards:
         await one.core.committer.drain()
 
     def written():
-        return [(one.core.committer.batches, one.member._reader.at) for one in shards]
+        return [(one.core.committer.batches, one.member.reader.at) for one in shards]
 
     before = written()
     await asyncio.sleep(0.3)  # several periods of each timer
@@ -91,7 +91,7 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
     await shards.settle()
     await shards[1].crash()
     await retain(publisher, b"t", b"missed")
-    missed = shards[0].member._writer.last
+    missed = shards[0].member.writer.last
     await retain(publisher, b"deleted", b"")
     await until(lambda: shards[0].member.watch.is_down(1))
     await shards[0].shard.give_up(1)
@@ -101,8 +101,8 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
     assert (device.connack.session_present, resume_of(device)) == (False, b"410 shard-given-up")
     assert retained(shards[1]) == {b"t": b"missed"}
     assert (
-        shards[1].member._effects.table.memberships
-        == shards[0].member._effects.table.memberships
+        shards[1].member.effects.table.memberships
+        == shards[0].member.effects.table.memberships
         != {}
     )
     await until(lambda: not shards[0].member.watch.given_up)
@@ -115,7 +115,7 @@ async def test_a_shard_that_was_given_up_while_it_hung_resumes_no_session_and_re
     await hung._tasks.cancel()  # neither heartbeats nor reading
     publisher = await shards.connect(0)
     await publisher.deliver(b"t", b"missed")
-    missed = shards[0].member._writer.last
+    missed = shards[0].member.writer.last
     await publisher.deliver(b"t", b"later")
     await until(lambda: shards[0].member.watch.is_down(1))
     await shards[0].shard.give_up(1)
@@ -129,8 +129,8 @@ async def test_a_shard_that_was_given_up_while_it_hung_resumes_no_session_and_re
 @pytest.mark.promise("P5")
 async def test_a_restored_shard_brings_back_no_packet_id_that_was_released(shards):
     watcher, publisher = await shards.subscriber(0, (b"t", 2)), await shards.connect(1)
-    await shards[0].member._tasks.cancel()  # the log is trimmed no more
-    shards[0].member._tasks.spawn(shards[0].member._read())
+    await shards[0].lifecycle._tasks.cancel()  # the log is trimmed no more
+    shards[0].lifecycle._tasks.spawn(shards[0].lifecycle._read())
     await shards[1].core.committer.drain()
     shards[1].backend.back_up()
     for payload in (b"before", b"after"):
@@ -150,7 +150,7 @@ async def test_only_a_shard_that_is_down_can_be_given_up(shards):
     for number, why in ((1, "shard 1 is not down"), (0, "not down"), (2, "no shard 2")):
         with pytest.raises(ValueError, match=why):
             await shards[0].shard.give_up(number)
-    assert not (await shards[0].member._stream.state()).given_up
+    assert not (await shards[0].member.stream.state()).given_up
 
 
 @pytest.mark.usefixtures("impatient")
@@ -158,7 +158,7 @@ async def test_a_shard_can_be_given_up_right_after_the_start_of_the_others(shard
     await shards[1].stop()
     await shards[0].restart()
     await shards[0].shard.give_up(1)
-    assert (await shards[0].member._stream.state()).given_up == {1}
+    assert (await shards[0].member.stream.state()).given_up == {1}
 
 
 async def test_a_restored_shard_says_409_and_takes_the_retained(shards):
@@ -167,7 +167,7 @@ async def test_a_restored_shard_says_409_and_takes_the_retained(shards):
     shards[1].backend.back_up()
     await shards[1].start()
     await retain(publisher, b"state", b"later")
-    later = shards[0].member._writer.last
+    later = shards[0].member.writer.last
     await publisher.deliver(b"other", b"m")
     await trimmed(shards, 0, later)
     await shards[1].stop()
@@ -229,7 +229,7 @@ async def test_a_missing_foreign_or_older_log_is_refused_and_the_own_one_still_w
         await shards[1].start()
     other = InProcessShard(None, None, shards=shards[0].settings.shards)
     starting = asyncio.ensure_future(other.start())
-    await until(lambda: hasattr(other, "shard") and other.shard._lifecycle and other.member._log.id)
+    await until(lambda: hasattr(other, "shard") and other.shard._lifecycle and other.member.log.id)
     with pytest.raises(StoreUnusable, match="not the log that this shard has read"):
         await shards[1].start()
     starting.cancel()
@@ -291,7 +291,7 @@ async def test_shards_that_stop_together_have_one_position(tmp_path, monkeypatch
             await (await shards.connect(index)).deliver(b"t", b"m")
         monkeypatch.setattr(lifecycle, "HEARTBEAT_S", 5)
         first = asyncio.ensure_future(shards[0].stop())  # its signal has come a moment sooner
-        await until(lambda: shards[0].member._phase == "stopped")
+        await until(lambda: shards[0].member.phase == "stopped")
         await shards.stop()
         await first
         positions = []
@@ -310,10 +310,10 @@ async def test_a_running_shard_that_lags_slows_the_others(shards):
     committer = shards[1].core.committer
     committer.bytes_max = -1  # its store seems to be busy
     await publisher.deliver(b"t", b"m")
-    await until(lambda: shards[0].member._writer.is_slowed)
+    await until(lambda: shards[0].member.writer.is_slowed)
     assert shards[0].shard.states()[1].lag > 0
     committer.bytes_max = 1 << 20
-    await until(lambda: not shards[0].member._writer.is_slowed)
+    await until(lambda: not shards[0].member.writer.is_slowed)
 
 
 async def test_a_record_that_meets_a_bug_is_applied_by_the_next_process(shards):

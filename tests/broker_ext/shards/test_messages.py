@@ -10,16 +10,7 @@ import pytest
 
 from broker_ext.shards.log import writer
 from broker_ext.shards.messages.outgoing import OUTGOING
-from broker_ext.wire import (
-    Properties,
-    Property,
-    Puback,
-    Pubcomp,
-    Pubrec,
-    Pubrel,
-    Reason,
-    Suback,
-)
+from broker_ext.wire import Properties, Property, Puback, Pubcomp, Pubrec, Pubrel, Reason, Suback
 from broker_ext.wire.home import home_of
 from storage.encryption.keys import Key, Keyring
 from tests.broker_ext.mqtt import will
@@ -178,7 +169,7 @@ async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(sh
 async def test_a_position_inside_another_shards_large_message_is_continued(shards):
     name = await shards.sleeper(1, b"t")
     large, publisher = os.urandom(700_000), await shards.connect(0, clean=True)
-    stream, sent = shards[0].member._stream, []
+    stream, sent = shards[0].member.stream, []
     append = stream.append
 
     def only_first_fragment(record, after, **how):
@@ -189,7 +180,7 @@ async def test_a_position_inside_another_shards_large_message_is_continued(shard
     await shards.settle()
     stream.append = only_first_fragment
     publisher.publish(b"t", large)
-    await until(lambda: shards[1].member._reader.last_fragment(0))
+    await until(lambda: shards[1].member.reader.last_fragment(0))
     await (await shards.connect(1, clean=True)).deliver(b"t", b"small")
     await shards[1].core.committer.drain()
     await shards[1].crash_and_restart()
@@ -254,7 +245,7 @@ async def test_without_nats_nothing_is_acknowledged_and_qos0_flows(shards, monke
     publisher = await shards.connect(0, version=5)
     shards.nats.kill()
     publisher.publish(b"t", b"waits")
-    await until(lambda: shards[0].member._writer.is_stuck)
+    await until(lambda: shards[0].member.writer.is_stuck)
     assert not shards[0].core.is_writing
     publisher.publish(b"t", b"zero", 0)
     assert await near.payloads(1) == [b"zero"]
@@ -267,12 +258,12 @@ async def test_a_shard_does_not_blame_the_log_for_its_own_pause(shards, monkeypa
     member, publisher = shards[0].member, await shards.connect(0)
     shards.nats.freeze()
     publisher.publish(b"t", b"in flight")
-    await until(lambda: member._writer.in_flight)
+    await until(lambda: member.writer.in_flight)
     loop = asyncio.get_running_loop()
     later_s = loop.time() + writer.STUCK_S + 1
     with monkeypatch.context() as paused:  # time has passed, and no task has run
         paused.setattr(loop, "time", lambda: later_s)
-        is_stuck = member._writer.is_stuck
+        is_stuck = member.writer.is_stuck
     shards.nats.thaw()
     assert not is_stuck
     await publisher.next(Puback)
@@ -298,7 +289,7 @@ async def test_events_of_a_shard_reach_another_once_across_a_crash(tmp_path):
         name = shards.name_on(0)
         backend = await shards.subscriber(1, b"$events/+/" + name)
         await shards.settle()
-        shards[0].member._stream.append = lambda *_, **__: None  # committed, and not in the log
+        shards[0].member.stream.append = lambda *_, **__: None  # committed, and not in the log
         await shards.connect(name)
         await shards[0].crash_and_restart()
         topics = [event.topic.split(b"/")[1] for event in await backend.publishes(2)]
@@ -313,7 +304,7 @@ async def test_an_event_that_the_log_has_is_not_sent_again_from_its_row(tmp_path
         name = shards.name_on(0)
         backend = await shards.subscriber(1, b"$events/connected/" + name)
         await shards.settle()
-        shards[0].member._reader.halt()  # so the row stays
+        shards[0].member.reader.halt()  # so the row stays
         await shards.connect(name)
         assert len(await backend.publishes(1)) == 1
         await shards[0].crash_and_restart()
@@ -336,7 +327,7 @@ async def test_records_are_encrypted_and_a_shard_without_the_key_waits_for_it(tm
 
 
 async def test_a_record_and_a_row_of_release_0_3_0_are_read(shards):
-    name, stream = await shards.sleeper(1, b"t"), shards[0].member._stream
+    name, stream = await shards.sleeper(1, b"t"), shards[0].member.stream
     row_message, message = ((b"t", payload, 1, b"", 0, b"") for payload in (b"row", b"record"))
     await shards[0].core.committer.apply(OUTGOING.put([row_message], OUTGOING.prefix + b"1"))
     await shards.settle()

@@ -82,7 +82,7 @@ async def test_a_restored_shard_0_waits_for_the_state_of_one_that_starts_slowly(
     shards, monkeypatch
 ):
     async def slow_record(stream, number):
-        if stream is shards[1].member._stream:
+        if stream is shards[1].member.stream:
             await asyncio.sleep(0.3)
         return await record(stream, number)
 
@@ -91,7 +91,7 @@ async def test_a_restored_shard_0_waits_for_the_state_of_one_that_starts_slowly(
     await shards[0].start()
     publisher = await shards.connect(1)
     await retain(publisher, b"state", b"later")
-    later = shards[1].member._writer.last
+    later = shards[1].member.writer.last
     await publisher.deliver(b"other", b"m")
     await trimmed(shards, 1, later)
     await shards.stop()

@@ -46,7 +46,7 @@ async def test_the_groups_of_a_shard_that_is_given_up_have_a_loss(shards, clean)
     await shards.subscriber(1, GROUP, clean=clean)
     await shards[1].crash()
     await (await shards.connect(0)).deliver(b"t", b"waits for shard 1")
-    await until(lambda: not shards[0].member._effects.table.membership(GROUP, 1).active_members)
+    await until(lambda: not shards[0].member.effects.table.membership(GROUP, 1).active_members)
     await shards[0].shard.give_up(1)
     await assert_recorded(shards, backend, "shard-given-up")
 
@@ -57,7 +57,7 @@ async def test_so_has_a_group_whose_member_has_left_a_stalled_shard(disk, shards
     member = await shards.subscriber(1, GROUP, clean=True)
     await disk.fill(shards[1])
     await (await shards.connect(0)).deliver(b"t", b"waits for shard 1")
-    table = shards[0].member._effects.table
+    table = shards[0].member.effects.table
     await until(lambda: not table.membership(GROUP, 1).active_members)
     await member.disconnect()
     await until(lambda: not table.membership(GROUP, 1).has_members)
@@ -89,7 +89,7 @@ async def test_a_shard_that_returns_without_its_store_records_the_loss_itself(sh
     await shards.subscriber(1, GROUP)
     publisher = await shards.connect(0)
     await publisher.deliver(b"t", b"stored on shard 1")
-    stored = shards[0].member._writer.last
+    stored = shards[0].member.writer.last
     await publisher.deliver(b"other", b"m")
     await trimmed(shards, 0, stored)
     await shards[1].crash()
@@ -98,7 +98,7 @@ async def test_a_shard_that_returns_without_its_store_records_the_loss_itself(sh
     else:
         shutil.rmtree(shards.folder / "1")
         (shards.folder / "1").mkdir()
-        await shards[0].member._stream.mark_given_up(1, is_given_up=True)
+        await shards[0].member.stream.mark_given_up(1, is_given_up=True)
     await shards[1].start()
     await assert_recorded(shards, backend, reason)
 

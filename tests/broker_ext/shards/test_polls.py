@@ -89,7 +89,7 @@ async def test_a_poll_waits_for_a_shard_that_is_down_and_outlives_crashes(shards
         await one.crash_and_restart()
     await (await shards.connect(name)).publishes(1)
     assert await ends(shards, backend, 1) == {"cmd/late": DELIVERED}
-    assert not POLLS.among(shards[0].member._keys)
+    assert not POLLS.among(shards[0].member.keys)
 
 
 @pytest.mark.usefixtures("impatient")
@@ -111,11 +111,11 @@ async def test_a_gap_ends_the_command_that_a_restored_shard_has_passed_over(shar
     await shards[1].stop()
     shards[1].backend.back_up()
     await shards[1].start()
-    stream, first = shards[0].member._stream, shards[0].member._writer.last
+    stream, first = shards[0].member.stream, shards[0].member.writer.last
 
     async def is_trimmed():
         await shards.settle()
-        return await stream.record(first + 3) is None and shards[0].member._reader.at > first + 3
+        return await stream.record(first + 3) is None and shards[0].member.reader.at > first + 3
 
     await until(is_trimmed)
     await shards[1].stop()

@@ -70,7 +70,7 @@ async def test_a_new_shard_on_a_nearly_full_disk_starts_or_says_what_it_has_miss
 async def test_a_full_shard_knows_a_packet_id_behind_its_position_only_until_pubrel(disk, shards):
     watcher, publisher = await shards.subscriber(0, (b"t", 2)), await shards.connect(1)
     await shards.settle()
-    shards[1].member._reader.halt()  # so only the log has the packet id
+    shards[1].member.reader.halt()  # so only the log has the packet id
     publisher.publish(b"t", b"once", 2, packet_id=7)
     assert await watcher.payloads(1) == [b"once"]
     await disk.fill(shards[1])
@@ -122,7 +122,7 @@ async def test_on_a_full_shard_clients_subscribe_and_qos0_flows_once_both_ways(d
 async def test_a_full_shard_leaves_the_messages_of_a_group_to_the_others(disk, shards):
     member, _ = [await shards.subscriber(n, GROUP) for n in (0, 1)]
     await disk.fill(shards[1])
-    await until(lambda: not shards[0].member._effects.table.membership(GROUP, 1).active_members)
+    await until(lambda: not shards[0].member.effects.table.membership(GROUP, 1).active_members)
     payloads = [b"%d" % number for number in range(10)]
     await (await shards.connect(0)).deliver(b"t", *payloads)
     assert await member.payloads(10) == payloads
@@ -136,7 +136,7 @@ async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_b
     await publisher.deliver(b"t", b"stored")
     await shards.settle()
     await disk.fill(shards[1])
-    await until(lambda: shards[0].member._effects.table.membership(GROUP, 1).is_stalled)
+    await until(lambda: shards[0].member.effects.table.membership(GROUP, 1).is_stalled)
     healthy = await shards.sleeper(0, GROUP)
     own = await shards.connect(name)
     assert await own.payloads(1) == [b"stored"]
@@ -156,7 +156,7 @@ async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path,
         await disk.fill(shards[1])
         await publisher.deliver(b"other", bytes(200_000))
         await shards[1].crash()
-        stream = shards[0].member._stream
+        stream = shards[0].member.stream
         size = (await stream.state()).bytes + 10
         config = (await stream._ask(stream.subjects.info, {}))["config"]
         await stream._ask(stream.subjects.update, config | {"max_bytes": size})
@@ -165,7 +165,7 @@ async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path,
         await until(lambda: "refuses records" in shards[1].shard.log_state().trouble)
         assert await (await shards.connect(name)).payloads(1) == [b"stored"]
         await disk.free(shards[1])
-        await until(lambda: shards[1].member._reader.at >= shards[0].member._writer.last)
+        await until(lambda: shards[1].member.reader.at >= shards[0].member.writer.last)
 
 
 @pytest.mark.usefixtures("_soon_stuck", "impatient")
@@ -195,7 +195,7 @@ async def test_a_full_shard_that_stops_all_others_can_be_given_up_while_it_runs(
 async def test_on_a_stuck_log_clients_subscribe_and_retained_qos0_flows(shards):
     publisher, far = await shards.connect(0), await shards.subscriber(1, b"t")
     for one in shards:
-        one.member._stream.append = lambda *_, **__: None
+        one.member.stream.append = lambda *_, **__: None
     publisher.publish(b"t", b"older", 0, retain=True)
     await until(lambda: states(shards[1])[0] == "stalled")
     publisher.publish(b"t", b"newer", 0, retain=True)
@@ -204,7 +204,7 @@ async def test_on_a_stuck_log_clients_subscribe_and_retained_qos0_flows(shards):
         late = await shards.subscriber(home, b"t", clean=True)
         assert await late.payloads(1) == [b"newer"]
     for one in shards:
-        del one.member._stream.append
+        del one.member.stream.append
     await until(lambda: states(shards[1])[0] == "up")
     await shards.settle()
     assert [one.core.retained.get(b"t").payload for one in shards] == [b"newer"] * 2
@@ -215,7 +215,7 @@ async def test_on_a_stuck_log_clients_subscribe_and_retained_qos0_flows(shards):
 async def test_on_a_stuck_log_a_device_returns_and_nothing_of_it_passes_its_will(shards):
     watcher = await shards.subscriber(1, b"state")
     device = await shards.connect(0, will=will(b"state", b"offline"))
-    stream = shards[0].member._stream
+    stream = shards[0].member.stream
     append, stream.append = stream.append, lambda *_, **__: None
     await device.cut()
     device = await shards.connect(device.client_id, will=will(b"state", b"offline"))
@@ -230,10 +230,10 @@ async def test_on_a_stuck_log_a_device_returns_and_nothing_of_it_passes_its_will
 async def test_the_events_of_connects_do_not_pile_up_before_a_stuck_log(tmp_path):
     async with sharded(tmp_path, events=True, commit_bytes_max=100_000) as shards:
         publisher = await shards.connect(0)
-        stream = shards[0].member._stream
+        stream = shards[0].member.stream
         append, stream.append = stream.append, lambda *_, **__: None
         publisher.publish(b"t", bytes(100_000))
-        await until(lambda: shards[0].member._writer.is_stuck)
+        await until(lambda: shards[0].member.writer.is_stuck)
         connack = await (await shards[0].dial()).connect(shards.name_on(0), version=5)
         stream.append = append
         assert connack.reason == Reason.SERVER_UNAVAILABLE
@@ -249,7 +249,7 @@ async def test_a_log_that_is_gone_shows_although_nobody_publishes(shards):
 @pytest.mark.promise("P5")
 async def test_the_packet_ids_of_a_client_that_has_left_are_stored_together(shards):
     watcher, device = await shards.subscriber(1, b"t"), await shards.connect(0)
-    stream, committer = shards[0].member._stream, shards[0].core.committer
+    stream, committer = shards[0].member.stream, shards[0].core.committer
     append, stream.append = stream.append, lambda *_, **__: None
     for packet_id in range(1, 101):
         device.publish(b"t", b"m", 2, packet_id=packet_id)

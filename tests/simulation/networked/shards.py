@@ -254,7 +254,7 @@ class Shards(Servers):
         "broker_ext.plugin.plugin.restart_process": restart_process,
         "broker_ext.plugin.listeners.ShardSockets": SimpleNamespace(of=lambda _: None),
         "broker_ext.shards.log.log_disk.DiskSpace": SimpleNamespace(of=log_disk.space),
-        "broker_ext.shards.coordination.lifecycle.LogDisk": log_disk.WatchedLogDisk,
+        "broker_ext.shards.coordination.member.LogDisk": log_disk.WatchedLogDisk,
     }
 
     @classmethod
