@@ -110,7 +110,7 @@ async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retai
 
 @pytest.mark.usefixtures("impatient")
 async def test_a_shard_that_was_given_up_while_it_hung_resumes_no_session_and_restarts(shards):
-    name, hung = await shards.sleeper(1, b"t"), shards[1].member
+    name, hung = await shards.sleeper(1, b"t"), shards[1].lifecycle
     await shards.settle()
     await hung._tasks.cancel()  # neither heartbeats nor reading
     publisher = await shards.connect(0)

@@ -28,5 +28,5 @@ async def test_a_standby_drops_the_same_messages_as_its_owner(db, is_older, drop
     queued = await db.append(message(b"camera", bytes(50_000), qos=0), *readings)
     await db.prune(before_ms=NOW_MS + 1)
     drop = DropQos0(client_id=b"", messages=0, bytes=1)
-    await db.commit(Batch([], [drop], NOW_MS, is_of_older_owner=is_older))
+    await db.commit(Batch([], [drop], NOW_MS, older_format=15 if is_older else 0))
     assert [entry.topic for entry in set(queued) - set(await db.history())] == [dropped]
