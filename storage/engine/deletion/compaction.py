@@ -1,14 +1,16 @@
-"""Prune: compacts the history, so that its size follows what consumers are owed.
+"""Compaction (``Prune``) deletes messages, so that the history keeps only what consumers are owed.
 
-A block passes two frontiers. At ``StoreCounters.indexed`` its needed entries are indexed. At
-``StoreCounters.cleaned``, when it is old enough, it loses the entries that nobody is owed: those
-that are acknowledged, expired or superseded, and a subscriber's own under No Local. Most blocks
-pass both at once and are deleted whole. A block that survives is cleaned again only for a task
-(storage.engine.deletion.tasks).
+Two offsets, the *frontiers*, advance through the history. When ``StoreCounters.indexed`` passes a
+block, the entries that subscribers still need are indexed. When the block is old enough,
+``StoreCounters.cleaned`` passes it, and the block is *cleaned*: entries are deleted if they are
+acknowledged, expired, superseded, or excluded by No Local. Most blocks pass both frontiers at once
+and are deleted whole. A surviving block is cleaned again (*revisited*) only when a stored task says
+that more of its entries may be unneeded (storage.engine.deletion.tasks).
 
-Rule 1. Only the limits of the operation delete an entry that is owed, or is in flight.
-Rule 2. One operation does a bounded amount of work, which depends on the rows alone.
-Rule 3. An operation that finds no work changes no row.
+An entry that is owed or in flight is deleted only to enforce a limit of the operation.
+
+Each operation has a work budget, so that other writes do not wait long. The work depends only on
+the stored rows, so all replicas do the same. An operation that finds no work changes no row.
 """
 
 from __future__ import annotations
@@ -38,32 +40,41 @@ from storage.rows.index import UNKNOWN, IndexEntry
 from storage.rows.kv import MAX_OFFSET, Space, WriteTxn
 
 WORK_BYTES_MAX: Final = 4 << 20
-"""Blocks that one operation looks at."""
+"""The maximum total size of the blocks that one operation examines."""
 RELEASE_MAX: Final = 256
-"""Filters whose index one operation releases."""
+"""From how many filters one operation may *release* (delete) index entries that are no longer
+needed."""
 RELEASE_ENTRIES_MIN: Final = 8192
-"""Index entries that one operation releases, or four times ``topics_max``."""
+"""One operation may release this many index entries, or four times ``topics_max`` if that is
+more."""
 TASKS_MAX: Final = 2048
-"""Tasks of one kind that one operation looks at."""
+"""How many tasks of each kind one operation examines."""
 YOUNG_ENTRIES_MAX: Final = 32_768
 YOUNG_BLOCKS_MAX: Final = 256
 YOUNG_BYTES_MAX: Final = 4 << 20
-"""How far behind the head a block may still be young, and at most a quarter of the history's limit.
-This bounds the unindexed blocks that readers search, and the garbage behind a young block."""
+"""How far behind the head a block may be and still count as young (``_Pruning._is_young``).
+
+The distance is also at most a quarter of the history's limit. This bounds the unindexed blocks that
+readers must search, and the unneeded entries that pile up after a young block.
+"""
 AGAIN_PART: Final = 6
-"""A filter costs one part in so many of ``topics_max`` in each further block that it matches."""
+"""A filter that has already matched an earlier block counts as 1/AGAIN_PART of a topic against
+``topics_max``."""
 PASSED_PART: Final = 4
-"""A topic of a block that all subscribers have passed costs one part in so many. An operation looks
-at each filter, and marks each topic, once for all such blocks."""
+"""In a block that all subscribers have passed, a topic counts as 1/PASSED_PART against
+``topics_max``. Such blocks are cheap, because each filter and each watermark is handled once for
+all of them."""
 WORTH_PART: Final = 4
 WASTE_ENTRIES_MAX: Final = 1024
-"""A rewrite is worth its cost if it frees one part in WORTH_PART of a block. Beyond that, one
-operation copies so many entries: 500 sessions that return one by one do not rewrite their blocks
-500 times."""
+"""Rewriting a block is worth the cost if it frees 1/WORTH_PART of the block.
+
+One operation copies about WASTE_ENTRIES_MAX entries in rewrites that free less. So 500 sessions
+that return one by one do not cause 500 rewrites of their blocks.
+"""
 
 
 def prune(txn: WriteTxn, writer: WriterState, op: Prune) -> Pruned:
-    """See storage.api.Prune."""
+    """Run one bounded round of compaction, as ``storage.api.Prune`` describes."""
     pruning = _Pruning(txn, writer, op)
     has_tasks = any(txn.scan(Space.CHORE))
     pruning.reports.catch_up(op.now_ms)
@@ -89,7 +100,10 @@ def _reasons(expired: set[int], superseded: set[int]) -> dict[int, str]:
 
 
 class _Pruning:
-    """One Prune. Each of its steps returns whether it has left work undone."""
+    """The state of one ``Prune`` operation. Each step returns True if work remains.
+
+    Sets of entries contain positions within a block, not offsets.
+    """
 
     def __init__(self, txn: WriteTxn, writer: WriterState, op: Prune) -> None:
         self._txn = txn
@@ -101,9 +115,9 @@ class _Pruning:
         self._topics = self._bytes = self._waste = 0
         self._young_ms = op.young_ms
         self._waits = False
-        """The sweep has come to a young block."""
+        """Whether the sweep has stopped at a young block."""
         self._is_releasing = False
-        """The operation has released as much of the index as it may."""
+        """Whether the operation has used up its budget for releasing index entries."""
         self._to_revisit: list[int] = []
         self._matched: set[FilterState] = set()
         self.removal = Removal(txn, writer, op.now_ms)
@@ -114,7 +128,7 @@ class _Pruning:
         self.forced = 0
 
     def close(self) -> bool:
-        """Write what the steps have collected."""
+        """Write the changes that the steps have collected. Return whether they create more work."""
         indexed = self._counters.indexed
         has_scheduled = self._store_revisits()
         self.removal.close()
@@ -122,6 +136,7 @@ class _Pruning:
 
     @property
     def _is_spent(self) -> bool:
+        """Whether the operation has used up its work budget."""
         op = self._op
         return (
             self.removal.blocks >= op.blocks_max
@@ -137,11 +152,14 @@ class _Pruning:
 
     @property
     def _is_postponing(self) -> bool:
-        """Whether readers are about to free much, so that work on it now would be wasted."""
+        """Whether to postpone work, because readers that catch up will soon free whole blocks."""
         return not (self._op.revisits or self._is_near_limit)
 
     def _match(self, block: Block) -> Matches:
-        """Return the entries of the filters that the block matters to."""
+        """Return the block's entries by matching filter, and charge the block to the budget.
+
+        The result is empty if all subscribers have passed the block and no filter tracks it.
+        """
         topics = set(block.topics)
         is_passed = self.removal.is_passed(block, topics)
         matches = {} if is_passed else self._filter_states.in_block(block)
@@ -156,7 +174,7 @@ class _Pruning:
     # --------------------------------------------------------------------------------- limits
 
     def force(self) -> bool:
-        """Delete the oldest entries, needed or not, while a limit says so."""
+        """Delete the oldest entries, even needed entries, while a limit is exceeded."""
         op, removal = self._op, self.removal
         if not (op.through or op.older_than_ms or op.bytes_max or op.messages_max):
             return False
@@ -178,7 +196,8 @@ class _Pruning:
         return False
 
     def _forced(self, block_range: BlockRange) -> tuple[int, str]:
-        """Return how many entries of the oldest block the limits delete, and the option."""
+        """Return how many entries of the oldest block a limit deletes, and the name of that
+        limit."""
         op, counters, block = self._op, self._counters, block_range.block
         offsets, stored_ms = (block.offsets, block.stored_ms) if block else ([block_range.first], 0)
         if stored_ms < op.older_than_ms:
@@ -189,13 +208,18 @@ class _Pruning:
         return max(bisect_right(offsets, op.through), min(surplus, len(offsets))), "max_messages"
 
     def _index_all(self) -> bool:
-        """Index the young blocks, too: they may supersede what a limit is about to delete. Returns
-        whether there were any. Their entries are in the index only after this operation."""
+        """Index the young blocks too, because they may supersede entries that a limit is about to
+        delete.
+
+        Return whether there were blocks to index. The index is written only at the end of the
+        operation.
+        """
         indexed, self._young_ms = self._counters.indexed, 0
         return self._pass(cleans=False) or self._counters.indexed > indexed
 
     def _lose(self, block_range: BlockRange, block: Block, count: int, limit: str) -> None:
-        """Delete the first entries of a block for a limit."""
+        """Delete the first ``count`` entries of a block to enforce a limit, and record the
+        losses."""
         removal, now_ms, matches = self.removal, self._op.now_ms, self._match(block)
         going = set(range(count))
         expired = {at for at, ms in block.deadlines().items() if 0 < ms <= now_ms} & going
@@ -209,7 +233,7 @@ class _Pruning:
         queued = removal.queued(block, removal.ahead(block, matches)) & going
         lost = {at for at in queued - expired - superseded if block.qos(at)}
         self.expired += self._without_receipts(block, queued & expired)
-        # a sink wants every message, so the limit takes a superseded one from it, too
+        # A sink sends superseded messages too, so deleting them is a loss for the sink.
         of_sinks = {at for at in queued & superseded if self.sink_losses.sinks_that_need(block, at)}
         self.superseded += self._without_receipts(block, queued & superseded - of_sinks)
         self.forced += len(self._without_receipts(block, lost | of_sinks))
@@ -229,14 +253,16 @@ class _Pruning:
     # ------------------------------------------------------------------------- tasks that are due
 
     def schedule(self) -> bool:
-        """Turn the tasks whose event has happened into revisits of their blocks."""
+        """Process the tasks that are due, and schedule revisits of the affected blocks."""
         more = [self._release(), self._unpin(), self._expire(), self._follow_sinks()]
         self._store_revisits()
         return any(more)
 
     def _store_revisits(self) -> bool:
-        """Returns whether there were any. The sweep comes to blocks above
-        ``StoreCounters.cleaned``."""
+        """Store the collected revisits, and return whether there were any.
+
+        Blocks above ``StoreCounters.cleaned`` need no revisit, because the sweep will reach them.
+        """
         floor, cleaned = self._counters.floor, self._counters.cleaned
         offsets = [offset for offset in self._to_revisit if floor < offset <= cleaned]
         self._to_revisit = []
@@ -275,8 +301,10 @@ class _Pruning:
         return self._is_releasing or bool(counters.released)
 
     def _release_filter(self, filter_state: FilterState, limit: int) -> list[int]:
+        """Delete the index entries that a filter's slowest subscriber has passed. Return their
+        offsets."""
         if self._is_needed(filter_state, filter_state.first_indexed):
-            return []  # a fleet that waits for its backlogs costs no read
+            return []  # decided without reading the index, which matters for a large fleet
         with self.removal.repairing(filter_state):
             indexed, released = FilterIndex(self._txn, filter_state), []
             if not self._is_needed(filter_state, indexed.first):
@@ -286,6 +314,7 @@ class _Pruning:
         return []
 
     def _release_unneeded(self, filter_state: FilterState, limit: int) -> Sequence[int]:
+        """Delete a filter's index entries that ``UnneededEntries`` finds. Return their offsets."""
         if limit <= 0 or not (filter_state.dropped_through or filter_state.has_qos0):
             return ()
         with self.removal.repairing(filter_state):
@@ -297,8 +326,11 @@ class _Pruning:
         return ()
 
     def _sift(self, filter_state: FilterState, limit: int) -> int:
-        """Find the indexed ``OwnEntries`` that the other subscribers have passed since the last
-        look. Returns how many index entries it has looked at: about ``limit`` at most."""
+        """Schedule revisits for the ``OwnEntries`` that the other subscribers have passed since the
+        last call.
+
+        Return how many index entries were examined, which is about ``limit`` at most.
+        """
         own = self.removal.own_entries(filter_state) if filter_state.subscribers else None
         if own is None:
             return 0
@@ -320,21 +352,22 @@ class _Pruning:
 
     def _is_needed(self, filter_state: FilterState, offset: int) -> bool:
         """Return whether a subscriber has not passed an offset."""
-        # the offline ones first: this may spare a look at all online subscribers
+        # Checking the offline position first may avoid a loop over all online subscribers.
         return offset > 0 and (
             offset > filter_state.slowest_offline(self._txn)
             or offset > self.removal.slowest(filter_state)
         )
 
     def _unpin(self) -> bool:
-        """Find the entries that are in flight to no online consumer any more."""
+        """Schedule revisits for pinned entries that are no longer in flight to an online
+        consumer."""
         pins = self._writer.pins
         if pins.loose:
             self._to_revisit += pins.release(self._txn, self.removal.in_flight_online, TASKS_MAX)
         return bool(pins.loose)
 
     def _expire(self) -> bool:
-        """Find the blocks with an entry that has expired."""
+        """Schedule revisits for the blocks in which an entry has expired."""
         waiting = CompactionTask.EXPIRE.scan(self._txn)
         due = list(islice(takewhile(lambda task: task[0] <= self._op.now_ms, waiting), TASKS_MAX))
         for expires_ms, last in due:
@@ -343,7 +376,7 @@ class _Pruning:
         return len(due) == TASKS_MAX
 
     def _follow_sinks(self) -> bool:
-        """Find the blocks with superseded entries that a sink has passed."""
+        """Schedule revisits for the blocks whose superseded entries a sink has now passed."""
         txn, sink_id, more = self._txn, 0, False
         while (found := CompactionTask.SINK.next(txn, sink_id + 1)) is not None:
             sink_id = found
@@ -360,9 +393,11 @@ class _Pruning:
     # ------------------------------------------------------------------- blocks that survived
 
     def revisit(self) -> bool:
-        """Clean blocks again, from where the last operation stopped around to there."""
+        """Clean the blocks that have a REVISIT task, round robin from where the last operation
+        stopped."""
         txn, counters = self._txn, self._counters
-        # an index that is released whole costs far less than one that loses entry after entry
+        # Let the release finish first: deleting whole index rows is far cheaper than deleting
+        # single entries.
         if self._is_postponing or (self._is_releasing and not self._is_near_limit):
             return False
         while True:
@@ -387,7 +422,7 @@ class _Pruning:
                 done = self._clean_again(offset)
 
     def _clean_again(self, offset: int) -> int:
-        """Clean the block with an offset. Returns its last offset."""
+        """Clean the block that covers ``offset``, and return the block's last offset."""
         counters = self._counters
         if not counters.floor < offset <= counters.cleaned:
             return offset
@@ -409,7 +444,8 @@ class _Pruning:
         return self._pass(cleans=True) or (not self._waits and self._pass(cleans=False))
 
     def _pass(self, *, cleans: bool) -> bool:
-        """Move one frontier."""
+        """Advance the frontier ``cleaned`` if ``cleans`` is set, otherwise only the frontier
+        ``indexed``."""
         counters = self._counters
         frontier = counters.cleaned if cleans else counters.indexed
         for block_range in self._writer.heads.ranges_after(self._txn, counters, frontier):
@@ -436,11 +472,14 @@ class _Pruning:
         )
 
     def _is_young(self, block: Block) -> bool:
+        """Return whether a block is so recent that its messages will probably be acknowledged
+        soon."""
         op, behind = self._op, self._counters.head - block.last
         bytes_max = min(YOUNG_BYTES_MAX, op.fit_bytes // 4 or YOUNG_BYTES_MAX)
         entries_max = min(YOUNG_ENTRIES_MAX, op.fit_messages // 4 or YOUNG_ENTRIES_MAX)
-        # a block stays young while its readers are at work, but not if there are receipts: it would
-        # keep the sweep from the later blocks, whose expiry has to be watched
+        # While revisits are postponed, a block stays young regardless of its age, unless receipts
+        # are enabled. A young block stops the sweep, and receipts need the sweep to watch the
+        # expiry of later blocks.
         is_new = self._young_ms <= block.stored_ms or not (op.revisits or self.reports.are_wanted)
         return (
             self._young_ms > 0
@@ -451,7 +490,10 @@ class _Pruning:
         )
 
     def _visit(self, block_range: BlockRange, *, cleans: bool) -> bool:
-        """Index a block if it is new, and clean it. False: it is young and in use, so it waits."""
+        """Index a block if it is new, and clean the block if ``cleans`` is set.
+
+        Return False, without a change, if the block is young and still needed.
+        """
         removal, block = self.removal, block_range.block
         if block is None:
             self._visit_damaged(block_range)
@@ -505,9 +547,11 @@ class _Pruning:
                 self.reports.note_superseded(topic, [offset])
 
     def _owed(self, block: Block, ahead: Matches, in_flight: set[int]) -> set[int]:
-        """Return the entries that stay: needed ones that are not stale, and those in flight.
+        """Return the entries to keep, and report the expired and superseded entries.
 
-        An own entry under No Local stays if it supersedes others: they would be owed again.
+        An entry is kept if it is in flight, or if it is needed and neither expired nor superseded.
+        An entry that No Local excludes is kept if it supersedes older entries, which would
+        otherwise be owed again.
         """
         queued = self.removal.queued(block, ahead)
         owed = needed = queued | _among(block.replaceable(), ahead)
@@ -520,13 +564,14 @@ class _Pruning:
             self.reports.end(block, _reasons(expired, superseded), staying=in_flight)
             owed = needed - expired - superseded
         for at in sorted(in_flight - owed):
-            # one of an offline consumer gets its task when that consumer returns, or is deleted
+            # An offline consumer's delivery is pinned when that consumer returns or is deleted.
             if block.offsets[at] in self.removal.in_flight_online:
                 self._writer.pins.add(self._txn, block.offsets[at])
         return owed | in_flight
 
     def _superseded(self, block: Block, needed: set[int]) -> set[int]:
-        """Return the superseded ones of these entries, but none that a sink still needs."""
+        """Return the entries of ``needed`` that are superseded, except entries that a sink still
+        needs."""
         found: set[int] = set()
         waiting_sinks: set[int] = set()
         for at in needed.intersection(block.replaceable()):
@@ -541,7 +586,8 @@ class _Pruning:
         return found
 
     def _visit_damaged(self, block_range: BlockRange) -> None:
-        """A damaged block stays while somebody may need it, who is told when it reads."""
+        """Delete a damaged block, unless a subscriber may need it and must see the error when
+        reading."""
         self._topics += len(self._filter_states.by_id)
         owners = self.removal.owners_of_damaged(block_range)
         if not owners:

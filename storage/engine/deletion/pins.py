@@ -1,10 +1,11 @@
-"""Pins: entries that stay only because they are in flight to an online consumer.
+"""Tracks *pins*: entries that are kept only because they are in flight to an online consumer.
 
-Each has the task PINNED. The writer has them in memory, too, and notes those whose claims change.
-So a delivery that only waits for its acknowledgement costs compaction nothing.
+Compaction must delete such an entry after its acknowledgement, but should not check it over and
+over. So each pin is stored as a PINNED task and kept in the writer's memory. When a claim changes,
+its pins become *loose*, and compaction checks only loose pins.
 
-Rule 1. Every pin that is in flight to no online consumer is *loose*. What compaction does therefore
-        depends on the rows alone, although a start takes all pins for loose.
+Every pin that is no longer in flight to an online consumer must be loose. The result of compaction
+then depends only on the stored rows, although a restart treats all pins as loose.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from storage.rows.kv import ReadTxn, WriteTxn
 class Pins:
     """The pins of one store.
 
-    offsets: those of all pins.
-    loose: those that may not be in flight any more.
+    offsets: the offsets of all pinned entries.
+    loose: the pinned offsets whose deliveries may have ended.
     """
 
     __slots__ = ("loose", "offsets")
@@ -36,12 +37,13 @@ class Pins:
             CompactionTask.PINNED.add(txn, offset)
 
     def loosen(self, claims: Iterable[Claim | None]) -> None:
-        """Note claims that change or end, or whose consumer goes offline."""
+        """Mark the pins of these claims as loose. Call when claims change or end, or their consumer
+        goes offline."""
         for claim in filter(None, claims):
             self.loose |= self.offsets.intersection([one.offset for one in claim.deliveries])
 
     def release(self, txn: WriteTxn, in_flight: set[int], limit: int) -> list[int]:
-        """Delete some pins that are not in flight any more, and return their offsets."""
+        """Delete up to ``limit`` pins that are no longer in flight, and return their offsets."""
         free = sorted(self.loose - in_flight)
         released, self.loose = free[:limit], set(free[limit:])
         self.offsets.difference_update(released)

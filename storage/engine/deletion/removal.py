@@ -1,9 +1,11 @@
-"""Deletes entries anywhere in the history. The others keep their offsets.
+"""Deletes entries anywhere in the history, for compaction, ``Erase`` and ``DropQos0``.
 
-Rule 1. Index, filter states, marks and floor change in the transaction that deletes.
-Rule 2. An entry that has QoS 0, or has expired, is no loss to anybody.
-Rule 3. A superseded entry is no loss to a subscriber, and neither is its own under No Local. Both
-        leave a mark for other readers.
+The remaining entries keep their offsets. A reader must be able to tell whether it has lost a
+message, so the same transaction updates the index, the filter states, the watermarks and the floor.
+
+Deleting an entry that has QoS 0 or has expired is never a loss. Deleting an entry that is
+superseded, or that No Local excludes, is no loss for a subscriber. But such a deletion raises the
+topic's watermark, for readers without a stored position.
 """
 
 from __future__ import annotations
@@ -44,17 +46,17 @@ from storage.rows.kv import U64, Space, WriteTxn
 DROP_MAX: Final = 2048
 DROP_BYTES_MAX: Final = 4 << 20
 DROP_BLOCKS_MAX: Final = 64
-"""Messages with QoS 0 that one operation drops, their bytes, and the blocks that it rewrites."""
+"""The limits of one ``DropQos0``: dropped messages, their total size, and rewritten blocks."""
 
 Matches: TypeAlias = dict[FilterState, list[int]]
-"""The positions in a block of the entries of each filter."""
+"""For each filter, the positions of the matching entries within one block."""
 
 
 class Removal:
-    """The deletions of one operation, during which no consumer moves. Call ``close`` at its end.
+    """The deletions of one operation. No consumer may advance meanwhile. Call ``close`` at the end.
 
-    now_ms: entries that have expired by then are no loss.
-    blocks: how many blocks were changed.
+    now_ms: entries that have expired by this time do not count as lost.
+    blocks: how many blocks were deleted or rewritten.
     """
 
     def __init__(self, txn: WriteTxn, writer: WriterState, now_ms: int = 0) -> None:
@@ -77,7 +79,8 @@ class Removal:
         self.blocks = 0
 
     def close(self) -> None:
-        """Store the marks, and the changes of the index: once for each filter."""
+        """Write the watermarks and the collected index changes. Each filter's index is written
+        once."""
         self._raise_floor()
         watermarks.add(self._txn, self._counters, self._watermarks)
         self.latest.close()
@@ -101,12 +104,15 @@ class Removal:
             self._is_index_damaged = True
 
     def add_to_index(self, filter_state: FilterState, entries: Iterable[IndexEntry]) -> None:
-        """Index entries. Their offsets ascend from one call to the next."""
+        """Add entries to a filter's index at ``close``. Offsets must ascend from call to call."""
         self._to_index[filter_state] += entries
 
     def index_again(self, block: Block, ahead: Matches, kept: Container[int]) -> None:
-        """Index the entries of an indexed block that stay for dropped backlogs. They may have been
-        unneeded until a further backlog was dropped, and nothing else would free them."""
+        """Put the entries that are kept for dropped backlogs back into the index.
+
+        These entries may have left the index as unneeded before another backlog was dropped.
+        Without index entries, nothing would trigger their deletion.
+        """
         for filter_state, positions in ahead.items():
             through, offsets = filter_state.dropped_through, block.offsets
             if through < block.first:
@@ -118,20 +124,20 @@ class Removal:
     # ------------------------------------------------------------------------- who needs what
 
     def slowest(self, filter_state: FilterState) -> int:
-        """See ``FilterState.slowest``."""
+        """Return ``FilterState.slowest``, cached for this operation."""
         found = self._slowest.get(filter_state)
         if found is None:
             found = self._slowest[filter_state] = filter_state.slowest(self._txn)
         return found
 
     def own_entries(self, filter_state: FilterState) -> OwnEntries | None:
-        """See ``FilterState.own_entries``."""
+        """Return ``FilterState.own_entries``, cached for this operation."""
         if filter_state not in self._own_entries:
             self._own_entries[filter_state] = filter_state.own_entries(self._txn)
         return self._own_entries[filter_state]
 
     def queued(self, block: Block, ahead: Matches) -> set[int]:
-        """Return the entries that a subscriber has queued, of those that are ``ahead`` of one."""
+        """Return the positions in ``ahead``, without entries that No Local makes unneeded."""
         found: set[int] = set()
         for filter_state, positions in ahead.items():
             own = self.own_entries(filter_state)
@@ -145,7 +151,7 @@ class Removal:
         return found
 
     def ahead(self, block: Block, matches: Matches) -> Matches:
-        """Return those of the matches that a subscriber has yet to read."""
+        """Return the matching entries that at least one subscriber has yet to read."""
         offsets, found = block.offsets, {}
         for filter_state, positions in matches.items():
             if (slowest := self.slowest(filter_state)) < offsets[positions[-1]]:
@@ -181,6 +187,7 @@ class Removal:
 
     @cached_property
     def _followed(self) -> set[FilterState]:
+        """The filter states of ``history_filters``, which record every deletion."""
         subs = subscriptions_by_name(self._txn, HISTORY_CLIENT_ID)
         return {filter_state for filter_state, _ in self._writer.filter_states.of(subs)}
 
@@ -206,7 +213,8 @@ class Removal:
     # ------------------------------------------------------------------------------- deleting
 
     def mark(self, block: Block, going: Sequence[int], matches: Matches) -> None:
-        """Note the deletion of these entries for readers whose position is not stored."""
+        """Record the deletion of the entries in ``going``, for readers without a stored
+        position."""
         watermarks.merge_into(self._watermarks, block.last_promised(going, self._now_ms))
         followed = {one: matches[one] for one in self._followed if one in matches}
         for filter_state, loss in self._highest(block, going, followed):
@@ -215,13 +223,14 @@ class Removal:
     def lose(
         self, block: Block, going: Sequence[int], matches: Matches, superseded: Container[int] = ()
     ) -> None:
-        """Note that these entries are deleted whoever needs them."""
+        """Record that the entries in ``going`` are deleted although subscribers may need them."""
         self.mark(block, going, matches)
         self._counters.forced = max(self._counters.forced, block.offsets[going[-1]])
         lost = {at for at in going if at not in superseded and block.is_promised(at, self._now_ms)}
         for filter_state, positions in self.ahead(block, matches).items():
             last_first = (at for at in reversed(positions) if at in lost)
-            # the last one, and the last one of another publisher
+            # Record the last lost entry and, for No Local, the last lost entry of another
+            # publisher.
             for origin, run in islice(groupby(last_first, block.origin), 2):
                 at = next(run)
                 loss = Loss(block.topics[at], block.offsets[at])
@@ -230,7 +239,7 @@ class Removal:
     def _highest(
         self, block: Block, going: Sequence[int], matches: Matches
     ) -> Iterator[tuple[FilterState, Loss]]:
-        """Yield the last promised one of these entries, for each filter that matches one."""
+        """Yield each filter's last entry in ``going`` that has QoS 1 or 2 and has not expired."""
         is_going = set(going).__contains__ if matches else None
         for filter_state, positions in matches.items():
             if lost := block.last_promised(list(filter(is_going, positions)), self._now_ms):
@@ -239,7 +248,7 @@ class Removal:
     def keep_only(
         self, block_range: BlockRange, block: Block, kept: Collection[int], matches: Matches
     ) -> None:
-        """Delete all other entries of a sound block."""
+        """Delete all entries of an undamaged block, except those at the positions in ``kept``."""
         staying = set(kept)
         if block.first <= self._counters.ended:
             unmark(self._txn, block, staying)
@@ -256,7 +265,8 @@ class Removal:
             self._counters.floor = block.offsets[min(staying)] - 1
 
     def _forget(self, block: Block, staying: set[int], matches: Matches) -> None:
-        """Delete the rows that lead to the other entries of a block."""
+        """Remove the index entries, LATEST offsets and tasks of the entries that are not in
+        ``staying``."""
         txn, offsets = self._txn, block.offsets
         for filter_state, positions in matches.items():
             if not staying.issuperset(positions) and index.is_indexed(txn, filter_state):
@@ -270,7 +280,8 @@ class Removal:
         self._move_expiry(CompactionTask.END, block, staying)
 
     def _move_expiry(self, task: CompactionTask, block: Block, staying: set[int]) -> None:
-        """Keep the task EXPIRE or END of a block only for an entry that stays."""
+        """Move a block's EXPIRE or END task to the next expiry among the kept entries, or delete
+        the task."""
         deadlines = block.deadlines()
         for expires_ms in sorted(set(deadlines.values())):
             if task.delete(self._txn, expires_ms, block.last):
@@ -280,7 +291,8 @@ class Removal:
                 return
 
     def drop_damaged(self, block_range: BlockRange) -> None:
-        """Delete a damaged block. Nobody knows its topics."""
+        """Delete a damaged block, and record a loss with an unknown topic for each filter that may
+        need it."""
         first, last, _, _ = block_range
         for filter_state, offsets in self.owners_of_damaged(block_range).items():
             filter_state.lose(self._txn, self._counters, Loss(b"", max(offsets)))
@@ -295,9 +307,9 @@ class Removal:
     def erase(
         self, offsets: Sequence[int], *, is_loss: bool, of: Container[FilterState] | None = None
     ) -> None:
-        """Delete entries, given in ascending order, unless their block is damaged.
+        """Delete the entries at these ascending offsets. Damaged blocks are skipped.
 
-        of: those stay that a subscriber of another filter than these has yet to read.
+        of: if given, keep the entries that a subscriber of any other filter has yet to read.
         """
         counters, unwanted, done = self._counters, set(offsets), 0
         for offset in offsets:
@@ -319,7 +331,8 @@ class Removal:
             self.keep_only(block_range, block, set(range(block.count)).difference(going), matches)
 
     def sent_qos0(self, offsets: Sequence[int]) -> int:
-        """Return how many of some entries with QoS 0, in ascending order, no session waits for."""
+        """Return how many of the QoS 0 entries at these ascending offsets no session still waits
+        for."""
         unneeded = UnneededEntries(self._txn, self._online_cursor)
         needed, done = set[int](), 0
         for offset in offsets:
@@ -340,7 +353,8 @@ class Removal:
         return 0 if progress is None else progress.cursor
 
     def _take_out(self, block_range: BlockRange, messages: int) -> None:
-        # also before a rewrite: a database merges thin pages only when a row is deleted
+        # Delete the row even if it will be rewritten, because a database merges underfull pages
+        # only on deletion.
         self._writer.delete_block(self._txn, block_range)
         self._counters.messages = max(self._counters.messages - messages, 0)
         self._counters.watermark = max(self._counters.watermark, block_range.last)
@@ -360,7 +374,7 @@ class Removal:
             counters.floor = last
 
     def _raise_floor(self) -> None:
-        """Pass the entries that the new oldest block has lost at its beginning."""
+        """Raise the floor to just below the first remaining entry of the oldest block."""
         counters = self._counters
         if self._floor_before < counters.floor < counters.watermark:
             block = self._writer.heads.range_at(self._txn, counters, counters.floor + 1).block
@@ -368,7 +382,7 @@ class Removal:
                 counters.floor = block.offsets[0] - 1
 
     def _take_gap(self, offset: int) -> Block | None:
-        """Delete the block with an offset and return it, if it is empty."""
+        """If the block that covers ``offset`` is empty, delete and return that block."""
         block_range = self._writer.heads.range_at(self._txn, self._counters, offset)
         if block_range.block is None or block_range.block.count:
             return None
@@ -434,7 +448,8 @@ def _drop_qos0_of_session(txn: WriteTxn, writer: WriterState, op: DropQos0) -> i
 
 
 def _enough(entries: Iterable[IndexEntry], op: DropQos0) -> list[int]:
-    """Return the offsets of the first entries, as many as the operation wants and may take."""
+    """Return the offsets of the first entries, until the operation's target or a limit is
+    reached."""
     sizes: dict[int, int] = {}
     blocks: set[int] = set()
     size = 0

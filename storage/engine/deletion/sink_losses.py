@@ -1,7 +1,8 @@
-"""Sinks and bridges as compaction sees them.
+"""Records what sinks and bridges lose when a limit deletes messages.
 
-They are few, and may be cut off for days. So what a limit deletes of their backlogs is counted and
-recorded at once, and not when they read again.
+A sink or bridge may be cut off from its destination for days. So its losses are counted and
+recorded at the deletion, instead of at its next read. There are few such consumers, so each can be
+checked against each deleted entry.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from storage.topics.filters import Filters
 class SinkConsumer(NamedTuple):
     """A sink or a bridge.
 
-    subscriptions: each needs its entries above ``from_offset``.
+    subscriptions: each subscription needs the matching entries above its ``from_offset``.
     """
 
     client_id: bytes
@@ -30,11 +31,11 @@ class SinkConsumer(NamedTuple):
 
     @property
     def position(self) -> int:
-        """The offset up to which it needs no entry."""
+        """The offset up to which the consumer needs no entry."""
         return min((sub.from_offset for sub in self.subscriptions.values()), default=MAX_OFFSET)
 
     def needs(self, block: Block, at: int) -> bool:
-        """Return whether it has the entry at a position queued."""
+        """Return whether the entry at position ``at`` of a block is queued for the consumer."""
         matching = self.subscriptions.match(block.topics[at])
         if not (matching and block.qos(at)):
             return False
@@ -42,9 +43,9 @@ class SinkConsumer(NamedTuple):
 
 
 class SinkLosses:
-    """The sinks and bridges during one operation.
+    """Collects the losses of sinks and bridges during one operation.
 
-    lost: client id -> what it has lost in this operation.
+    lost: the losses so far, by the consumer's client id.
     """
 
     def __init__(self, txn: ReadTxn, journal: Journal) -> None:
@@ -54,7 +55,7 @@ class SinkLosses:
 
     @cached_property
     def sinks(self) -> dict[int, SinkConsumer]:
-        """By consumer id."""
+        """The sinks by consumer id, without bridges."""
         return self._read(ConsumerKind.SINK)
 
     @cached_property
@@ -82,9 +83,11 @@ class SinkLosses:
     def lose(
         self, block: Block, fresh: set[int], superseded: set[int], limit: str, now_ms: int
     ) -> None:
-        """Note entries that a limit deletes. A sink would have sent the superseded ones, too.
+        """Record the losses when a limit deletes entries of a block.
 
-        limit: the name of its option.
+        fresh: the positions of the deleted entries that are neither expired nor superseded.
+        superseded: the positions of the superseded entries, which only a sink would have sent.
+        limit: the name of the option that was exceeded.
         """
         for one in self._all:
             positions = fresh | superseded if one.client_id.startswith(SINK_PREFIX) else fresh

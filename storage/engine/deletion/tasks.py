@@ -1,9 +1,10 @@
-"""Compaction tasks: work that compaction has yet to do. They are stored, so a restart loses none.
+"""Tasks tell compaction where entries may have become unneeded, so that it need not rescan the
+history.
+
+Each task waits for an event, such as an expiry or a subscriber's progress. An unchanged backlog
+therefore causes no work. Tasks are stored, so they survive a restart:
 
     CHORE  kind u8, one or two numbers u64 -> nothing, or a bitmap
-
-Each task waits for the event that makes some entry unneeded. So a backlog that only waits costs
-no work.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import StoreCounters
 
 BUCKET: Final = 512
-"""Offsets that share one REVISIT task."""
+"""How many consecutive offsets share one REVISIT task."""
 
 
 class CompactionTask(IntEnum):
-    """The kinds of task, with the numbers in their keys."""
+    """The kinds of task. Each description begins with the numbers in the task's key."""
 
     RELEASE = 0
     """Filter id: delete the index entries that the slowest subscriber has passed."""
@@ -31,13 +32,16 @@ class CompactionTask(IntEnum):
     """Offset: the entry stays only because it is in flight to an online consumer
     (storage.engine.deletion.pins)."""
     EXPIRE = 3
-    """Time in ms, last offset of a block: the first entry of the block expires then."""
+    """Time in ms, last offset of a block: clean the block at the earliest expiry of its entries."""
     SINK = 4
-    """Consumer id, last offset of a block: superseded entries stay until that sink has them."""
+    """Consumer id, last offset of a block: clean the block when this sink has read its superseded
+    entries."""
     END = 5
-    """Time in ms, last offset of a block: the first entry with receipts expires then."""
+    """Time in ms, last offset of a block: report the entries that expire at this time, for
+    receipts."""
     ENDED = 6
-    """Offset: the entry is stale and has had its receipts. The mark goes with the entry."""
+    """Offset: the entry was already reported as expired or superseded. This marker is deleted with
+    the entry."""
     SUPERSEDED = 7
     """Offset: the entry is superseded, and its receipts are due."""
 
@@ -54,23 +58,24 @@ class CompactionTask(IntEnum):
         return txn.delete(Space.CHORE, self.key(*numbers))
 
     def scan(self, txn: ReadTxn, start: int = 0) -> Iterator[tuple[int, int]]:
-        """Yield the two numbers of each task whose first one is at least ``start``."""
+        """Yield the two key numbers of each task of this kind whose first number is at least
+        ``start``."""
         for key, _ in txn.scan(Space.CHORE, self.key(start), bytes((self + 1,))):
             yield int.from_bytes(key[1:9], "big"), int.from_bytes(key[9:], "big")
 
     def next(self, txn: ReadTxn, start: int = 0) -> int | None:
-        """Return the lowest first number that is at least ``start``, None = there is none."""
+        """Return the lowest first key number that is at least ``start``, or None."""
         return next((number for number, _ in self.scan(txn, start)), None)
 
 
 def mark_ended(txn: WriteTxn, counters: StoreCounters, offset: int) -> None:
-    """Give an entry the mark ENDED."""
+    """Record that an entry was reported as expired or superseded."""
     CompactionTask.ENDED.add(txn, offset)
     counters.ended = max(counters.ended, offset)
 
 
 def is_ended(txn: ReadTxn, counters: StoreCounters, offset: int) -> bool:
-    """Return whether an entry has the mark ENDED."""
+    """Return whether an entry was already reported as expired or superseded."""
     if offset > counters.ended:
         return False
     return txn.get(Space.CHORE, CompactionTask.ENDED.key(offset)) is not None

@@ -1,10 +1,14 @@
-"""Entries that nobody needs, although the slowest subscriber of their filter has not passed them.
+"""Finds entries that nobody needs, although their filter's slowest subscriber has not passed them.
 
-Rule 1. A dropped backlog needs nothing that was published after it was dropped.
-Rule 2. Only a session needs QoS 0, above its ``qos0_after``.
+There are two cases:
 
-Such entries are not indexed, or leave the index when they become unneeded. A filter knows only the
-end of its last dropped backlog, so a further one may bring them back (``Removal.index_again``).
+- A dropped backlog (``storage.api.reports``) needs no message that was published after the drop.
+- Only sessions, including those of bridges, need QoS 0 messages, and only above their
+  ``qos0_after``.
+
+Such entries are not indexed, or leave the index when they become unneeded. A filter stores only the
+end of its latest dropped backlog, so another drop can make the entries needed again
+(``Removal.index_again``).
 """
 
 from __future__ import annotations
@@ -21,16 +25,17 @@ from storage.rows.blocks import Block
 from storage.rows.kv import MAX_OFFSET, U64, ReadTxn
 
 READERS_MAX: Final = 16
-"""Subscribers of a filter that are asked about QoS 0. The next one is taken to need all."""
+"""How many of a filter's slowest subscribers are checked for whether they need QoS 0. The other
+subscribers are assumed to need it."""
 
 _QUEUE_QOS0: Final = {ConsumerKind.SESSION, ConsumerKind.BRIDGE}
 
 
 class UnneededEntries:
-    """The unneeded entries during one operation, in which no consumer moves.
+    """Finds unneeded entries during one operation. No consumer may advance meanwhile.
 
-    taken: returns the offset up to which a consumer id is being sent QoS 0. It may give those
-        entries back, so by default it still needs them.
+    taken: returns, for a consumer id, the offset up to which QoS 0 counts as sent. The default
+        counts nothing as sent, because a session may return unsent entries to its backlog.
     """
 
     def __init__(self, txn: ReadTxn, taken: Callable[[int], int] = lambda _: 0) -> None:
@@ -40,7 +45,7 @@ class UnneededEntries:
         self._qos0_through: dict[FilterState, int] = {}
 
     def others(self, filter_state: FilterState, block: Block, positions: list[int]) -> list[int]:
-        """Return those of some entries of a filter that are needed."""
+        """Return ``positions`` without the entries that the filter does not need."""
         offsets = block.offsets
         if unneeded := self._behind(filter_state):
             positions = [at for at in positions if offsets[at] not in unneeded]
@@ -50,7 +55,7 @@ class UnneededEntries:
         return positions
 
     def indexed(self, filter_state: FilterState, limit: int) -> Sequence[int]:
-        """Return the offsets of some that the index of a filter has. Raises IndexDamaged."""
+        """Return up to ``limit`` unneeded offsets from a filter's index. Raises IndexDamaged."""
         txn, found = self._txn, list[int]()
         if unneeded := self._behind(filter_state):
             offsets = (one for one, _ in index.places(txn, filter_state.id, unneeded.start - 1))
@@ -62,7 +67,8 @@ class UnneededEntries:
         return found
 
     def _behind(self, filter_state: FilterState) -> range:
-        """Return the offsets of rule 1."""
+        """Return the offsets after the filter's dropped backlogs that all other subscribers have
+        passed."""
         if not filter_state.dropped_through:
             return range(0)
         if filter_state not in self._behind_dropped:
@@ -71,7 +77,7 @@ class UnneededEntries:
         return self._behind_dropped[filter_state]
 
     def _qos0(self, filter_state: FilterState) -> int:
-        """Return the offset up to which no subscriber needs QoS 0 (rule 2)."""
+        """Return the offset up to which no subscriber needs QoS 0 messages."""
         if filter_state not in self._qos0_through:
             readers = filter_state.first_readers(self._txn, READERS_MAX + 1)
             through = readers.pop()[0] if len(readers) > READERS_MAX else MAX_OFFSET

@@ -1,14 +1,16 @@
-"""Marks: the last deleted offset of each topic, for readers whose position is not stored.
+"""Watermarks let a reader without a stored position find out whether it has missed a deleted
+message.
 
-Subscribers have their filter states (storage.engine.indexing.filter_state). Marks answer for any
-other filter and position. They are written all the time and seldom read, so many share a row:
+A *watermark* is the highest deleted offset of a topic. Stored subscriptions use their filter states
+instead (storage.engine.indexing.filter_state). Watermarks are written often and seldom read, so
+many share a row:
 
     key    the highest offset in the row u64
     value  topic -> offset, in MessagePack; checksum
 
-A topic may be in several rows, which are merged now and then. A client can invent a topic for each
-message, so a merge keeps ``marks_max`` marks at most. The lower ones become
-``StoreCounters.coarse``, one mark for all topics. A damaged row counts for all topics, too.
+A topic may be in several rows, which are merged from time to time. A client can invent a topic for
+each message, so a merge keeps at most ``marks_max`` watermarks. The lowest watermarks collapse into
+``StoreCounters.coarse``, which applies to all topics. A damaged row also applies to all topics.
 """
 
 from __future__ import annotations
@@ -29,37 +31,38 @@ from storage.topics.prefilter import Prefilter
 TopicWatermarks: TypeAlias = dict[bytes, int]
 
 ROW_WATERMARKS: Final = 512
-"""Marks in a row. Long rows would fragment an LMDB file."""
+"""The maximum number of watermarks in a row. Long rows would fragment an LMDB file."""
 MERGE_WATERMARKS: Final = 4096
-"""The unit in which marks may pile up between merges."""
+"""The unit for the number of extra watermarks that ``fold`` tolerates before merging."""
 OPEN_BYTES: Final = 4096
-"""The last row takes more marks while it is smaller than this."""
+"""New watermarks are added to the last row while that row is smaller than this."""
 MARK_BYTES: Final = 64
-"""Long topics count as one mark for so many bytes."""
+"""With long topics, this many bytes count as one watermark."""
 
 _decode: Final = msgspec.msgpack.Decoder(TopicWatermarks).decode
 
 
 def unpack(key: bytes, raw: bytes) -> TopicWatermarks:
-    """Decode a row. A damaged one has the topic b""."""
+    """Decode a row. A damaged row gives a watermark for the empty topic, which stands for all
+    topics."""
     highest = int.from_bytes(key, "big")
     return _decode(raw[:-CRC_BYTES]) if is_sound(raw, highest) else {b"": highest}
 
 
 def weight(watermarks: TopicWatermarks) -> int:
-    """Return how many marks a row counts for in ``StoreCounters.watermarks``."""
+    """Return how much a row adds to ``StoreCounters.marks``."""
     return max(len(watermarks), sum(map(len, watermarks)) // MARK_BYTES)
 
 
 def merge_into(watermarks: TopicWatermarks, others: Mapping[bytes, int]) -> None:
-    """Raise marks."""
+    """Add ``others`` to ``watermarks``, keeping the higher offset of each topic."""
     for topic, offset in others.items():
         if watermarks.get(topic, 0) < offset:
             watermarks[topic] = offset
 
 
 def add(txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks) -> None:
-    """Store marks. The dictionary is changed."""
+    """Store watermarks. This may modify the given dictionary."""
     if watermarks:
         last = next(txn.scan(Space.MARK, reverse=True), None)
         if last is not None and len(last[1]) < OPEN_BYTES:
@@ -72,7 +75,7 @@ def add(txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks) -> 
 def _absorb(
     txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks, key: bytes
 ) -> None:
-    """Move the marks of a row, if it exists, into ``watermarks``."""
+    """Delete the row at ``key``, if it exists, and merge its contents into ``watermarks``."""
     if (raw := txn.get(Space.MARK, key)) is not None:
         found = unpack(key, raw)
         txn.delete(Space.MARK, key)
@@ -89,7 +92,8 @@ def _put(txn: WriteTxn, counters: StoreCounters, watermarks: TopicWatermarks) ->
 
 
 def fold(txn: WriteTxn, counters: StoreCounters, marks_max: int) -> None:
-    """Merge the rows if their marks have about doubled, and keep the highest ``marks_max``."""
+    """Merge the rows once the number of watermarks has about doubled. Keep the highest
+    ``marks_max``."""
     slack = marks_max - marks_max % MERGE_WATERMARKS
     if counters.marks <= min(marks_max + slack, 2 * counters.marks_merged + 4 * MERGE_WATERMARKS):
         return
@@ -111,7 +115,7 @@ def fold(txn: WriteTxn, counters: StoreCounters, marks_max: int) -> None:
 
 
 def losses(txn: ReadTxn) -> Iterator[Loss]:
-    """Yield all marks."""
+    """Yield all watermarks."""
     for key, raw in txn.scan(Space.MARK):
         yield from map(Loss._make, unpack(key, raw).items())
 
