@@ -1,7 +1,7 @@
-"""Finds the blocks of the history.
+"""Finds the block of the history that covers an offset, and caches blocks for readers.
 
-Blocks cover every offset from the floor to the head: an empty block stands for a run of deleted
-ones. So an offset without a block is damage, and never mistaken for a deletion.
+Blocks cover every offset from the floor to the head, because an empty block replaces each run of
+deleted blocks. So an offset without a block means damage, and is never mistaken for a deletion.
 """
 
 from __future__ import annotations
@@ -20,17 +20,18 @@ from storage.topics.prefilter import Prefilter
 
 SHARED_BLOCKS_MAX: Final = 32
 SHARED_BYTES_MAX: Final = 64 << 10
-"""Decoded blocks that stay in memory for readers, and the size of the largest."""
+"""How many decoded blocks are cached for readers, and the maximum size of such a block."""
 UNINDEXED_BLOCKS_MAX: Final = 32_768
 UNINDEXED_BYTES_MAX: Final = 4 << 20
-"""Blocks whose topics stay in memory, and the bytes of these. A broker that is not busy commits a
-thousand small blocks a second, and indexes them some seconds later."""
+"""For how many unindexed blocks the topics are cached, and the total size of these topics. A
+lightly loaded broker can commit a thousand small blocks per second, and indexes them seconds
+later."""
 RUN_BLOCKS: Final = 64
-"""Consecutive blocks whose topics are searched at once."""
+"""How many consecutive blocks have their topics joined for one substring search."""
 DECODED_BYTES_MAX: Final = 16 << 20
 DECODED_ENTRY_BYTES: Final = 320
-"""Memory for decoded blocks that are not indexed, and what an entry takes there beside its row. If
-a fleet returns right after a start, each device needs one entry of most of these blocks."""
+"""The memory for decoded unindexed blocks, and the overhead of each decoded entry. If a fleet
+returns right after a start, each device needs one entry from most of these blocks."""
 
 
 class BlockRange(NamedTuple):
@@ -47,21 +48,21 @@ class BlockRange(NamedTuple):
 
 
 _shared: Final = lru_cache(maxsize=SHARED_BLOCKS_MAX)(Block)
-"""Sessions that return together read the same blocks. The key has the bytes, so the result is never
-stale."""
+"""Caches decoded blocks, because sessions that return together read the same blocks. The cache key
+includes the block's bytes, so a result is never stale."""
 
 
 def _decode(first: int, raw: bytes, *, is_shared: bool) -> Block:
-    """Raises Damage."""
+    """Decode a block, through the cache if the block is shared and small. Raises Damage."""
     return (_shared if is_shared and len(raw) <= SHARED_BYTES_MAX else Block)(first, raw)
 
 
 def block_range_at(
     txn: ReadTxn, counters: StoreCounters, offset: int, *, is_shared: bool = False
 ) -> BlockRange:
-    """Return the block range with an offset above the floor.
+    """Return the block range that covers ``offset``, which must be above the floor.
 
-    is_shared: other readers may want the block, too.
+    is_shared: cache the decoded block, because other readers may need it too.
     """
     stop = U64.pack(offset + 1)
     key, raw = next(txn.scan(Space.HISTORY, stop=stop, reverse=True), (U64.pack(offset), b""))
@@ -69,7 +70,7 @@ def block_range_at(
     try:
         block = _decode(first, raw, is_shared=is_shared)
     except Damage:
-        pass  # it ends where the next one begins
+        pass  # a damaged block ends where the next block begins
     else:
         if offset <= block.last:
             return BlockRange(first, block.last, raw, block)
@@ -102,7 +103,7 @@ def block_ranges_after(txn: ReadTxn, counters: StoreCounters, after: int) -> Ite
 
 
 class FoundEntry(NamedTuple):
-    """What a count of backlogs has to know of an entry."""
+    """The topic and metadata of an entry, as needed for counting backlogs."""
 
     topic: bytes
     index_entry: IndexEntry
@@ -117,7 +118,7 @@ class BlockFinder:
         self._range = BlockRange(0, 0, b"", None)
 
     def entry_at(self, offset: int) -> FoundEntry | None:
-        """Describe an entry, None = it is deleted, or its block is damaged."""
+        """Describe an entry. Return None if the entry is deleted or its block is damaged."""
         if not self._counters.floor < offset <= self._counters.head:
             return None
         if not self._range.first <= offset <= self._range.last:
@@ -129,9 +130,10 @@ class BlockFinder:
 
 
 class UnindexedBlocks:
-    """Remembers the topics of blocks that are not indexed, so that readers can pass over them.
+    """Caches the topics of unindexed blocks, so that readers can skip blocks without a match.
 
-    For one database and thread. A block only ever loses entries, so nothing is missed.
+    An instance serves one database and one thread. A block never gains entries, so outdated topics
+    cannot make a reader miss a message.
     """
 
     def __init__(self) -> None:
@@ -165,7 +167,7 @@ class UnindexedBlocks:
             known = self._known.get(after + 1)
             if known is None or prefilter.sift(known[1]) != set():
                 block_range = block_range_at(txn, counters, after + 1, is_shared=True)
-                if known is not None:  # it is not its first reader
+                if known is not None:  # the block was read before, so caching pays
                     block_range = self._kept(block_range)
                 if block_range.block is None:  # damaged: no reader may pass over it
                     yield block_range
@@ -183,7 +185,8 @@ class UnindexedBlocks:
                     self._runs.keep(run_first, (after, text), len(text))
 
     def _kept(self, block_range: BlockRange) -> BlockRange:
-        """Return an equal range whose block earlier readers have decoded, or keep this one."""
+        """Return the cached range with the same bytes, if there is one. Otherwise cache and return
+        this range."""
         first, last, raw, block = block_range
         kept = self._decoded.get(first)
         if kept is not None and kept.raw == raw:

@@ -1,8 +1,8 @@
-"""Tells the reads of a returning fleet from those that must not wait behind it.
+"""Classifies reads, so that short reads and backends do not wait behind a returning fleet.
 
-The priority of a read decides only when it is served (storage.disk.readers), never what it finds.
-So it is estimated from the first few entries. The index names them without a block; what it does
-not have yet takes a small pass.
+The priority decides only when a read is served (storage.disk.readers), never what the read returns.
+So an estimate from the read's first few entries is enough. The index provides their offsets without
+fetching a block. If the index has too few entries, a small trial read decides.
 """
 
 from __future__ import annotations
@@ -24,19 +24,21 @@ from storage.topics.filters import covers
 
 FEW_ENTRIES: Final = 8
 FLEET_MIN: Final = 64
-"""A filter is a backend's if it has fewer subscribers, and one in so many entries or more."""
+"""A filter counts as a backend's if it has fewer than this many subscribers, and matches at least
+one in this many entries."""
 
 
 class ReadPriority(Enum):
-    """Reads that wait for each other."""
+    """The classes of reads. Each class has its own queue."""
 
     FIRST = auto()
-    """The reader has had no entry yet, and its read is cut to a few. This needs no estimate."""
+    """The reader's first read, which is limited to a few entries and needs no estimate."""
     SHORT = auto()
     """The read has few entries."""
     BACKEND = auto()
-    """The reader takes much of the history, as only few can."""
+    """The read matches a large part of the history, through a filter with few subscribers."""
     FLEET = auto()
+    """Any other read, typically that of a device with a backlog."""
 
 
 def priorities_of(
@@ -56,7 +58,7 @@ def priorities_of(
 
 
 def _by_index(txn: ReadTxn, query: Query) -> ReadPriority | None:
-    """Return None if the index has only few entries for the query."""
+    """Estimate a priority from the index. Return None if the index has too few entries to tell."""
     if not query.subscribed or len(query.filters) >= MANY_FILTERS:
         return ReadPriority.BACKEND
     entries = 0
@@ -73,6 +75,7 @@ def _by_index(txn: ReadTxn, query: Query) -> ReadPriority | None:
 
 
 def _by_answer(txn: ReadTxn, query: Query, answer: shared_scans.Answer) -> ReadPriority:
+    """Estimate a priority from the result of a trial read."""
     if not isinstance(answer, HistoryRange) or not answer.entries or answer.through >= answer.head:
         return ReadPriority.SHORT
     shared = [one.filter for one in _filter_states(txn, query) if one.subscribers >= FLEET_MIN]

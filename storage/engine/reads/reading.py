@@ -1,11 +1,11 @@
-"""Reads of the history.
+"""Reads messages from the history: by filter, by offset, or the newest message of a topic.
 
-A subscriber reads the entries that the index names for its filters, then the unindexed blocks. So
-it pays for what it has missed, not for what is stored. Any other reader goes through all blocks.
+A subscriber reads the entries that the index lists for its filters, and then searches the unindexed
+blocks. So the cost depends on its backlog, not on the size of the history. A reader without stored
+subscriptions searches all blocks.
 
-Rule 1. A read returns every matching entry, or raises EntryDamaged. Only a damaged entry with QoS 0
-        is skipped, because nobody was promised it. A damaged block counts as matching.
-Rule 2. A read calls ``accept`` once for each topic.
+A read returns every matching entry, or raises EntryDamaged. A damaged block counts as matching.
+Only a damaged QoS 0 entry is skipped, because its delivery is not guaranteed.
 """
 
 from __future__ import annotations
@@ -36,18 +36,19 @@ from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
 
 SLICE_BYTES_MAX: Final = 4 << 20
-"""Blocks that a search reads in one transaction. A longer one continues in the next, so that other
-reads get their turn, and old pages of the database can be used again."""
+"""How many bytes of blocks a search reads in one transaction (a *slice*). A longer search continues
+in the next transaction, so that other reads can run and the database can reuse old pages."""
 NEWEST_BYTES_MAX: Final = 64 << 20
-"""Blocks that a search for the newest entries of topics reads."""
+"""How many bytes of blocks ``NewestSearch`` reads before giving up."""
 SIFT_BYTES_MIN: Final = 128
-"""If the names of a block are shorter, they are so few that each is matched."""
+"""If a block's names have fewer bytes, matching each topic is cheaper than the prefilter."""
 ROW_BYTES: Final = 1024
-"""What finding a block counts for in these limits."""
+"""The cost of finding a block, which is added to the block's size for the limits above."""
 MANY_FILTERS: Final = 64
 FILTERS_FOR_BLOCK: Final = 16
-"""To open the index of so many filters costs as much as to search one block. So a subscriber with
-MANY_FILTERS or more searches that many blocks first, which mostly fills its read."""
+"""Opening the indexes of FILTERS_FOR_BLOCK filters costs as much as searching one block. So a
+subscriber with at least MANY_FILTERS first spends that effort on blocks, which usually fills its
+read."""
 ENTRY_BYTES: Final = 200
 """What an entry takes in memory beside its topic, payload and properties."""
 
@@ -65,28 +66,31 @@ class Query(NamedTuple):
 
 
 Wanted: TypeAlias = tuple[int, list[int] | None]
-"""The block that a search needs next: its key and the offsets that the index names in it; or any
-offset of the block and None, if the block must be searched."""
+"""A search's request for a block: the block's key, and the offsets that the index lists in the
+block. To search a whole block, the request has any offset of the block, and None."""
 Given: TypeAlias = tuple[BlockRange, bool, int]
-"""That block; whether few of its entries are wanted; what it counts for in the search's slice."""
+"""The reply to ``Wanted``: the block, whether only a few entries need decoding, and the bytes to
+charge to the search's slice."""
 Steps: TypeAlias = Generator[Wanted, Given, None]
 
 
 class _Full(Exception):
-    """The range of a search ends at the offset ``through``, before the head."""
+    """A search has reached a limit, and its range ends at ``through``, before the head."""
 
     def __init__(self, through: int) -> None:
         self.through = through
 
 
 class Search:
-    """One read, in one transaction. It asks for blocks in ascending order, so that many searches
-    can share them (storage.engine.reads.shared_scans).
+    """One read in one transaction. Calls the query's ``accept`` once for each topic.
 
-    extension: returns one with the filters of all subscribers in the pass, or None.
-    memory_bytes: what its entries may take; the first one may take more.
-    slice_bytes: it stops after so many bytes of blocks. So a range may be empty although the read
-        is not at the head.
+    The search requests blocks in ascending order, so that many searches can share them
+    (storage.engine.reads.shared_scans).
+
+    extension: returns the in-memory index of the newest blocks, or None if there is none.
+    memory_bytes: the memory limit for the returned entries. The first entry may exceed it.
+    slice_bytes: the search stops after this many bytes of blocks. So the result may be empty
+        although the read has not reached the head.
     """
 
     def __init__(
@@ -116,7 +120,8 @@ class Search:
         self._stored_ms: list[int] = []
 
     def run(self) -> Generator[Wanted, Given, HistoryRange | EntryDamaged]:
-        """Yield each block that it wants, to be sent that block. Returns the outcome."""
+        """Yield a request for each block, which the caller answers with ``send``. Return the
+        result."""
         counters = self._counters
         if self._query.after >= counters.head:
             return HistoryRange([], counters.head, counters.head, None)
@@ -135,8 +140,7 @@ class Search:
         return HistoryRange(self._taken, through, counters.head, loss, self._ended(), times)
 
     def _ended(self) -> frozenset[int]:
-        """Return the offsets of the taken entries that have ended
-        (storage.engine.reporting.stale)."""
+        """Return the offsets in the result that were already reported as expired or superseded."""
         txn, counters, taken = self._txn, self._counters, self._taken
         if not taken or taken[0][0].offset > counters.ended:
             return frozenset()
@@ -151,7 +155,8 @@ class Search:
         return _filter_states(self._txn, self._query.filters)
 
     def _is_indexed(self) -> bool:
-        """Return whether the index serves this read. A wide one may never open it."""
+        """Return whether this read can use the index. With many filters, avoid loading their states
+        yet."""
         query = self._query
         is_wide = len(query.filters) >= MANY_FILTERS and self._counters.lost <= query.after
         return query.subscribed and (is_wide or self._filter_states is not None)
@@ -176,7 +181,8 @@ class Search:
         txn, after, filters = self._txn, self._query.after, self._query.filters
         coarse = self._counters.coarse
         if filters and coarse > after:
-            # the filter states of history_filters note every deletion: a flood elsewhere is no loss
+            # The filter states of history_filters record every deletion. They are more exact than
+            # the coarse watermark, which a flood on other topics can raise.
             followed = [
                 state
                 for sub in subscriptions_by_name(txn, HISTORY_CLIENT_ID)
@@ -189,6 +195,7 @@ class Search:
         return watermarks.loss_after(txn, coarse, after, self._prefilter, self._is_missed)
 
     def _as_subscriber(self) -> Steps:
+        """Read through the index, then through its extension, then search the remaining blocks."""
         txn, counters, filters = self._txn, self._counters, self._query.filters
         if len(filters) >= MANY_FILTERS:
             yield from self._first_blocks(len(filters) // FILTERS_FOR_BLOCK)
@@ -206,7 +213,7 @@ class Search:
             self._take(block_range, None, len(block_range.raw) + ROW_BYTES)
 
     def _first_blocks(self, count: int) -> Steps:
-        """See MANY_FILTERS."""
+        """Search up to ``count`` blocks without opening the index. MANY_FILTERS explains why."""
         for _ in range(count):
             if self._through >= self._counters.indexed:
                 return
@@ -216,7 +223,8 @@ class Search:
             self._take(block_range, None, cost)
 
     def _at_places(self, places: Sequence[Iterable[tuple[int, int]]], through: int) -> Steps:
-        """Take the entries at the places of each filter, up to an offset. Raises IndexDamaged."""
+        """Collect the entries that the filters' indexes list, up to ``through``. Raises
+        IndexDamaged."""
         for wanted in _by_block(places[0] if len(places) == 1 else merge(*places), through):
             block_range, are_few, cost = yield wanted
             self._take(block_range, wanted[1], cost, are_few=are_few)
@@ -235,7 +243,7 @@ class Search:
         *,
         are_few: bool = False,
     ) -> None:
-        """Take the matching entries of a block. Raises _Full, EntryDamaged."""
+        """Add a block's matching entries to the result. Raises _Full and EntryDamaged."""
         first, last, raw, block = block_range
         if self._slice_left < 0:
             raise _Full(max(first - 1, self._through))
@@ -274,13 +282,14 @@ class Search:
 
 
 def _filter_states(txn: ReadTxn, filters: Sequence[bytes]) -> list[FilterState] | None:
-    """Return the filter states of a subscriber, None = one of them is missing."""
+    """Return the states of these filters, or None if a state is missing."""
     found = [read_filter_state(txn, name) for name in filters if not is_shared(name)]
     return list(filter(None, found)) if all(found) else None
 
 
 def _by_block(places: Iterable[tuple[int, int]], through: int) -> Iterator[tuple[int, list[int]]]:
-    """Group ascending places of the index, up to an offset: the key of a block, and its offsets."""
+    """Group ascending (offset, distance) pairs by block, up to ``through``. Yield each block's key
+    and offsets."""
     key = last = 0
     offsets: list[int] = []
     for offset, distance in places:
@@ -340,9 +349,10 @@ def fetch(txn: ReadTxn, offsets: Sequence[int], bytes_max: int | None = None) ->
 
 
 class NewestSearch:
-    """The search of storage.api.Store.newest, from the head down, a slice in each transaction.
+    """Implements ``Store.newest`` by searching backwards from the head, one slice per transaction.
 
-    found: topic -> the offset of its newest entry, or the next offset if that entry has ended.
+    found: the offset of each topic's newest entry, plus 1 if that entry was already reported as
+        expired or superseded.
     """
 
     def __init__(
@@ -365,7 +375,7 @@ class NewestSearch:
             if block is not None and not wanted.isdisjoint(block.topics):
                 last = self._last_of_each(block)
                 for topic in wanted & last.keys():
-                    # one that has ended stays superseded, although its successor is gone
+                    # A reported entry must stay superseded, even if the newer entry is deleted.
                     self.found[topic] = last[topic] + is_ended(txn, counters, last[topic])
                 wanted.difference_update(last)
             if not wanted or self._read_bytes > NEWEST_BYTES_MAX:

@@ -1,12 +1,11 @@
-"""Reads share one pass over the history.
+"""Serves many reads in one pass over the history, so that each block is fetched and decoded once.
 
-The backlogs of a fleet are interleaved: a device needs one entry of each of many blocks. So each
-search (storage.engine.reads.reading) waits at the block that it needs next, and the pass serves the
-lowest of these. A block is fetched, checked and decoded once for all. A lone read is a pass of one.
+The backlogs of a fleet are interleaved: a device needs one entry from each of many blocks. So each
+search (storage.engine.reads.reading) waits for the block that it needs next, and the pass always
+fetches the lowest requested block. A single read takes the same path.
 
-Rule 1. A read finds the same entries in any company, only perhaps fewer of them at a time.
-Rule 2. The reads of a pass have equal shares of its limits, so none can starve another.
-Rule 3. A pass often lets the other threads run: a live message changes threads some ten times.
+Sharing a pass never changes which entries a reader gets, only how many it gets at a time. The reads
+have equal shares of the limits, so no read can starve another.
 """
 
 from __future__ import annotations
@@ -31,15 +30,17 @@ from storage.rows.meta import StoreCounters, read_counters
 from storage.system.clock import let_threads_run
 
 MEMORY_BYTES_MAX: Final = 8 << 20
-"""What the entries of one pass take. Beyond that, each read gets one entry of any size."""
+"""The memory for the entries that one pass returns. Each read may exceed its share by its first
+entry."""
 FETCHED_BYTES_MAX: Final = 128 << 20
-"""Blocks that one pass fetches. Those that want a block share its cost."""
+"""How many bytes of blocks one pass fetches. The reads that need a block share its cost."""
 PAUSE_STEPS: Final = 64
-"""Blocks that are given to searches between two pauses: for a fleet, half a millisecond."""
+"""After handing out this many blocks (about 0.5 ms), the pass lets other threads run. The pauses
+must be frequent, because a live message changes threads about ten times."""
 SHARED_MIN: Final = 16
-"""A block of which so many entries are wanted stays decoded for the next passes."""
+"""If at least this many entries of a block are requested, the block is cached for later passes."""
 EXTEND_MIN: Final = 32
-"""For so many subscribers it pays to extend the index over the newest blocks."""
+"""From this many subscribers on, indexing the newest blocks in memory pays off."""
 
 Answer: TypeAlias = HistoryRange | EntryDamaged
 _Running: TypeAlias = Generator[Wanted, Given, Answer]
@@ -53,7 +54,8 @@ def read(txn: ReadTxn, queries: Sequence[Query], unindexed: UnindexedBlocks) -> 
     memory_bytes, slice_bytes = MEMORY_BYTES_MAX // len(queries), FETCHED_BYTES_MAX // len(queries)
     extension: Callable[[], IndexExtension | None]
     extension = partial(_extension, txn, searches.counters, queries)
-    if len(queries) >= EXTEND_MIN:  # else there is none, and a cache would cost a lone read 10 us
+    # Fewer reads get no extension, and creating the cache would cost a single read 10 us.
+    if len(queries) >= EXTEND_MIN:
         extension = cache(extension)
     for number, query in enumerate(queries):
         search = Search(
@@ -93,7 +95,8 @@ class _Searches:
         self._since_pause = 0
 
     def go_on(self, number: int, search: _Running, given: Given | None) -> None:
-        """Let a search go on to its next block, or its end. given: None = it begins."""
+        """Run a search until it requests another block or ends. Pass None as ``given`` to start the
+        search."""
         try:
             key, offsets = next(search) if given is None else search.send(given)
         except StopIteration as end:

@@ -1,4 +1,9 @@
-"""What a consumer is owed of the messages with receipts, and the rows of reports."""
+"""Stores reports, and describes a subscriber's pending messages for them.
+
+To publish receipts for deleted messages, the broker must know who was still owed these messages at
+the deletion. So a report includes each subscriber's subscriptions, position and unacknowledged
+deliveries (``storage.api.reports``).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ def receipt_filters(txn: ReadTxn) -> list[bytes]:
 
 
 def new_key(txn: ReadTxn, writer: WriterState, prefix: bytes) -> bytes:
-    """Return a key for a new state. It sorts behind the earlier ones."""
+    """Return an unused state key that sorts after earlier keys. This uses up a consumer id."""
     key = b""
     while not key or txn.get(Space.STATE, key) is not None:  # a repair may lower the numbers
         key = prefix + U64.pack(writer.counters.take("consumer"))
@@ -53,7 +58,7 @@ def store_report(
 
 
 def name_of(record: ConsumerRow, subs: Iterable[Subscription]) -> bytes:
-    """Return the name of a consumer in receipts, b"" = it gets none."""
+    """Return the name of a consumer in receipts, or empty bytes if it has no receipts."""
     if record.client_id.startswith(GROUP):
         return next((sub.filter for sub in subs if is_shared(sub.filter)), b"")
     if record.dropped is not None:
@@ -65,8 +70,8 @@ def name_of(record: ConsumerRow, subs: Iterable[Subscription]) -> bytes:
 def from_cursor(
     subs: Iterable[Subscription], cursor: int, filters: Collection[bytes]
 ) -> list[Subscription]:
-    """Return the subscriptions that may be owed messages with receipts, as a ``PendingMessages``
-    has them."""
+    """Return the subscriptions that overlap the receipt ``filters``, each with its position as
+    ``from_offset``."""
     return [
         sub._replace(retained=None, downgraded_at=None)
         for sub in at_cursor(subs, cursor)
@@ -81,9 +86,11 @@ def pending_messages_of(
     filters: Collection[bytes],
     position: ConsumerPosition | None,
 ) -> PendingMessages | None:
-    """Return what a consumer is owed, None = it gets no receipts. Raises RecordDamaged.
+    """Describe what a consumer is owed. Return None if the consumer is gone or has no receipts.
 
-    position: None = where it is now.
+    position: an earlier position of the consumer, or None to use the current position.
+
+    Raises RecordDamaged.
     """
     record = load(txn, consumer_id)
     if record is None:
@@ -98,7 +105,8 @@ def pending_messages_of(
     cursor, in_flight = position
     owed = from_cursor(subs, cursor, filters)
     if record.dropped is not None:
-        # it is owed nothing behind its last offset, as if it had QoS 0 from there on
+        # A dropped backlog is owed nothing after its last offset. A downgrade to QoS 0 expresses
+        # that.
         owed = [sub._replace(downgraded_at=record.dropped.through) for sub in owed]
         owed += [sub for sub in subs if not sub.qos]
         return PendingMessages(name, owed, in_flight, record.dropped.reason, record.created_ms)

@@ -1,4 +1,10 @@
-"""Reports what subscribers give up: sessions and backlogs. See ``storage.api.reports``."""
+"""Records deleted sessions and abandoned backlogs, so that the broker can publish events and
+receipts.
+
+A deleted session becomes a report. A backlog may be too large for a report, so a new consumer, the
+*dropped backlog*, takes over the messages until their receipts are published
+(``storage.api.reports``).
+"""
 
 from __future__ import annotations
 
@@ -61,7 +67,7 @@ def consumer_deleted(
 ) -> None:
     """Report a consumer that is about to be deleted.
 
-    why: None = the consumer has expired, and the operation has no cause.
+    why: the cause of the deletion. None is treated as an expiry.
     messages: how many messages the consumer is owed.
     through: see ``storage.api.Discard``.
     """
@@ -121,12 +127,13 @@ def subscriptions_given_up(
     reason: str = UNSUBSCRIBED,
     options: int = 0,
 ) -> None:
-    """Keep the backlog of some subscriptions of a consumer, before they lose it.
+    """Create a dropped backlog for subscriptions that are about to lose their queued messages.
 
     names: the filters of these subscriptions.
-    through: they lose it up to this offset. None = until the router hears that they are gone.
-    options: OWN_ONLY, or 0.
-    Raises RecordDamaged, before any change.
+    through: the last lost offset, or None if ``CloseBacklog`` will set that offset later.
+    options: OWN_ONLY if only the consumer's own messages are lost, otherwise 0.
+
+    Raises RecordDamaged before changing anything.
     """
     filters = receipt_filters(txn)
     if not any(overlap(name, one) for name in names for one in filters):
@@ -151,8 +158,12 @@ def replaced(
     had: Mapping[bytes, Subscription | None],
     wanted: Mapping[bytes, Subscription],
 ) -> None:
-    """Keep the backlogs that a Subscribe drops: those of denied subscriptions whose start rises,
-    and the own messages of those that get No Local."""
+    """Create dropped backlogs for the messages that are lost when ``Subscribe`` replaces
+    subscriptions.
+
+    Switching No Local on drops the consumer's own messages. Raising the ``from_offset`` of a
+    subscription that the ACL denies drops the messages up to that offset.
+    """
     local = [
         name
         for name, new in wanted.items()
@@ -186,7 +197,8 @@ def _drop_backlog(
     claims: Sequence[Claim] = (),
     through: int | None,
 ) -> None:
-    """Make a dropped backlog. The subscriber still needs the same messages, so the index fits."""
+    """Store a dropped backlog. The subscriber has needed the same messages, so they are indexed as
+    usual."""
     counters, subs = writer.counters, pending.subscriptions
     starts = [sub.from_offset for sub in subs if sub.qos]
     if not (starts or claims):

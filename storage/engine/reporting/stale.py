@@ -1,18 +1,21 @@
-"""Reports the messages with receipts that end while they are queued: stale ones, which have expired
-or are superseded, and those that a limit deletes.
+"""Reports queued messages that will never be delivered, so that each subscriber's receipt is
+published once.
 
-Rule 1. Only the store ends a queued message, for all its subscribers at once. A reader that comes
-        to a stale one has it ended (``EndStale``), and passes over it without a receipt.
-Rule 2. A stale message may stay in the history: for ``retain_for``, or because it is in flight. The
-        task ENDED marks it, so that it is ended once.
-Rule 3. An online consumer ends its deliveries itself, also those whose messages a limit deletes. A
-        report of these is *awaited*, until the consumer has ended them, has given them back
-        unsent, or is offline.
-Rule 4. One operation looks at SUBSCRIBERS_MAX subscribers. The others stay *unresolved* for later
-        ones, an online one with its *position* from the writer's memory. Whatever else changes of a
-        consumer, it is resolved first. So each is judged as it was.
+Such a message is *stale* (expired or superseded), or a limit deletes it. To *end* a message means
+to store these reports. Only the store ends a queued message, for all subscribers at once. A reader
+that finds a stale message submits ``EndStale``, and skips the message without a receipt. A stale
+message may remain in the history, because of ``retain_for`` or because it is in flight. The marker
+ENDED then prevents a second report.
 
-Such reports are states of the kinds AWAITED and UNRESOLVED. The broker never sees them.
+Two kinds of report are postponed, in states that the broker never sees:
+
+- AWAITED: an online consumer decides the outcome of its own deliveries, even if a limit deletes
+  their messages. The report waits until the consumer settles the deliveries, returns them unsent,
+  or goes offline.
+- UNRESOLVED: one operation examines at most SUBSCRIBERS_MAX subscribers, and leaves the rest to
+  later operations. The report must still describe each subscriber as it was when the message ended.
+  So the positions of online consumers are saved, and a consumer's reports are resolved before any
+  other change to that consumer.
 """
 
 from __future__ import annotations
@@ -55,13 +58,14 @@ from storage.rows.kv import U64, Space, WriteTxn
 from storage.topics.filters import matches
 
 SUBSCRIBERS_MAX: Final = 256
-"""After so many subscribers, an operation looks at no further one: some 10 ms."""
+"""How many subscribers one operation examines, which takes about 10 ms."""
 REPORT_SUBSCRIBERS_MAX: Final = 64
-"""Subscribers in one report. The broker writes a report again after each page of its receipts."""
+"""The most subscribers in one report, which the broker rewrites after each page of receipts."""
 UNRESOLVED_MAX: Final = 64
-"""Subscribers in one unresolved report, which is written again when one of them changes."""
+"""The most subscribers in one unresolved report, which is rewritten when any of them changes."""
 EXPIRING_MAX: Final = 256
-"""Blocks whose expired messages one operation ends, and superseded messages that it ends."""
+"""How many blocks with expired messages, and how many superseded messages, one operation
+reports."""
 
 _Messages = Sequence[tuple[Entry, str]]
 
@@ -73,7 +77,7 @@ def end_stale(txn: WriteTxn, writer: WriterState, op: EndStale) -> None:
 
 
 def unmark(txn: WriteTxn, block: Block, staying: Collection[int]) -> None:
-    """Delete the marks of the entries of a block that are deleted (rule 2)."""
+    """Delete the ENDED markers of a block's entries, except at the positions in ``staying``."""
     marks = CompactionTask.ENDED.scan(txn, block.first)
     for offset, _ in list(takewhile(lambda mark: mark[0] <= block.last, marks)):
         if block.position_of(offset) not in staying:
@@ -81,9 +85,10 @@ def unmark(txn: WriteTxn, block: Block, staying: Collection[int]) -> None:
 
 
 class DeletionReports:
-    """The reports of one operation.
+    """Creates the reports of one operation. ``reasons`` arguments give the reason for each entry's
+    receipts.
 
-    has_more: the operation has left work that need not wait.
+    has_more: whether work remains that the next operation could do immediately.
     """
 
     def __init__(self, txn: WriteTxn, writer: WriterState) -> None:
@@ -111,7 +116,8 @@ class DeletionReports:
     # ------------------------------------------------------------------------- for compaction
 
     def watch(self, block: Block, now_ms: int, after_ms: int = 0) -> None:
-        """Have the messages of a block ended when they expire, however long the block stays."""
+        """Schedule a report for the block's next expiry, so that receipts do not wait for the
+        block's deletion."""
         deadlines = block.deadlines()
         if deadlines and self._filters:
             later = (at for at, expires_ms in deadlines.items() if expires_ms > after_ms)
@@ -120,7 +126,8 @@ class DeletionReports:
                 self.has_more |= min(due) <= now_ms
 
     def catch_up(self, now_ms: int) -> None:
-        """Go on with unresolved reports, and end what has expired."""
+        """Continue the postponed reports, and report the messages that have expired by
+        ``now_ms``."""
         for key, consumer_ids in sorted(self._writer.unresolved.items()):
             if not (taken := self._take(sorted(consumer_ids))):
                 break
@@ -144,14 +151,15 @@ class DeletionReports:
                 self.watch(block, now_ms, after_ms=now_ms)
 
     def note_superseded(self, topic: bytes, offsets: Iterable[int]) -> None:
-        """Have superseded messages of a topic ended soon, however long their blocks stay."""
+        """Schedule reports for superseded messages, so that receipts do not wait for their
+        deletion."""
         if any(matches(one, topic) for one in self._filters):
             for offset in offsets:
                 CompactionTask.SUPERSEDED.add(self._txn, offset)
                 self.has_more = True
 
     def end_superseded(self) -> None:
-        """End the oldest messages that ``note_superseded`` has stored."""
+        """Report the oldest messages that ``note_superseded`` has scheduled."""
         tasks = CompactionTask.SUPERSEDED.scan(self._txn)
         due = [offset for offset, _ in islice(tasks, EXPIRING_MAX)]
         if due and self.is_spent:
@@ -163,7 +171,7 @@ class DeletionReports:
         self.has_more |= len(due) == EXPIRING_MAX
 
     def end_in_place(self, reasons: Mapping[int, str]) -> None:
-        """End the stale entries at some offsets. The entries stay in the history."""
+        """Report the stale entries at these offsets. The entries stay in the history."""
         counters, asked = self._writer.counters, self._writer.asked_to_end
         done, offsets = counters.floor, sorted(reasons)
         for offset in sorted(reasons.keys() - asked):
@@ -180,7 +188,10 @@ class DeletionReports:
                 self.end(block, theirs, staying=theirs)
 
     def end(self, block: Block, reasons: Mapping[int, str], staying: Collection[int]) -> None:
-        """End the entries at some positions for those who have them queued, unless that is done."""
+        """Report the entries at these positions, once, for the subscribers that have them queued.
+
+        staying: the positions of the entries that remain in the history, and so need a marker.
+        """
         messages = [one for one in self._messages(block, reasons) if not self._is_ended(one[0])]
         for entry, _ in messages:
             if block.position_of(entry.offset) in staying:
@@ -188,13 +199,14 @@ class DeletionReports:
         self._add(messages, Scope.QUEUED)
 
     def forced(self, block: Block, reasons: Mapping[int, str]) -> None:
-        """End the entries at some positions, which a limit deletes, whoever has them."""
+        """Report the entries at these positions, which a limit deletes, whether queued or in
+        flight."""
         messages = self._messages(block, reasons) if self._filters else ()
         for was_ended, same in groupby(messages, lambda one: self._is_ended(one[0])):
             self._add(list(same), Scope.IN_FLIGHT if was_ended else Scope.ALL)
 
     def with_receipts(self, block: Block, positions: set[int]) -> set[int]:
-        """Return those of some positions whose entries get receipts."""
+        """Return the positions whose entries get receipts."""
         if not self._filters:
             return set()
         return {at for at in positions if block.qos(at) and self._has_receipts(block, at)}
@@ -206,7 +218,8 @@ class DeletionReports:
         return is_ended(self._txn, self._writer.counters, entry.offset)
 
     def _messages(self, block: Block, reasons: Mapping[int, str]) -> _Messages:
-        """Return those of some entries that get receipts, without their payloads."""
+        """Return the entries of ``reasons`` that get receipts, each with its reason and without its
+        payload."""
         messages: list[tuple[Entry, str]] = []
         for at in sorted(reasons):
             if self._has_receipts(block, at):
@@ -219,6 +232,7 @@ class DeletionReports:
     # ----------------------------------------------------------------------- their subscribers
 
     def _add(self, messages: _Messages, scope: Scope) -> None:
+        """Find the subscribers of these messages, and store or postpone their reports."""
         if not messages:
             return
         online, offline = self._candidates([entry for entry, _ in messages], scope)
@@ -237,14 +251,15 @@ class DeletionReports:
                 self._put_off(others, scope, consumer_ids[len(taken) :])
 
     def _await(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
-        """Leave some messages to these consumers (rule 3)."""
+        """Postpone the reports until these online consumers have finished with their deliveries."""
         for consumer_id in consumer_ids:
             key = new_key(self._txn, self._writer, AWAITED.prefix + U64.pack(consumer_id))
             states.put(self._txn, AWAITED.put(Unresolved(messages, scope, [consumer_id]), key))
         self._writer.awaited.update(consumer_ids)
 
     def _put_off(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
-        """Leave these consumers unresolved (rule 4)."""
+        """Store unresolved reports for these consumers, with the current positions of the online
+        consumers."""
         online, offsets = self._writer.journal.online, {entry.offset for entry, _ in messages}
         for begin in range(0, len(consumer_ids), UNRESOLVED_MAX):
             some = consumer_ids[begin : begin + UNRESOLVED_MAX]
@@ -256,7 +271,7 @@ class DeletionReports:
             self._put(key, Unresolved(messages, scope, some, consumer_positions))
 
     def _take(self, consumer_ids: Sequence[int]) -> Sequence[int]:
-        """Return the first of some consumers, as many as this operation may look at (rule 4)."""
+        """Return as many of the first consumers as this operation may still examine."""
         count = max(SUBSCRIBERS_MAX - len(self._pending_by_subscriber), 0)
         self.has_more |= len(consumer_ids) > count
         return consumer_ids[:count]
@@ -300,7 +315,8 @@ class DeletionReports:
         return found
 
     def _left_to(self, consumer_id: int, scope: Scope) -> set[int]:
-        """Return the offsets of the deliveries whose end an online consumer has yet to decide."""
+        """Return the offsets of the deliveries whose outcome an online consumer has yet to
+        decide."""
         progress = self._writer.journal.online.get(consumer_id)
         if progress is None:
             return set()
@@ -314,8 +330,8 @@ class DeletionReports:
         consumer_ids: Sequence[int],
         consumer_positions: Mapping[int, ConsumerPosition] = MappingProxyType({}),
     ) -> None:
-        """Store the reports of some messages for these consumers: as they are now, if they have no
-        position."""
+        """Store the reports for these consumers, using their saved positions or else their current
+        positions."""
         if not messages:
             return
         subscribers = list(
@@ -351,12 +367,15 @@ class DeletionReports:
     # ---------------------------------------------------------------------- unresolved reports
 
     def resolve(self, consumer_id: int) -> None:
-        """Report all that is unresolved for a consumer, before it changes (rule 4)."""
+        """Complete a consumer's unresolved reports. Call before changing the consumer."""
         for key in sorted(k for k, ids in self._writer.unresolved.items() if consumer_id in ids):
             self._resolve(key, [consumer_id])
 
     def follow(self, consumer_id: int, *, has_left: bool = False) -> None:
-        """Report the awaited messages that are not left to their consumer any more (rule 3)."""
+        """Complete a consumer's awaited reports for the deliveries that it no longer has.
+
+        has_left: the consumer's connection has ended, so all its awaited reports are completed.
+        """
         left_to = cache(partial(self._left_to, consumer_id))
         self._writer.awaited.discard(consumer_id)
         for key, report in states.of_kind(self._txn, AWAITED, U64.pack(consumer_id)):
