@@ -1,4 +1,4 @@
-"""The backlog of a consumer: the one count of what it is still owed.
+"""Counts the backlog of a consumer. Limits, metrics and the dashboard all use this count.
 
 A consumer is owed a message, once however many of its filters match, if
 
@@ -9,13 +9,16 @@ A consumer is owed a message, once however many of its filters match, if
 Messages with QoS 0 count only for an offline session. Superseded ones count for a sink, which sends
 them. Copies of retained messages are not in the history, and do not count.
 
-The index has nearly all that this needs, and the summaries of its rows spare a look at most
-entries. A count still grows with the backlog, so it works in *turns* of bounded effort. The reader
-goes on in its next transaction. The writer has only one, and estimates what it cannot count there.
+The count uses the index. If the consumer's position and deliveries do not affect an index row, the
+row is *plain*, and its summary is usually enough. The work still grows with the backlog, so each
+transaction (a *turn*) has a budget of *effort*, whose unit is one examined index entry. The reader
+thread continues in its next transaction. The writer has only one transaction, and estimates what it
+cannot count.
 
-Of filters that overlap, each counts what no *earlier* one has. Those with the most subscribers come
-first, so what is left of a row is the same for a whole fleet, and is worked out once. So are the
-topics of a row under ``keep: latest``.
+A message that matches overlapping filters must count once. So the filters are ordered, and each
+filter counts only the entries that no *earlier* filter has. Filters with the most subscribers come
+first, which makes the remainder of a row the same for a whole fleet. That remainder is cached,
+together with the row's ``keep: latest`` topics.
 """
 
 from __future__ import annotations
@@ -64,36 +67,40 @@ from storage.topics.filters import Filters, covers, is_wild, overlap
 from storage.topics.prefilter import Prefilter
 
 TURN_EFFORT: Final = 8192
-"""The effort of one transaction of the reader, in index entries that it looks at: some 15 ms."""
+"""The budget of one transaction of the reader thread, which takes about 15 ms."""
 BATCH_EFFORT: Final = 32_768
-"""The effort of all counts of one batch: enough for the summaries of a million messages."""
+"""The budget of all counts in one batch: enough for the row summaries of a million messages."""
 OPERATION_EFFORT: Final = 256
-"""What each count of a batch may take in any case, so that small backlogs are never estimated."""
+"""The minimum budget of each count in a batch, so that small backlogs are never estimated."""
 ROW_EFFORT: Final = 4
-"""To read a row, or to find an entry in its block, costs as much as so many index entries."""
+"""The effort of reading a row, or of finding an entry in its block."""
 CONSUMER_EFFORT: Final = 64
-"""The same, to read a consumer."""
+"""The effort of loading a consumer."""
 COMPARED_MAX: Final = 12
-"""So many filters with wildcards are compared with the others. With more, all rows are merged."""
+"""Up to this many wildcard filters are checked for overlaps in pairs. With more, all index rows are
+merged."""
 CACHED_COUNTS_MAX: Final = 16_384
 CACHED_LATEST_MAX: Final = 32_768
-"""Rows whose ``_CachedCount`` is remembered, and their entries under ``keep: latest``: some 15
-MB."""
+"""How many rows, and how many ``keep: latest`` entries, ``CountCache`` keeps: about 15 MB."""
 
 _Latest: TypeAlias = dict[tuple[bytes, int], tuple[int, IndexEntry | None]]
 """(topic, QOS0 or 0) -> the offset of its newest entry, and that entry if it is owed."""
 
 
 class _CachedCount(NamedTuple):
-    """What earlier filters leave of a row. ``owed`` is without the entries in ``latest``."""
+    """The count of a row's entries that no earlier filter has. ``owed`` excludes the entries in
+    ``latest``."""
 
     owed: ConsumerBacklog
     latest: _Latest
 
 
 class CountCache(NameCache[tuple[tuple[bytes, ...], IndexSums, bool, bool], _CachedCount]):
-    """(a filter and its earlier ones, a row of it, whether QoS 0 counts, whether superseded entries
-    do) -> the rest of the row."""
+    """Caches the counts of plain rows across consumers.
+
+    The key has the filter with its earlier filters, the row's summary, whether QoS 0 counts, and
+    whether superseded entries count.
+    """
 
     def __init__(self) -> None:
         super().__init__(CACHED_COUNTS_MAX, CACHED_LATEST_MAX)
@@ -117,7 +124,7 @@ def backlog_owners(
 def backlog_owner_of(
     record: ConsumerRow, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> BacklogOwner | None:
-    """Describe what a consumer needs, None = nothing."""
+    """Describe which part of the history a consumer needs. Return None if it needs no history."""
     in_flight = progress.in_flight()
     position = min([progress.cursor, *(offset - 1 for offset in in_flight)])
     subs = [sub for sub in subs if needs(sub)]
@@ -139,7 +146,7 @@ def backlog_owner_of(
 class CountContext:
     """What all counts of one transaction share.
 
-    effort: what they may still spend.
+    effort: the remaining budget.
     """
 
     txn: ReadTxn
@@ -164,7 +171,7 @@ class BacklogCount:
         self.counted: list[CountedBacklog] = []
 
     def take(self, turn: CountContext) -> bool:
-        """Go on counting. Returns whether the count is complete."""
+        """Continue counting until the budget is spent. Return whether the count is complete."""
         while turn.effort > 0 and (self._counter or self._waiting):
             self._counter = counter = self._counter or self._begin(turn, self._waiting.popleft())
             if counter is not None and counter.take(turn):
@@ -199,7 +206,7 @@ def counter_of(
     *,
     count_cache: CountCache,
 ) -> BacklogCounter | None:
-    """Begin the count of storage.api.Store.backlog, None = there is no such consumer. Raises
+    """Create the counter for ``Store.backlog``, or return None if there is no such consumer. Raises
     RecordDamaged."""
     record = find(txn, client_id)
     if record is None:
@@ -218,7 +225,7 @@ def counter_of(
 
 
 def _without_covered(subs: Iterable[Subscription]) -> list[Subscription]:
-    """Leave out the subscriptions whose queued messages another one is owed, too."""
+    """Remove each subscription whose whole backlog is also owed through a wider subscription."""
     left = {one.filter: one for one in subs}
     wild = [one for one in left.values() if not own_through_of(one) and is_wild(one.filter)]
     for one in list(left.values()):
@@ -233,9 +240,11 @@ def _without_covered(subs: Iterable[Subscription]) -> list[Subscription]:
 
 
 class _Queued:
-    """Says which of some ascending offsets the index has for one of these subscriptions.
+    """Tests whether an offset is in the indexed backlog of any of these subscriptions.
 
-    effort: what that has cost.
+    Offsets must be tested in ascending order.
+
+    effort: the cost of the tests so far.
     """
 
     def __init__(self, txn: ReadTxn, subs: Iterable[Subscription]) -> None:
@@ -258,9 +267,10 @@ class _Queued:
 
 
 class BacklogCounter:
-    """The count of one backlog. now_ms, only, through: as in storage.api.Store.backlog.
+    """Counts one backlog. Call ``take`` until it returns True, and then ``owed``.
 
-    count_cache: is shared with the counts of other backlogs.
+    now_ms, only, through: as in ``Store.backlog``.
+    count_cache: a cache that is shared with the counters of other backlogs.
     """
 
     def __init__(
@@ -302,6 +312,8 @@ class BacklogCounter:
         if only or (record.detached_ms and kind is ConsumerKind.SESSION):
             self._qos0_after = record.qos0_after
         self._served_through = 0
+        """Up to this offset, a message may already have arrived through an overlapping
+        subscription."""
         if self._overlaps:
             served = (
                 one.from_offset for one in self._subs.values() if began(one) < one.from_offset
@@ -314,7 +326,7 @@ class BacklogCounter:
         self._oldest = MAX_OFFSET
 
     def take(self, turn: CountContext) -> bool:
-        """Go on counting, by one step at least. Returns whether the count is complete."""
+        """Continue counting, by at least one step. Return whether the count is complete."""
         for effort in self._steps(turn, BlockFinder(turn.txn, turn.counters)):
             turn.effort -= effort
             if turn.effort <= 0:
@@ -344,7 +356,7 @@ class BacklogCounter:
         return max(len(self._unacknowledged) + queued, self.owed().messages)
 
     def _steps(self, turn: CountContext, blocks: BlockFinder) -> Iterator[int]:
-        """Count, and yield the effort of each step. The count may be left after any of them."""
+        """Count, and yield the effort of each step. The caller may stop after any step."""
         while self._uncounted:
             if found := blocks.entry_at(self._uncounted.pop()):
                 self._add(found.index_entry)
@@ -357,7 +369,8 @@ class BacklogCounter:
         yield from self._count_blocks(turn, blocks)
 
     def _behind(self, through: int) -> list[Subscription]:
-        """Return the subscriptions that are not counted up to an offset, from where they are."""
+        """Return the subscriptions not yet counted up to ``through``, with the count's progress as
+        ``from_offset``."""
         least = self._all_counted_through
         return [
             self._subs[name]._replace(from_offset=max(start, least))
@@ -366,7 +379,7 @@ class BacklogCounter:
         ]
 
     def _count_indexed(self, turn: CountContext, blocks: BlockFinder) -> Iterator[int]:
-        """Raises IndexDamaged."""
+        """Count the indexed messages, and yield the effort of each step. Raises IndexDamaged."""
         txn, through = turn.txn, min(self._through, turn.counters.indexed)
         if self._merges:
             yield from self._count_merged(txn, blocks, self._behind(through), through)
@@ -395,7 +408,8 @@ class BacklogCounter:
             self._counted_through[one.filter] = through
 
     def _put_in_order(self, txn: ReadTxn) -> None:
-        """Find the earlier filters of each. One with No Local is never before one without."""
+        """Order the filters, and find the earlier filters that overlap each. Filters with No Local
+        come last."""
 
         def rank(one: Subscription) -> tuple[int, int]:
             filter_state = read_filter_state(txn, one.filter) if is_wild(one.filter) else None
@@ -412,7 +426,7 @@ class BacklogCounter:
         self._counted_through = {name: self._counted_through[name] for name in self._earlier}
 
     def _add_rest(self, txn: ReadTxn, blocks: BlockFinder, row: IndexRow, one: Subscription) -> int:
-        """Count what the earlier filters leave of a plain row. Returns the effort."""
+        """Count the entries of a plain row that no earlier filter has. Return the effort."""
         earlier, counts_qos0 = (
             self._earlier.get(one.filter, []),
             row.summary.first > self._qos0_after,
@@ -464,7 +478,7 @@ class BacklogCounter:
         self._all_counted_through = through
 
     def _is_plain(self, row: IndexRow, one: Subscription, through: int) -> bool:
-        """Return whether a row is owed whatever the position and the deliveries of the consumer."""
+        """Return whether a row's count is independent of the consumer's position and deliveries."""
         summary = row.summary
         return (
             row.bound != OPEN
@@ -520,13 +534,14 @@ class BacklogCounter:
                 subs = [one for one in subs_of(topic) if one.from_offset < entry.offset]
                 if subs and entry.offset <= self._through and not self._has_counted(entry, topic):
                     self._consider(blocks, entry, subs, topic)
-            # whether another block is yielded at all depends on a cache, and the effort must not
+            # Blocks without a match cost nothing: a cache decides whether they are yielded, and the
+            # effort must not depend on a cache.
             if positions or not self._uses_index:
                 self._all_counted_through = last
                 yield ROW_EFFORT + 2 * len(positions)
 
     def _has_counted(self, entry: IndexEntry, topic: bytes) -> bool:
-        """Return whether an earlier filter has counted an entry, before the index has failed."""
+        """Return whether an entry was already counted before the index turned out to be damaged."""
         return bool(self._earlier) and any(
             one.from_offset < entry.offset <= self._counted_through.get(one.filter, 0)
             for one in self._subs.match(topic)

@@ -1,16 +1,16 @@
-"""The journal: one row a commit has the progress of all online consumers.
+"""The journal saves the progress of all online consumers in one row per commit, instead of a row
+each.
 
 The cursor, claims and inbound packet ids of an online consumer are in the journal and in the
-writer's memory (``ConsumerProgress``); those of an offline one are in its rows.
-``storage.engine.consumers.operations`` moves them between the two.
+writer's memory (``ConsumerProgress``). An offline consumer has them in its own rows.
+``storage.engine.consumers.transitions`` moves the data between the two places.
 
     key    number u64, from ``StoreCounters.journal_first`` up to ``journal_next``, without gaps
     value  the steps of one batch in MessagePack, each an array (``Step``); checksum
 
-Rule 1. Replaying the rows gives the state in memory, in the same order. So a replica that restarts
-        writes the same rows as one that does not.
-Rule 2. The journal is bounded. When it has used its capacity, a snapshot of all online consumers
-        replaces it.
+Replaying the rows restores the state in memory, including its order. So a replica writes the same
+rows whether or not it has restarted. When the journal exceeds its capacity, a snapshot of all
+online consumers replaces the rows.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ CAPACITY_BYTES_MIN: Final = 256 << 10
 CAPACITY_FACTOR: Final = 4
 """The journal may grow by this many times its snapshot, and by CAPACITY_BYTES_MIN in any case."""
 ROW_BYTES: Final = 256
-"""What a row counts for besides its value, so that small rows do not pile up."""
+"""The overhead that each row adds to the journal's size, so that small rows do not pile up."""
 ROW_CONSUMERS: Final = 96
-"""Consumers in a row of a snapshot, which is then about a page. LMDB needs adjacent free pages for
-a long row, seldom has many, and would extend its file for each snapshot."""
+"""How many consumers share one row of a snapshot, which then fills about a page. A longer row needs
+adjacent free pages, which LMDB seldom has, so each snapshot would extend the file."""
 
 
 class Step(NamedTuple):
@@ -99,7 +99,8 @@ class ConsumerProgress:
         ]
 
     def unacknowledged(self) -> list[int]:
-        """Return the offsets of those that the client has not answered with PUBREC."""
+        """Return the offsets of the unsettled deliveries that the client has not answered with
+        PUBREC."""
         return [offset for claim in self.claims.values() for offset in claim.unacknowledged()]
 
     def position(self) -> int:

@@ -1,13 +1,13 @@
-"""Finds the consumers that may have the largest backlogs, without a look at the others.
+"""Finds the consumers that may have the largest backlogs, without counting every backlog.
 
 A backlog is large because one of its filters has many index entries, because it has many filters,
-or because many deliveries are in flight. Rows rank the first two:
+or because many deliveries are in flight. Two key spaces keep rankings for the first two causes:
 
     RANK  see storage.engine.indexing.index
     WIDE  subscriptions u64, consumer id u64 -> nothing: consumers with several subscriptions
 
-Only indexed messages count, and an online consumer is seen only by its deliveries. So the caller
-has the history indexed first, and adds the online consumers that lag.
+Only indexed messages count, and an online consumer is found only through its deliveries. So the
+caller must have the history indexed first, and add the lagging online consumers.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from storage.rows.kv import U64, ReadTxn, Space
 from storage.rows.meta import read_counters
 
 WIDE_MIN: Final = 16
-"""A search for all backlogs above a size looks at each consumer with so many subscriptions."""
+"""``candidates_above`` returns every consumer with at least this many subscriptions."""
 IN_FLIGHT_FACTOR: Final = 40
-"""A quick search looks at so many deliveries for each consumer that it may return."""
+"""A quick search examines this many deliveries for each requested consumer."""
 LOOKS_MAX: Final = 4096
-"""Deliveries whose size one search looks up."""
+"""For how many deliveries one search looks up the message size."""
 
 _MEASURES: Final = {
     BacklogOrder.MESSAGES: Measure.MESSAGES,
@@ -51,8 +51,9 @@ def first_candidates(
     filter_ids = [number for _, number in islice(index.ranked(txn, _MEASURES[order]), limit)]
     found: dict[int, None] = {}
     for rank, filter_id in enumerate(filter_ids):
-        # Each filter names its slowest subscriber, and the first ones name more: up to the limit,
-        # all, so that no smaller backlog comes before one that is left out.
+        # Every filter contributes its slowest subscriber, and the top filters contribute more.
+        # Until the limit is reached, all subscribers are included, so that a smaller backlog cannot
+        # displace a larger backlog.
         share = max(limit - len(found), limit // len(filter_ids), limit // (2 * rank + 2), 1)
         found |= dict.fromkeys(islice(_offline_subscribers(txn, filter_id), share))
     deliveries = _in_flight(txn, journal)
@@ -123,7 +124,8 @@ def _most_in_flight(
     amounts = Counter(number for number, _ in listed)
     if order is not BacklogOrder.BYTES or len(amounts) <= limit:
         return [number for number, _ in amounts.most_common(limit)]
-    # sizes need a look at the blocks: whoever is left after LOOKS_MAX is a candidate in any case
+    # Sizes must be read from the blocks. Consumers with deliveries beyond LOOKS_MAX become
+    # candidates unchecked.
     blocks, sizes = BlockFinder(txn, read_counters(txn)), Counter[int]()
     listed.sort(key=lambda delivery: (amounts[delivery[0]], delivery[0]))
     for number, offset in sorted(listed[:LOOKS_MAX], key=lambda delivery: delivery[1]):

@@ -1,6 +1,8 @@
-"""The newest lost backlogs, so that a restart does not forget who lost what, and why.
+"""Stores the newest lost backlogs, so that operators can see who lost what and why, even after a
+restart.
 
-Requested losses have a ring of their own, so that the clean starts of a fleet evict no reset.
+The rows form two ring buffers. Losses that a client or operator requested have their own ring, so
+that the clean starts of a fleet cannot evict the record of a reset.
 
 key    number u64: from 1, or from _REQUESTED + 1
 value  ``LostBacklog`` as an array of MessagePack; if it is requested, u64 number of the last loss
@@ -26,7 +28,8 @@ _decode: Final = msgspec.msgpack.Decoder(LostBacklog).decode
 
 
 def add(txn: WriteTxn, lost: LostBacklog) -> LostBacklog:
-    """Store a loss, and forget the oldest. Returns it as it is stored."""
+    """Store a loss, and evict the oldest if the ring is full. Return the loss with its filters
+    truncated as stored."""
     sizes = accumulate(len(name) for name, _ in lost.filters[:FILTERS_MAX])
     lost = lost._replace(filters=lost.filters[: sum(size <= FILTERS_BYTES_MAX for size in sizes)])
     packed = msgspec.msgpack.encode(lost)
@@ -41,7 +44,8 @@ def add(txn: WriteTxn, lost: LostBacklog) -> LostBacklog:
 
 
 def extend(txn: WriteTxn, lost: LostBacklog) -> LostBacklog:
-    """Add a loss to a recent one that it continues, or else store it. Returns the loss itself."""
+    """Merge a loss into a recent loss that it continues, or else store it. Return the unmerged
+    loss."""
     rows = txn.scan(Space.LOSS, stop=U64.pack(_REQUESTED), reverse=True)
     for key, raw in list(islice(rows, EXTENDED_MAX)):
         if not fault(key, raw) and lost.continues(earlier := _decode(raw[:-CRC_BYTES])):
@@ -58,12 +62,13 @@ def _last(txn: ReadTxn, ring: int) -> int:
 
 
 def _seed(number: int) -> int:
-    """Fold the ring into the 32 bits that a checksum begins with."""
+    """Return the checksum's initial value for a row. The shift moves the ring's bit into the low 32
+    bits."""
     return number ^ (number >> 32)
 
 
 def fault(key: bytes, raw: bytes) -> str:
-    """Return the fault of a row, "" = it has none."""
+    """Describe the damage of a row, or return an empty string if the row is intact."""
     return "" if is_sound(raw, _seed(int.from_bytes(key, "big"))) else "is damaged"
 
 

@@ -1,13 +1,12 @@
-"""Operations on consumers. ``storage.api`` documents them.
+"""Applies the operations that create, change and delete consumers. ``storage.api`` documents each.
 
-Each reads a record, compares the incarnation, and changes rows.
+An operation reads a record, compares the incarnation, and changes rows. A refused operation must
+change nothing, because the rest of its batch still commits. So an operation checks its conditions,
+and reads all rows that may be damaged, before its first write
+(``tests/storage/engine/test_refusals.py``).
 
-Rule 1. An operation raises refusals before its first change. So before that it also reads all rows
-        that may be damaged (``tests/storage/engine/test_refusals.py``).
-Rule 2. Whoever writes a record keeps the rows that lead to it in line, as ``_save`` does.
-Rule 3. Only an online consumer changes (storage.engine.consumers.journal). It is online from
-        Acquire to Detach. Any other operation brings an offline one online, for as long as it
-        takes.
+Code that writes a record must also update the lookup rows that point to the record, as ``_save``
+does.
 """
 
 from __future__ import annotations
@@ -105,9 +104,9 @@ def _owned(txn: ReadTxn, writer: WriterState, consumer_id: int, incarnation: byt
 
 
 def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
-    """Write a record, and change the rows that lead to it.
+    """Write a record, and update its lookup rows.
 
-    before: the rows that lead to the record now.
+    before: the lookup rows before the record was changed.
     """
     replace_rows(txn, before, indexes(record))
     _put(txn, record)
@@ -117,7 +116,12 @@ def _save(txn: WriteTxn, record: ConsumerRow, before: Rows) -> None:
 def _online(
     txn: WriteTxn, writer: WriterState, op: Advance | Subscribe | Unsubscribe | Bind
 ) -> Iterator[tuple[ConsumerRow, ConsumerProgress]]:
-    """Return the consumer that an operation changes (rule 3). Raises Fenced, RecordDamaged."""
+    """Provide the record and progress that an operation will change. Raises Fenced and
+    RecordDamaged.
+
+    Progress changes only through the journal, which has a consumer from Acquire to Detach. So an
+    offline consumer is brought online for the duration of the operation.
+    """
     record = _owned(txn, writer, op.consumer_id, op.incarnation)
     progress = progress_of(txn, writer.journal, record)
     if record.id in writer.journal.online:
@@ -243,8 +247,8 @@ def _notice(why: Cause | None, lost: LostBacklog | None) -> Notice:
 def _leave_notice(
     txn: WriteTxn, writer: WriterState, gone: ConsumerRow, notice: Notice, now_ms: int
 ) -> None:
-    """Put a notice in the place of a deleted session (storage.api.notice_s). The first user who
-    connects owns it."""
+    """Replace a deleted session by an empty record with a notice. The first user who connects owns
+    that record."""
     expiry_s = notice_s(gone.consumer)
     if not expiry_s:
         return
@@ -256,7 +260,7 @@ def _leave_notice(
 
 
 def advance(txn: WriteTxn, writer: WriterState, op: Advance) -> None:
-    """The usual Advance reads and writes no row of its own."""
+    """Save a consumer's progress. Usually this only adds a step to the journal."""
     progress = writer.journal.online.get(op.consumer_id)
     if progress is None or op.held or op.unheld or op.retained or op.enqueue or op.dead:
         _advance_with_rows(txn, writer, op)
@@ -341,7 +345,8 @@ def _advance_with_rows(txn: WriteTxn, writer: WriterState, op: Advance) -> None:
 
 
 def subscribe(txn: WriteTxn, writer: WriterState, op: Subscribe) -> None:
-    """The cost does not depend on other subscriptions, unless the cursor moves."""
+    """Add or replace subscriptions. The cost does not depend on other subscriptions, unless the
+    cursor moves."""
     with _online(txn, writer, op) as (record, progress):
         had = {sub.filter: _subscription(txn, record, sub.filter) for sub in op.subscriptions}
         wanted: dict[bytes, Subscription] = {}
@@ -393,7 +398,7 @@ def _replace_subscription(
     old: Subscription | None,
     new: Subscription,
 ) -> None:
-    """Count a subscription that becomes durable, or ceases to be."""
+    """Update a filter's subscriber count when a subscription gains or loses a QoS above 0."""
     was_durable = old is not None and old.qos > 0
     if was_durable != (new.qos > 0):
         change = -1 if was_durable else 1
@@ -512,7 +517,7 @@ def detach_all(txn: WriteTxn, writer: WriterState, now_ms: int) -> None:
     take_all_offline(txn, writer)
     for record in records(txn, [packed_id for packed_id, _ in txn.scan(Space.ATTACHED)]):
         before = indexes(record)
-        # a connection of an earlier release may have been sent all QoS 0 up to its end
+        # An earlier release may have sent all QoS 0 messages until the connection ended.
         record.detached_ms, record.qos0_after = now_ms, min(record.qos0_after, writer.counters.head)
         _save(txn, record, before)
 
@@ -595,7 +600,10 @@ def _delete(
 
 
 def _forget_damaged_claims(txn: WriteTxn, record: ConsumerRow) -> ConsumerProgress:
-    """Delete the rows of an offline consumer whose position is unknown. It looks at all."""
+    """Delete the progress rows of an offline consumer with a damaged claim.
+
+    The keys in POSITION and IN_FLIGHT cannot be derived, so both spaces are scanned in full.
+    """
     packed_id = U64.pack(record.id)
     for space in (Space.CLAIM, Space.INBOUND):
         for key, _ in list(rows_of(txn, space, record.id)):
@@ -607,7 +615,8 @@ def _forget_damaged_claims(txn: WriteTxn, record: ConsumerRow) -> ConsumerProgre
 
 
 def _count(txn: WriteTxn, writer: WriterState, counter: BacklogCounter) -> int:
-    """Return the messages of a backlog: an estimate, if the batch has no effort left for them."""
+    """Return the number of messages in a backlog, or an estimate if the batch's counting budget
+    runs out."""
     effort = max(BATCH_EFFORT - writer.effort, OPERATION_EFFORT)
     turn = CountContext(txn, writer.counters, writer.journal, writer.unindexed, effort)
     is_complete = counter.take(turn)
@@ -625,6 +634,8 @@ def _lose(
     *,
     through: int | None,
 ) -> LostBacklog | None:
+    """Store and return what a deleted consumer loses. Return None if there is neither a backlog nor
+    a reset code."""
     last = writer.counters.head if through is None else min(through, writer.counters.head)
     messages = _count(txn, writer, BacklogCounter(record, progress, subs, last, why.at_ms))
     if not (messages or why.code):

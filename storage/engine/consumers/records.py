@@ -1,4 +1,8 @@
-"""Reads of consumers. The journal has the progress of online ones, their rows have the rest."""
+"""Loads consumers: their records, subscriptions, progress and complete snapshots.
+
+The stored record of an online consumer has an outdated cursor, so these functions take its progress
+from the journal. Everything else comes from the consumer's own rows.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def rows_of(txn: ReadTxn, space: Space, consumer_id: int) -> Iterator[tuple[byte
 
 
 def load(txn: ReadTxn, consumer_id: int) -> ConsumerRow | None:
-    """Raises RecordDamaged."""
+    """Return the record with this id, or None. Raises RecordDamaged."""
     raw = txn.get(Space.CONSUMER, U64.pack(consumer_id))
     return None if raw is None else ConsumerRow.unpack(consumer_id, raw)
 
@@ -61,7 +65,7 @@ def find(txn: ReadTxn, client_id: bytes) -> ConsumerRow | None:
 
 
 def client_id_of(txn: ReadTxn, consumer_id: int) -> bytes:
-    """Return the client id of a consumer, b"" = it is missing or damaged."""
+    """Return the client id of a consumer, or empty bytes if its record is missing or damaged."""
     return next((record.client_id for record in records(txn, [U64.pack(consumer_id)])), b"")
 
 
@@ -97,7 +101,7 @@ def page(
 
 
 def bring_up_to_date(record: ConsumerRow, progress: ConsumerProgress) -> None:
-    """Copy into a record what only the journal has had."""
+    """Copy the cursor, next claim number and next packet id from the journal into a record."""
     record.cursor = progress.cursor
     record.next_claim = progress.next_claim
     record.next_packet_id = progress.next_packet_id
@@ -142,8 +146,10 @@ def read_snapshot(
     *,
     lent: LentPayloads | None = None,
 ) -> Snapshot:
-    """Read everything of a consumer, but for nested shared subscriptions, which nobody can serve.
-    Raises RecordDamaged."""
+    """Read a consumer's whole state, and check whether it has lost messages. Raises RecordDamaged.
+
+    Nested shared subscriptions are left out, because the broker cannot serve them.
+    """
     subs = subscriptions_of(txn, record.id)
     claims = sorted(progress.claims.values())
     try:
@@ -185,7 +191,7 @@ def highest_loss(losses: Iterable[Loss]) -> Loss | None:
 
 
 def _gone(txn: ReadTxn, claims: list[Claim]) -> frozenset[int]:
-    """Return members that have claims and no record any more."""
+    """Return the ids of the group members that have claims, but whose records were deleted."""
     members = {claim.member for claim in claims} - {0, UNRECORDED}
     return frozenset(n for n in members if txn.get(Space.CONSUMER, U64.pack(n)) is None)
 

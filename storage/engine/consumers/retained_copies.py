@@ -1,8 +1,9 @@
-"""Retained copies: the store keeps a copy of each retained message that is in flight.
+"""Stores a copy of each retained message in flight, because the original may be replaced before a
+resend.
 
-A large payload is not copied for each consumer: the retained message *lends* it. The retained copy
-then has no payload, but the number of the retained one. When the retained message is replaced, it
-moves to Space.LENT.
+A large payload is not copied for each consumer. Instead, the retained message *lends* its payload,
+and the copy stores only the lender's sequence number. If the lender is replaced while copies still
+need it, the lender moves to Space.LENT.
 
     HELD  consumer id u64, number u64 -> message, with its payload or the number of the lender
     LENT  number of the lender u64, consumer id u64, number u64 -> nothing
@@ -58,7 +59,7 @@ def delete_copy(txn: WriteTxn, consumer_id: int, number: int) -> None:
 def copies_of(
     txn: ReadTxn, consumer_id: int, known: LentPayloads | None = None
 ) -> dict[int, Entry]:
-    """Return number -> message. Raises Damage."""
+    """Return a consumer's retained copies by number. Raises Damage."""
     rows = txn.scan(Space.HELD, U64.pack(consumer_id), U64.pack(consumer_id + 1))
     return {int.from_bytes(key[8:], "big"): whole(txn, raw, known) for key, raw in list(rows)}
 
@@ -104,7 +105,8 @@ def _is_stored(txn: ReadTxn, message: Entry) -> bool:
 
 
 def _borrowers(txn: ReadTxn, retained: int) -> Iterator[bytes]:
-    """Return the keys of retained copies that need a retained one."""
+    """Yield the keys of the copies that borrow the payload of the retained message with this
+    number."""
     for key, _ in txn.scan(Space.LENT, U64.pack(retained) + b"\0", U64.pack(retained + 1)):
         yield key[8:]
 

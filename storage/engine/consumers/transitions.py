@@ -1,4 +1,9 @@
-"""Moves a consumer between the journal and its rows, and keeps its filter states in line."""
+"""Moves a consumer's progress when the consumer comes online or goes offline.
+
+The progress of an online consumer is in the journal, and that of an offline consumer is in its own
+rows. These functions also update the filter states, from which compaction learns which messages the
+consumer needs.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,10 @@ def _offline_rows(
 
 
 def wake(txn: WriteTxn, writer: WriterState, consumer_id: int) -> None:
-    """Have compaction look at the filters of an online consumer that changes (index, rule 3)."""
+    """Schedule compaction of an online consumer's filters, if compaction had stopped checking them.
+
+    Call when the consumer changes, because index entries may then become unneeded.
+    """
     if consumer_id in writer.resting:
         writer.resting.remove(consumer_id)
         with suppress(RecordDamaged):  # check reports it
@@ -45,10 +53,11 @@ def wake(txn: WriteTxn, writer: WriterState, consumer_id: int) -> None:
 def bring_online(
     txn: WriteTxn, writer: WriterState, progress: ConsumerProgress, subs: Sequence[Subscription]
 ) -> bool:
-    """Move a consumer from its rows to the journal. For an online one, note its incarnation.
+    """Move a consumer from its rows to the journal. If it is already online, record its new
+    incarnation.
 
-    Returns False if a row was missing. Retention has not waited for the consumer then, so its
-    filter states may have a new loss.
+    Return False if a row was missing. Compaction may then have deleted messages that the consumer
+    needed, so its filter states may show a new loss.
     """
     if progress.id in writer.awaited:
         DeletionReports(txn, writer).follow(progress.id, has_left=True)
@@ -69,7 +78,8 @@ def bring_online(
             index.watch(txn, filter_state)
             filter_state.join(progress, sub)
         for offset in progress.in_flight() if progress.claims else ():
-            if offset <= writer.counters.cleaned:  # compaction has not watched it meanwhile
+            # Deliveries are not pinned while their consumer is offline.
+            if offset <= writer.counters.cleaned:
                 writer.pins.add(txn, offset)
     progress.unsent_after = None
     writer.journal.begin(progress)
@@ -112,10 +122,11 @@ def note_dropped(
 def go_back(
     txn: WriteTxn, writer: WriterState, subs: Sequence[Subscription], position: int
 ) -> None:
-    """Prepare filter states for a subscriber that is about to be at ``position``.
+    """Prepare the filter states for a subscriber that is about to move back to ``position``.
 
-    Retention takes it that positions only rise. Where one falls below the slowest of its filter
-    state, the marks say what is lost, and the blocks from there on are indexed again.
+    Compaction assumes that positions only rise. If the new position is below that of the filter's
+    slowest subscriber, messages in between may be deleted or unindexed. So the loss is looked up in
+    the watermarks, and the blocks from that position on are indexed again.
     """
     counters = writer.counters
     for filter_state, sub in writer.filter_states.of(subs):
@@ -137,8 +148,12 @@ def go_back(
 def _loss(
     txn: WriteTxn, filter_state: FilterState, through: int, after: int, counters: StoreCounters
 ) -> Loss | None:
-    """Return the loss between two offsets. Above ``through`` every loss is noted already: a mark
-    there is of a superseded entry, for which the other subscribers must not be reset."""
+    """Return a filter's highest deleted entry above ``after``, with its offset capped at
+    ``through``.
+
+    Real losses above ``through`` are already recorded. Any other watermark there comes from a
+    superseded entry, which must not reset the other subscribers.
+    """
 
     def is_missed(topic: bytes, *_: object) -> bool:
         return not topic or matches(filter_state.filter, topic)
