@@ -1,4 +1,4 @@
-"""One batch is one transaction: what its operations do to the rows.
+"""The engine applies batches of operations to key-value rows, and answers reads, for any database.
 
 batch           applies a batch: the entry point for all writes
 writer_state    what the writer keeps in memory, and appends to the history

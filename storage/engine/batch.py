@@ -1,6 +1,8 @@
-"""The effect of a batch on the rows, for every kind of database.
+"""Applies a batch in one transaction: appends its messages, then dispatches each operation by type.
 
-A batch that fails leaves the store as it was (``WriterState.change``).
+A refused operation has the refusal as its outcome. Any other error fails the whole batch, and
+leaves the store unchanged (``WriterState.change``). Wills and retained messages are also written
+and read here.
 """
 
 from __future__ import annotations
@@ -120,7 +122,8 @@ _OLDER_OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     **_OPERATIONS,
     api.DropQos0: partial(drop_qos0, by_count=True),
 }
-"""For the batches of a cluster's owner up to format 15: a standby must drop the same messages."""
+"""The handlers for batches from a cluster owner with store format 15 or earlier. A standby must
+drop the same messages as that owner."""
 
 _OUTBOX: Final[dict[type, Callable[..., Outcome]]] = {
     outbox.Enqueue: writing.enqueue,
@@ -152,15 +155,16 @@ _FREEING: Final = (
     api.TakeOver,
     api.SaveTimeline,
 )
-"""Operations that free space: a batch of these alone may use the space that is kept back."""
+"""Operations that free space. A batch with only these operations may use the reserved disk
+space."""
 
 
 _POLLING: Final = (api.Expire, api.Prune, api.Erase, outbox.Purge, outbox.Reap, outbox.ClaimNext)
-"""Operations that the broker repeats by the clock. A batch of these alone does not store its time,
-so it writes nothing unless it finds work."""
+"""Operations that the broker submits periodically. A batch with only these operations does not
+store its time, so the batch writes nothing unless it finds work."""
 
 SEEN_MS: Final = 1000
-"""How exact the latest time is that the store knows (Opened.seen_ms)."""
+"""The resolution of ``Opened.seen_ms``, the latest time that the store has seen."""
 
 
 def apply(
@@ -234,7 +238,7 @@ def will(txn: ReadTxn, incarnation: bytes) -> Will | None:
 
 
 def wills(txn: ReadTxn) -> tuple[WillHeader, ...]:
-    """Read all wills that are sound."""
+    """Return the headers of all undamaged wills."""
     found = sound(lambda row: decode_will(*row), txn.scan(Space.WILL))
     return tuple(will.header for will in found)
 

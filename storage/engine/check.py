@@ -1,15 +1,14 @@
-"""Look for damage in a whole database, in one transaction.
+"""Checks a whole database for damage, in one transaction.
 
-For each row that leads to another one, the check looks up every row that should be there, and
-counts that there are no more. Sentences name offsets and ids, never payloads.
+The check decodes each row, looks up the rows that must exist because of it, and counts rows to find
+any surplus. Each fault is reported as a sentence with offsets and ids, never with payloads.
+Encrypted rows are not decoded if their keys were not given.
 
-Callers may leave a cursor or a delivery ahead of the head (the database lost its end), and a
-retained copy without a delivery. That is no fault.
+Two oddities are not faults: a cursor or delivery ahead of the head, after the database has lost its
+last commits, and a retained copy without a delivery.
 
-Without the keys of an encrypted database, encrypted rows are not decoded.
-
-``entry_faults`` and its like look at rows by themselves, and not at what leads to them: a repair
-(storage.maintenance.repair) leaves out what they find.
+``entry_faults``, ``consumer_faults`` and the functions in ``SINGLE`` check data without its lookup
+rows. A repair (storage.maintenance.repair) uses them to decide which data to leave out.
 """
 
 from __future__ import annotations
@@ -50,9 +49,9 @@ from storage.topics.filters import is_nested_share
 
 
 def findings(txn: ReadTxn) -> list[str]:
-    """See storage.api.Store.check: the damage, and sound rows that the broker ignores.
+    """Return the result of ``Store.check``: all damage, and intact rows that the broker ignores.
 
-    A copy of the store needs only to pass ``check``: such a row must not stop an upgrade.
+    A copy of a store only needs to pass ``check``, because an ignored row must not stop an upgrade.
     """
     return [*check(txn), *_nested_shares(txn)]
 
@@ -84,7 +83,8 @@ def check(txn: ReadTxn) -> list[str]:
 
 
 def _state(txn: ReadTxn, counters: StoreCounters) -> tuple[Journal, FilterStates | None]:
-    """Read what the writer has in memory. None = filters are encrypted, and no key was given."""
+    """Load the journal and the filter states. The states are None if they are encrypted and no key
+    was given."""
     if any(is_encrypted(raw) for _, raw in islice(txn.scan(Space.SUBSCRIPTION), 1)) and key_rows(
         txn
     ):
@@ -115,6 +115,7 @@ def _counters(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
 def _writer(
     txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates | None
 ) -> Iterator[str]:
+    """Check the blocks of the history, and their index."""
     blocks = _HistoryCheck(txn, counters, filter_states or FilterStates())
     for key, raw in txn.scan(Space.HISTORY):
         yield from blocks.add(int.from_bytes(key, "big"), raw)
@@ -158,7 +159,7 @@ class _HistoryCheck:
         yield from self.index.add(block)
 
     def totals(self) -> Iterator[str]:
-        """Compare the counts."""
+        """Compare the totals of all blocks with the stored counters."""
         counters = self.counters
         if self.blocks == 0 and counters.floor != counters.head:
             yield f"history is empty, the floor is {counters.floor} and the head {counters.head}"
@@ -324,7 +325,7 @@ def _packet_ids(record: ConsumerRow, claims: list[Claim]) -> Iterator[str]:
 
 
 def retained_fault(txn: ReadTxn, key: bytes, raw: bytes) -> str:
-    """Return the fault of a retained message, "" = it has none."""
+    """Describe the fault of a retained message, or return an empty string."""
     try:
         message = decode_message(raw)
     except Damage:
@@ -335,7 +336,7 @@ def retained_fault(txn: ReadTxn, key: bytes, raw: bytes) -> str:
 
 
 def will_fault(_: ReadTxn, incarnation: bytes, raw: bytes) -> str:
-    """Return the fault of a will, "" = it has none."""
+    """Describe the fault of a will, or return an empty string."""
     try:
         decode_will(incarnation, raw)
     except RecordDamaged:
@@ -349,7 +350,8 @@ SINGLE: Final[tuple[tuple[Space, str, Callable[[ReadTxn, bytes, bytes], str]], .
     (Space.STATE, "state", lambda _, key, raw: states.fault(key, raw)),
     (Space.LOSS, "loss", lambda _, key, raw: losses.fault(key, raw)),
 )
-"""Spaces with single messages: what one is called, and what finds its fault."""
+"""The spaces whose rows are checked one by one, each with a name for reports and a check
+function."""
 
 
 def _messages(txn: ReadTxn) -> Iterator[str]:

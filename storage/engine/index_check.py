@@ -1,4 +1,8 @@
-"""The part of ``check`` that compares the index by filter with the blocks."""
+"""Checks that the filter index agrees with the blocks of the history, as part of ``check``.
+
+A missing index entry would make a subscriber skip a message unnoticed. So each block's entries are
+looked up in the index, and each filter's totals and rankings are recomputed.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +22,12 @@ from storage.rows.kv import ReadTxn, Space
 from storage.rows.meta import StoreCounters
 
 ROWS_MAX: Final = 2048
-"""Decoded rows of the index that stay in memory: one for each filter of interleaved backlogs."""
+"""How many decoded index rows are cached. Interleaved backlogs need one row for each filter."""
 
 
 class IndexCheck:
-    """Call ``add`` for each sound block, then ``totals``."""
+    """Yields a sentence for each fault of the index. Call ``add`` for each intact block, then
+    ``totals``."""
 
     def __init__(self, txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates) -> None:
         self._txn = txn
@@ -34,7 +39,7 @@ class IndexCheck:
         self._found: Counter[int] = Counter()
 
     def add(self, block: Block) -> Iterator[str]:
-        """Check that the index has the needed entries of a block, as they are."""
+        """Check that the index lists the needed entries of a block, with the right metadata."""
         if block.first > self._counters.watermark:
             return
         for filter_state, positions in self._filter_states.in_block(block).items():
@@ -56,7 +61,8 @@ class IndexCheck:
                 yield f"the index of filter {number} does not name the block of {block.first}"
 
     def _look_up(self, filter_id: int, offset: int) -> IndexEntry | None:
-        """The offsets of one filter ascend from call to call. Raises IndexDamaged."""
+        """Return the index entry at an offset, or None. Each filter's offsets must ascend. Raises
+        IndexDamaged."""
         if offset > self._bounds.get(filter_id, 0):
             row = next(index.rows(self._txn, filter_id, offset - 1), None)
             self._bounds[filter_id] = OPEN if row is None else row.bound
@@ -100,7 +106,8 @@ class IndexCheck:
 
 
 def _agree(entry: IndexEntry, indexed: IndexEntry) -> bool:
-    """A damaged body has no known expiry, and is reported by itself."""
+    """Compare an entry with its index entry. A damaged body has no known expiry, and is reported
+    elsewhere."""
     return entry[:-1] == indexed[:-1] and entry.expires_ms in {0, indexed.expires_ms}
 
 

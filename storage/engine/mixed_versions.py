@@ -1,17 +1,14 @@
-"""Applies the batches of a cluster's owner that has an older store format.
+"""Lets an upgraded standby apply the batches of a cluster owner that has an older store format.
 
-That owner's engine may make other reports than this one, and each report takes a consumer id. So
-the two would give a new session different ids, and every later write to it would be fenced here.
+The two engines may create different reports, and each report uses up a consumer id. The nodes would
+then give a new session different ids, and the standby would refuse every later write to that
+session.
 
-Rule 1. While the store makes reports, the ids that it takes are above all that the owner uses.
-Rule 2. A new record gets the owner's id with the first operation that names its incarnation. Until
-        then it has no rows but its record.
-Rule 3. The owner publishes its own reports. Those that this engine makes are undone. A standby
-        cannot tell which receipts the owner has published, so a takeover publishes a ``gap``.
-Rule 4. Up to format 14, a state was stored as a will under a name that no client has.
-Rule 5. Up to format 15, an owner sent QoS 0 ahead of a session's cursor. The record's
-        ``qos0_after`` keeps the next owner from sending those messages again.
-Rule 6. Up to format 15, an owner ended the notice of a reset by storing a next packet id.
+So while reporting is enabled, the standby assigns ids from a range that the owner does not use. A
+new record adopts the owner's id from the first operation that presents the record's incarnation.
+The standby also undoes its own reports, because the owner publishes the events and receipts.
+
+Operations whose meaning has changed since the owner's format are translated here, too.
 """
 
 from __future__ import annotations
@@ -55,7 +52,7 @@ from storage.rows.names import key_of
 from storage.rows.records import indexes
 
 FIRST_ID: Final = (FORMAT - 14) << 40
-"""See rule 1. Format 14 is the first with reports."""
+"""The standby's first consumer id, above all ids of older owners. Format 14 introduced reports."""
 
 LAST_TRANSLATED_FORMAT: Final = 15
 """The operations of later formats have today's meaning."""
@@ -90,13 +87,16 @@ def before(txn: WriteTxn, writer: WriterState, op: Op, owner_format: int) -> Non
     elif isinstance(op, _FENCED) and txn.get(Space.CONSUMER, U64.pack(op.consumer_id)) is None:
         _renumber(txn, writer, op.incarnation, op.consumer_id)
     if owner_format <= LAST_TRANSLATED_FORMAT and isinstance(op, Advance) and op.next_packet_id:
+        # Up to format 15, storing a next packet id also cleared the notice of a reset.
         record = load(txn, op.consumer_id)
         if record is not None and record.notice.is_reset:
             consumer_ops.notify(txn, writer, Notify(op.consumer_id, op.incarnation, NO_NOTICE))
 
 
 def _renumber(txn: WriteTxn, writer: WriterState, incarnation: bytes, consumer_id: int) -> None:
-    # the oldest first: all groups have one incarnation
+    """Give the owner's id to the new record with this incarnation. The consumer has no other data
+    yet."""
+    # All groups have the same incarnation, so take the oldest record.
     new = (one for one in writer.journal.online.values() if one.id >= FIRST_ID)
     progress = next((one for one in new if one.incarnation == incarnation), None)
     if progress is None or (record := load(txn, progress.id)) is None:
@@ -112,7 +112,11 @@ def _renumber(txn: WriteTxn, writer: WriterState, incarnation: bytes, consumer_i
 
 
 def after(txn: WriteTxn, writer: WriterState) -> None:
-    """Undo the reports of a batch, and store ``UNREPORTED`` if any could have had receipts."""
+    """Undo the reports of a batch, and store ``UNREPORTED`` if any could have had receipts.
+
+    A standby cannot tell which receipts the owner has published, so a failover must publish a
+    ``gap``.
+    """
     had_receipts = False
     while writer.reports:
         made = writer.reports.pop()
@@ -132,6 +136,9 @@ def after(txn: WriteTxn, writer: WriterState) -> None:
 
 def pass_sent_qos0(txn: WriteTxn, writer: WriterState, sent: Mapping[bytes, int]) -> None:
     """Store how far the owner may have sent QoS 0 to the sessions that are still online.
+
+    Up to format 15, an owner sent QoS 0 ahead of a session's cursor. The record's ``qos0_after``
+    keeps the next owner from sending those messages again.
 
     sent: the offsets by incarnation. A session that has left has its offset from ``Detach``.
     """

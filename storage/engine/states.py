@@ -1,6 +1,7 @@
-"""The rows of ``storage.api.states``.
+"""Stores *states*: values that parts of the broker keep under their own keys
+(``storage.api.states``).
 
-STATE  key -> the value in MessagePack; checksum, begun with that of the key
+STATE  key -> the value in MessagePack; checksum, seeded with the key's CRC-32
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ T = TypeVar("T")
 
 
 def put(txn: WriteTxn, op: PutState) -> None:
-    """See storage.api.PutState."""
+    """Insert or replace a state."""
     txn.put(Space.STATE, op.key, with_crc(op.packed, crc32(op.key)))
 
 
 def drop(txn: WriteTxn, key: bytes) -> None:
-    """See storage.api.DropState."""
+    """Delete a state, if it exists."""
     txn.delete(Space.STATE, key)
 
 
 def read(txn: ReadTxn, key: bytes) -> bytes | None:
-    """See storage.api.Store.state."""
+    """Return the encoded value of a state, or None if the state is missing or damaged."""
     raw = txn.get(Space.STATE, key)
     return None if raw is None or fault(key, raw) else raw[:-CRC_BYTES]
 
@@ -38,9 +39,10 @@ def keys(txn: ReadTxn) -> tuple[bytes, ...]:
 
 
 def of_kind(txn: ReadTxn, kind: StateKind[T], infix: bytes = b"") -> Iterator[tuple[bytes, T]]:
-    """Yield key and value of each sound state of a kind. The caller may change them meanwhile.
+    """Yield the key and value of each intact state of a kind. The caller may change states
+    meanwhile.
 
-    infix: what the keys have behind the prefix of the kind.
+    infix: yield only states whose keys continue with these bytes after the kind's prefix.
     """
     start = kind.prefix + infix
     for key, raw in list(txn.scan(Space.STATE, start, start + b"\xff")):
@@ -49,5 +51,5 @@ def of_kind(txn: ReadTxn, kind: StateKind[T], infix: bytes = b"") -> Iterator[tu
 
 
 def fault(key: bytes, raw: bytes) -> str:
-    """Return the fault of a row, "" = it has none."""
+    """Describe the damage of a row, or return an empty string if the row is intact."""
     return "" if len(raw) > CRC_BYTES and is_sound(raw, crc32(key)) else "is damaged"

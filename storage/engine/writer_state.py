@@ -1,4 +1,8 @@
-"""The state of the writer, and appends to the history."""
+"""Keeps the data that most batches need in the writer's memory, and appends blocks to the history.
+
+Reading counters, filters and online consumers for every commit would be too slow. All this data can
+be derived from the rows, so the writer reloads it after a failed transaction.
+"""
 
 from __future__ import annotations
 
@@ -27,21 +31,22 @@ T = TypeVar("T")
 
 ACQUIRED_MAX: Final = 1024
 ACQUIRED_SUBSCRIPTIONS_MAX: Final = 16_384
-"""The size of ``WriterState.acquired``: enough for devices that wake, report and leave."""
+"""The limits of the cache ``WriterState.acquired``, which serves devices that connect only
+briefly."""
 
 
 class WriterState:
-    """What the writer has in memory. All of it follows from the rows.
+    """The writer's in-memory view of the database.
 
-    lends: retained copies may need payloads of retained ones
+    lends: whether any retained copy may share the payload of a retained message
         (storage.engine.consumers.retained_copies).
-    unresolved: the key of each unresolved report -> its consumers (storage.engine.reporting.stale).
+    unresolved: the consumer ids of each unresolved report, by key (storage.engine.reporting.stale).
     awaited: the consumers that may have awaited reports (storage.engine.reporting.stale).
-    resting: the online consumers that may have a filter with index entries and without the task
-        RELEASE (storage.engine.indexing.index).
-    with_claims: the consumers that may have rows in CLAIM or INBOUND. Most leave without any.
-    acquired: record and subscriptions of some online consumers, as their Acquire has left them.
-        Whatever changes one of these rows takes the consumer out.
+    resting: the online consumers that may have an indexed filter without a RELEASE task. When such
+        a consumer changes, the task must be stored again (``transitions.wake``).
+    with_claims: the consumers that may have rows in CLAIM or INBOUND. Most consumers have none.
+    acquired: caches the record and subscriptions from Acquire, so that Detach need not read them.
+        Code that changes these rows must remove the consumer from the cache.
     """
 
     def __init__(self, identity: Identity, counters: StoreCounters) -> None:
@@ -65,9 +70,10 @@ class WriterState:
         self.reports: list[Reported] = []
         """``Batch.reports`` of the batch that is being applied."""
         self.effort = 0
-        """What that batch has spent on counts (storage.engine.consumers.backlogs)."""
+        """The effort that the current batch has spent on counting backlogs."""
         self.asked_to_end: set[int] = set()
-        """The offsets in its ``EndStale`` so far. Each reader of a broadcast submits one."""
+        """The offsets in the current batch's ``EndStale`` operations. Each reader of a broadcast
+        submits the same offset."""
         self._before = identity, counters.values()
         self._saved = counters.values()
         self._is_dirty = False
@@ -133,7 +139,7 @@ class WriterState:
         self.counters = StoreCounters(*counters)
 
     def save(self, txn: WriteTxn) -> None:
-        """Write the journal and the ends, if they have changed."""
+        """Write the journal and the counters, if they have changed."""
         self.journal.save(txn, self.counters)
         self.counters.write(txn, self._saved)
         self._saved = self.counters.values()

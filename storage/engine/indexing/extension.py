@@ -1,7 +1,8 @@
-"""Extends the index over the newest blocks, in memory, for the filters of one pass.
+"""Indexes the newest blocks in memory, for subscribers that read the history in one shared pass.
 
-A lone subscriber finds its unindexed entries by substring search in each block. For many it costs
-less to match each topic once against all their filters.
+The stored index does not cover these blocks yet. A single subscriber finds its entries there by
+substring search. For many subscribers, matching each topic once against all their filters is
+cheaper.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from storage.rows.meta import StoreCounters
 from storage.topics.filters import Filters, unshared
 
 EFFORT_MAX: Final = 1 << 17
-"""Entries that are looked at, and places that are noted. Later blocks are searched."""
+"""The budget for examined entries plus recorded matches. Readers search the remaining blocks
+themselves."""
 BLOCK_EFFORT: Final = 16
 BYTES_FOR_EFFORT: Final = 512
-"""What a block counts for, and its size."""
+"""Each block also costs BLOCK_EFFORT, plus 1 for every BYTES_FOR_EFFORT bytes."""
 
 
 class IndexExtension:
-    """The places of the entries of some filters, as ``storage.engine.indexing.index.places`` has
-    them.
+    """A temporary index of the unindexed entries that match the given filters.
 
     after: the lowest position of a subscriber of these filters.
     through: the last offset that is covered. The extension ends before a damaged block.
@@ -49,6 +50,7 @@ class IndexExtension:
             self.through = last
 
     def places(self, topic_filter: bytes, after: int) -> Iterable[tuple[int, int]]:
-        """Return offset and distance of each entry of a filter above an offset."""
+        """Return a filter's entries above ``after``, as (offset, distance from the block's first
+        offset)."""
         places = self._places[unshared(topic_filter)]
         return map(places.__getitem__, range(bisect_left(places, (after + 1, 0)), len(places)))

@@ -1,4 +1,13 @@
-"""Filter states: who waits for the messages of each durable filter, and what the filter has lost.
+"""Tracks, for each filter with QoS 1 or 2, the positions of its subscribers and what they have
+lost.
+
+Compaction cannot check every subscriber for every message, so it asks for each filter's slowest
+subscriber. An entry is *needed* if it matches a filter above that subscriber's position.
+``OwnEntries`` and ``storage.engine.deletion.unneeded`` describe the exceptions. An entry in flight
+is needed too, but does not keep any later entry.
+
+When a needed entry is deleted, the filter records the offset. A subscriber at or above that offset
+has lost nothing, so the resume check does not depend on the number of topics.
 
     FILTER     name -> u64 id, u64 subscribers, u64 deleted, u64 dropped_through, u64 consumer id
                        and u64 offset of ``sifted``, u64 lost offset, u64 that of other origins,
@@ -9,15 +18,8 @@
                        The position of a dropped backlog has the bit DROPPED, so these come last
     IN_FLIGHT  offset // BUCKET u64, consumer id u64 -> offset % BUCKET u16 of each delivery
 
-The last two have the offline consumers, so an offline session costs no memory. Online ones are in
-``FilterState.online`` and in the journal.
-
-Rule 1. An entry is *needed* while it is in flight, or matches a filter above the position of that
-        filter's slowest subscriber. If that one has No Local, it does not need its own entries.
-        ``storage.engine.deletion.unneeded`` has the other exceptions.
-Rule 2. ``FilterState.lost`` is at least the highest entry that was deleted above that position. So
-        a subscriber at or above it has lost nothing, however many topics there were.
-Rule 3. A delivery in flight keeps its own entry, and no later one.
+POSITION and IN_FLIGHT describe offline consumers, which therefore need no memory. Online consumers
+are in ``FilterState.online`` and in the journal.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ from storage.topics.filters import Filters, is_shared
 BUCKET: Final = 512
 TOPICS_MAX: Final = 16_384
 TOPICS_BYTES_MAX: Final = 2 << 20
-"""Topics whose filter states are remembered until a filter comes or goes, and their bytes."""
+"""The limits of the cache from topics to filter states. Adding or removing a filter clears the
+cache."""
 DROPPED: Final = MAX_OFFSET + 1
 NO_LOSS: Final = Loss(b"", 0)
 
@@ -54,11 +57,11 @@ _NO_LOCAL: Final = b"\1"
 
 
 class FilterLoss(NamedTuple):
-    """What a filter has lost.
+    """The newest entries of a filter that were deleted while a subscriber needed them.
 
-    last: the highest entry.
-    origin: the publisher of that entry, b"" = it is not known.
-    of_others: the highest entry of any other publisher, which is what counts under No Local.
+    last: the lost entry with the highest offset.
+    origin: the publisher of that entry, or empty if unknown.
+    of_others: the highest lost entry of any other publisher, which is what counts under No Local.
     """
 
     last: Loss = NO_LOSS
@@ -66,7 +69,7 @@ class FilterLoss(NamedTuple):
     of_others: Loss = NO_LOSS
 
     def plus(self, loss: Loss, origin: bytes = b"") -> FilterLoss:
-        """Return it with one more lost entry."""
+        """Return a copy that includes another lost entry, or ``self`` if nothing changes."""
         is_alike = origin == self.origin
         if loss.pruned_through > self.last.pruned_through:
             return FilterLoss(loss, origin, self.of_others if is_alike else self.last)
@@ -86,8 +89,12 @@ _NOTHING_LOST: Final = FilterLoss()
 
 
 class OwnEntries(NamedTuple):
-    """The entries of a filter that nobody needs although its slowest subscriber has not passed
-    them: those that it has published itself, above ``after`` and up to ``through``."""
+    """The range in which a filter does not need the messages that its slowest subscriber has
+    published.
+
+    That subscriber has No Local, and all other subscribers have passed the range. The range begins
+    above ``after`` and ends with ``through``.
+    """
 
     consumer_id: int
     after: int
@@ -96,20 +103,21 @@ class OwnEntries(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class FilterState:
-    """A filter with QoS >= 1.
+    """The state of a filter that has subscribers with QoS 1 or 2. Fields from ``online`` on are not
+    stored.
 
-    lost: see rule 2.
+    lost: reaches at least the highest entry that was deleted while a subscriber needed it.
     deleted: the highest matching entry that was deleted, needed or not. It is kept only for the
         filters of ``history_filters``.
-    dropped_through: no dropped backlog needs an entry above this offset, 0 = there was none.
+    dropped_through: no dropped backlog needs an entry above this offset. 0 if none was dropped.
     sifted: a consumer id, and the offset up to which compaction has looked for its ``OwnEntries``.
-    online: its online subscribers.
-    no_local: how many of them have or have had No Local.
-    offline_position: the lowest position of the others, None = it must be read.
-    offline_own_through: up to which offset No Local holds for the subscriber at that position.
-    is_indexed: whether the index has entries of it, None = that must be read.
-    has_qos0: False = its index has no entry with QoS 0.
-    first_indexed: the lowest offset in its index, 0 = that must be read.
+    online: the online subscribers.
+    no_local: how many online subscribers have or have had No Local.
+    offline_position: the lowest position of the offline subscribers, or None if not cached.
+    offline_own_through: the offset up to which No Local applies to the subscriber at that position.
+    is_indexed: whether the filter has index entries, or None if not cached.
+    has_qos0: False if the filter's index is known to have no QoS 0 entry.
+    first_indexed: the lowest offset in the filter's index, or 0 if not cached.
     """
 
     id: int
@@ -129,7 +137,8 @@ class FilterState:
 
     @classmethod
     def unpack(cls, raw: bytes) -> FilterState:
-        """Raises MetaDamaged: without its filter, messages would not enter the history."""
+        """Decode a row. Damage raises MetaDamaged, because messages for a missing filter would not
+        be stored."""
         packed = checked(raw, 0, _FILTER_STATE)
         if packed is None:
             raise MetaDamaged("a filter of its sessions is damaged")
@@ -145,7 +154,7 @@ class FilterState:
         return cls(number, packed[at:], subscribers, lost, deleted, (sifted_for, sifted), dropped)
 
     def write(self, txn: WriteTxn) -> None:
-        """Put its row."""
+        """Write the filter's row."""
         (topic, last), origin, (other_topic, other) = self.lost
         names = topic, origin, other_topic
         numbers = (
@@ -188,7 +197,7 @@ class FilterState:
         self.online[progress] = sub
 
     def leave(self, progress: ConsumerProgress) -> None:
-        """Remove an online subscriber, if it is one."""
+        """Remove a consumer from the online subscribers, if present."""
         if self.online is not None:
             sub = self.online.pop(progress, None)
             if self.no_local:
@@ -196,7 +205,8 @@ class FilterState:
             self.online = self.online or None
 
     def slowest_offline(self, txn: ReadTxn) -> int:
-        """Return the lowest position of its offline subscribers, MAX_OFFSET = it has none."""
+        """Return the lowest position of the offline subscribers, or MAX_OFFSET if there are
+        none."""
         if self.online is not None and len(self.online) == self.subscribers:
             return MAX_OFFSET
         if self.offline_position is None:
@@ -218,7 +228,7 @@ class FilterState:
             yield position ^ bit, consumer_id, own_through
 
     def offline_behind(self, txn: ReadTxn, offset: int) -> list[int]:
-        """Return the ids of its offline subscribers that have not come to an offset."""
+        """Return the ids of the offline subscribers whose position is below ``offset``."""
         return [one[1] for one in takewhile(lambda one: one[0] < offset, self._offline(txn))]
 
     def first_readers(self, txn: ReadTxn, count: int) -> list[tuple[int, int]]:
@@ -243,7 +253,8 @@ class FilterState:
         return lowest
 
     def own_entries(self, txn: ReadTxn) -> OwnEntries | None:
-        """Return the exception of rule 1, None = the slowest subscriber has no No Local."""
+        """Return the range that No Local makes unneeded, or None if the slowest subscriber does not
+        use No Local."""
         has_offline = self.slowest_offline(txn) < MAX_OFFSET
         if not (self.no_local or (has_offline and self.offline_own_through)):
             return None
@@ -305,7 +316,8 @@ class FilterStates:
     def count(
         self, txn: WriteTxn, counters: StoreCounters, topic_filter: bytes, change: int
     ) -> FilterState:
-        """Add or remove a subscriber. A filter state lasts as long as it has one."""
+        """Add ``change`` to a filter's subscriber count. The state exists only while the count is
+        positive."""
         filter_state = self.get(topic_filter) or self._add(
             FilterState(counters.take("filter"), topic_filter, is_indexed=False)
         )
@@ -355,7 +367,8 @@ class FilterStates:
         return found
 
     def waiting_rows(self, progress: ConsumerProgress, subs: Iterable[Subscription]) -> Rows:
-        """Return the rows that say what an offline consumer needs."""
+        """Return the POSITION and IN_FLIGHT rows that keep an offline consumer's messages in the
+        history."""
         position = progress.position()
         bit = DROPPED if progress.incarnation == DROPPED_INCARNATION else 0
         rows: Rows = {}

@@ -1,22 +1,21 @@
-"""The index by filter: one index entry for each message that a subscriber of the filter needs.
+"""The index lists each filter's queued messages, so that a subscriber need not search the whole
+history.
 
-Most messages are acknowledged within seconds and deleted before they are indexed. Compaction
-indexes the others, up to ``StoreCounters.indexed``. ``storage.rows.index`` has the layout of the
-rows.
+Most messages are acknowledged within seconds, and deleted before they are indexed. Compaction
+indexes the others. Up to ``StoreCounters.indexed``, a filter has an index entry for each message
+that its slowest subscriber has not passed, unless nobody needs the message
+(storage.engine.deletion.unneeded). An index entry is deleted with its message, or when the slowest
+subscriber has passed it.
+
+``storage.rows.index`` has the layout of the rows. Each filter's last row, the *open* row, receives
+new entries. Two more key spaces speed up searches:
 
     RANK        ``Measure`` u8, value u64, filter id u64 -> nothing
     QOS0_INDEX  the key of an index row -> nothing
 
-Rule 1. Up to ``StoreCounters.indexed``, a filter has an index entry for each message that its
-        slowest subscriber has not passed, unless nobody needs it
-        (storage.engine.deletion.unneeded).
-Rule 2. An index entry is deleted with its message, or when the slowest subscriber has passed it.
-Rule 3. A filter with index entries has the task RELEASE if a subscriber has changed since the last
-        look. With more than RESTING_MAX online subscribers it always has.
-Rule 4. A filter with index entries has a RANK row for each measure, so the largest backlogs are
-        found without a look at the others.
-Rule 5. QOS0_INDEX names each row with QoS 0 entries but the open one, so a few of them are found
-        among millions of others.
+RANK sorts the indexed filters by each measure, so that the largest backlogs are found without
+examining the others. QOS0_INDEX lists the rows with QoS 0 entries, except open rows, so that a few
+such entries are found among millions.
 """
 
 from __future__ import annotations
@@ -46,7 +45,8 @@ from storage.rows.index import (
 from storage.rows.kv import U64, ReadTxn, Rows, Space, WriteTxn, replace_rows
 
 RESTING_MAX: Final = 16
-"""Among more online subscribers one is likely to move, and a look costs less than watching all."""
+"""A filter with more online subscribers always keeps its RELEASE task. Some subscriber is then
+likely to advance, and checking the filter is cheaper than tracking each subscriber."""
 OPEN_ENTRIES_MAX: Final = 33
 """The open row is written for each addition, so it stays within what SQLite keeps in one page."""
 ROW_ENTRIES_MAX: Final = 144
@@ -103,7 +103,11 @@ def rows(
 
 
 def places(txn: ReadTxn, filter_id: int, after: int) -> Iterator[tuple[int, int]]:
-    """Yield offset and distance of each index entry above an offset. Raises IndexDamaged."""
+    """Yield a filter's entries above ``after``, as (offset, distance from the block's first
+    offset).
+
+    Raises IndexDamaged.
+    """
     for row in rows(txn, filter_id, after):
         yield from islice(row.places(), row.count_through(after), None)
 
@@ -145,18 +149,20 @@ def is_indexed(txn: ReadTxn, filter_state: FilterState) -> bool:
 
 
 def may_rest(filter_state: FilterState) -> bool:
-    """Return whether a filter loses its task when a look at it finds nothing (rule 3)."""
+    """Return whether compaction may delete a filter's RELEASE task after finding nothing to
+    release."""
     return len(filter_state.online or ()) <= RESTING_MAX
 
 
 def watch(txn: WriteTxn, filter_state: FilterState) -> None:
-    """Keep rule 3 for a filter whose subscriber changes, or is about to come online."""
+    """Ensure that an indexed filter has a RELEASE task. Call when a subscriber changes or comes
+    online."""
     if may_rest(filter_state) and is_indexed(txn, filter_state):
         CompactionTask.RELEASE.add(txn, filter_state.id)
 
 
 def forget(txn: WriteTxn, filter_state: FilterState) -> None:
-    """Delete all rows of a filter, some of which are damaged."""
+    """Delete a filter's whole index, without decoding the rows, which may be damaged."""
     packed_id = U64.pack(filter_state.id)
     for space in (Space.FILTER_INDEX, Space.QOS0_INDEX):
         for key, _ in list(txn.scan(space, packed_id, U64.pack(filter_state.id + 1))):
@@ -188,7 +194,7 @@ class FilterIndex:
 
     @property
     def first(self) -> int:
-        """The lowest indexed offset, 0 = there is none."""
+        """The lowest indexed offset, or 0 if the index is empty."""
         return self._first
 
     def add(self, entries: Sequence[IndexEntry]) -> None:
@@ -272,7 +278,7 @@ class FilterIndex:
 
     def _find_first(self) -> None:
         self._first = next(self._row_with(0).offsets(), 0)
-        if not self._first:  # whatever the sums say, if a row has gone missing
+        if not self._first:  # the sums are wrong if a row is missing
             self._messages = self._bytes = self._qos0 = 0
 
     def _replace(self, row: IndexRow, old: list[IndexEntry], new: list[IndexEntry]) -> None:
@@ -285,7 +291,8 @@ class FilterIndex:
         self._count(new, 1)
 
     def _delete(self, row: IndexRow) -> None:
-        """Delete any row but the open one, whose sums are those of all rows."""
+        """Delete a row and subtract its sums. Not for the open row, whose sums cover the whole
+        filter."""
         self._messages -= row.summary.messages
         self._bytes -= row.summary.bytes
         self._qos0 -= row.summary.qos0

@@ -1,13 +1,14 @@
-"""The newest indexed messages of each topic that has ``keep: latest``.
+"""Tracks the newest indexed message of each ``keep: latest`` topic, so that compaction can delete
+older messages.
 
     LATEST  name -> u64 offset of the newest message, u64 offset of the newest with QoS >= 1,
                     hash of the topic; checksum
 
-A message with QoS 0 is superseded by any later one. Any other is superseded only by a later one
-with QoS >= 1, because nothing promises that a message with QoS 0 arrives in its place.
+Any later message supersedes a QoS 0 message. A QoS 1 or 2 message is superseded only by a later QoS
+1 or 2 message, because a QoS 0 replacement might never arrive.
 
-A row lasts as long as its messages. A row that is missing or damaged keeps superseded messages on
-disk, and loses nothing.
+A row is deleted with its messages. If a row is missing or damaged, superseded messages stay on
+disk, and nothing is lost.
 """
 
 from __future__ import annotations
@@ -20,14 +21,15 @@ from storage.rows.names import filter_hash, topic_key
 
 
 class _LatestRow(NamedTuple):
-    """The offsets in a row, 0 = it is not known."""
+    """The offsets of a topic's newest message, and of its newest QoS 1 or 2 message. 0 means
+    unknown."""
 
     of_all: int = 0
     promised: int = 0
 
 
 class LatestOffsets:
-    """The rows, during one operation. Call ``close`` at its end."""
+    """Caches the LATEST rows during one operation. Call ``close`` to write the changes."""
 
     def __init__(self, txn: WriteTxn) -> None:
         self._txn = txn
@@ -47,12 +49,13 @@ class LatestOffsets:
             self._newest[topic], self._changed[topic] = newest, None
 
     def supersedes(self, topic: bytes, offset: int, qos: int) -> bool:
-        """Return whether a later message is known that supersedes one."""
+        """Return whether a known later message supersedes the message at ``offset``."""
         newest = self._get(topic)
         return offset < (newest.promised if qos else newest.of_all)
 
     def note(self, topic: bytes, offset: int, qos: int) -> list[int]:
-        """Note a message. Returns the offsets of those that were the newest, and are superseded."""
+        """Record a message. Return the offsets of the previously newest messages that it
+        supersedes."""
         before = self._get(topic)
         after = _LatestRow(max(before.of_all, offset), max(before.promised, offset if qos else 0))
         self._set(topic, after)
