@@ -8,11 +8,13 @@ the program has asked for it.
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections import deque
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
+from weakref import WeakSet
 
 from broker_ext.history.arrival import arrived_ms, dated
 from broker_ext.history.record import Record
@@ -27,8 +29,10 @@ from broker_ext.wire import Connect, Puback, Reason, ReasonString
 from storage.api import NO_NOTICE, Entry, Notice, Pending
 from storage.api.errors import StoreUnavailable
 
+log = logging.getLogger("amqtt_durable.session")
+
 ACK_TIMEOUT_S: Final = 30.0
-"""How long the program may wait for a message that only its own acknowledgement can release."""
+"""How long delivery may be paused at ``max_inflight`` before the program is told."""
 LOOK_AGAIN_S: Final = 0.25
 """How often a waiting task looks for a gap that no later message reveals, and at ACK_TIMEOUT_S."""
 
@@ -71,6 +75,8 @@ class InlinePeer(LocalPeer):
         self._received: deque[_Publication] = deque()
         self._waiting_tasks = 0
         self._ack_deadline: float | None = None
+        self._possible_acks: WeakSet[partial[None]] = WeakSet()
+        """One callback for each unacknowledged message that the program still refers to."""
 
     # ------------------------------------------------------------------- for the subscription
 
@@ -118,7 +124,7 @@ class InlinePeer(LocalPeer):
     async def next_message(self) -> InlineMessage | None:
         """Wait for a message. Returns None if the caller has to check the session and ask again.
 
-        A cancellation loses no message. Raises StoreError, and RuntimeError after ACK_TIMEOUT_S.
+        A cancellation loses no message. Raises StoreError, and RuntimeError for a forgotten ack.
         """
         session = self.session
         assert session is not None
@@ -142,6 +148,8 @@ class InlinePeer(LocalPeer):
                 session.subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
             return None
         acknowledge = partial(self._puback, session, packet_id) if packet_id else None
+        if acknowledge is not None:
+            self._possible_acks.add(acknowledge)
         return InlineMessage(entry, self._committer.timeline, acknowledge, retain=retain, dup=dup)
 
     async def _wait(self, session: Session) -> None:
@@ -155,15 +163,27 @@ class InlinePeer(LocalPeer):
         if window.sent >= window.size:
             self._ack_deadline = self._ack_deadline or self._loop.time() + ACK_TIMEOUT_S
             if self._loop.time() > self._ack_deadline:
-                raise RuntimeError(
-                    f"{session.client_id.decode()} has {window.sent} unacknowledged messages, "
-                    "which is the limit (max_inflight): call ack() for every message"
-                )
+                self._report_full_window(session)
+                self._ack_deadline = None
         timer = self._loop.call_later(LOOK_AGAIN_S, self._changed.set)
         try:
             await self._changed.wait()
         finally:
             timer.cancel()
+
+    def _report_full_window(self, session: Session) -> None:
+        """Raise RuntimeError if the program has discarded an unacknowledged message.
+
+        A program that still has all its messages may only be slow, so it gets a warning instead.
+        """
+        unacknowledged = session.subscriber.window.sent
+        problem = (
+            f"{session.client_id.decode()} has {unacknowledged} unacknowledged messages, "
+            "which is the limit (max_inflight)"
+        )
+        if len(self._possible_acks) < unacknowledged:
+            raise RuntimeError(f"{problem}: call ack() for every message")
+        log.warning("%s: delivery is paused until the program calls ack()", problem)
 
     async def _date_first(self) -> None:
         """Find the time of a redelivered or retained message, which no dated reader has read."""

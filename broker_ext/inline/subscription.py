@@ -78,7 +78,8 @@ class InlineSubscription:
 
     Entering the block and iterating raise MessagesLost after a 409 or 410, and StoreUnavailable if
     the store fails. Entering raises RuntimeError if the name is in use. Iterating raises
-    RuntimeError after waiting for 30 seconds with ``max_inflight`` messages unacknowledged.
+    RuntimeError after waiting for 30 seconds with ``max_inflight`` messages unacknowledged, if the
+    program has discarded any of these messages.
 
     name: the name of the subscription.
     session_present: whether the store had the subscription when the block was entered.

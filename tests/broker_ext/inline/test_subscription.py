@@ -203,9 +203,21 @@ async def test_a_forgotten_ack_is_an_error_and_loses_nothing(monkeypatch):
         async with subscribe(broker) as messages:
             await publish(broker, 1, 2, 3)
             with pytest.raises(RuntimeError, match=r"call ack\(\)"):
-                await take(messages, 3, ack=False)
+                _ = [message.payload async for message in messages]
         async with subscribe(broker) as messages:
             assert await numbers(messages, 3) == [1, 2, 3]
+
+
+async def test_slow_handlers_cause_a_warning_and_delivery_continues(monkeypatch, caplog):
+    monkeypatch.setattr(peer, "ACK_TIMEOUT_S", 0.01)
+    async with running(max_inflight=2) as broker, subscribe(broker) as messages:
+        await publish(broker, 1, 2, 3)
+        in_progress = await take(messages, 2, ack=False)
+        third = asyncio.create_task(numbers(messages, 1))
+        while not (third.done() or "2 unacknowledged messages" in caplog.text):
+            await asyncio.wait([third], timeout=0.01)
+        in_progress[0].ack()
+        assert await third == [3]
 
 
 async def test_an_ack_from_a_thread_gives_a_receipt_and_wakes_another_task():
