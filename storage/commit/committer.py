@@ -169,6 +169,7 @@ class Committer:
         self._watchers: list[asyncio.Future[None]] = []
         self._batch_ended = asyncio.Event()
         self._closed = False
+        self._fail_at_close: dict[asyncio.Future[Any], None] = {}
 
     # ------------------------------------------------------------------ filling a batch
 
@@ -228,6 +229,20 @@ class Committer:
         if self._closed:
             raise StoreUnavailable("the store is closed")
         return await self.begin(op, retry=retry)
+
+    async def retry_until_closed(self, op: Operation[T]) -> T:
+        """Like ``apply`` with ``retry``, for a caller whose task outlives the broker.
+
+        Raises StoreUnavailable if the committer closes first. The operation may still be stored.
+        """
+        if self._closed:
+            raise StoreUnavailable("the store is closed")
+        future = self.begin(op, retry=True)
+        self._fail_at_close[future] = None
+        try:
+            return await future
+        finally:
+            del self._fail_at_close[future]
 
     def begin(self, op: Operation[T], *, retry: bool = False) -> asyncio.Future[T]:
         """Submit an operation. The future has what ``apply`` returns or raises."""
@@ -657,6 +672,8 @@ class Committer:
         """Take no more writes. Operations that wait in the open batch fail; the store finishes the
         batch that it has."""
         self._closed = True
+        for future in self._fail_at_close:
+            settle(future, StoreUnavailable("the store is closed"))
         self._paused.stall.stop()
         self.open_batch.fail_impatient(StoreUnavailable("the store is closed"))
         self.open_batch = PendingBatch()

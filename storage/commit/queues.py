@@ -88,6 +88,7 @@ class Worker:
 
     Call ``claim`` to lease messages, then ``done``, ``failed`` or ``release`` for each message.
     After the lease has ended, these calls are logged, change nothing, and return False or None.
+    They wait while the store cannot write, and raise StoreUnavailable once the broker has stopped.
 
     lease_ms: how long the worker may hold a claimed message.
     retry_delays_ms: the delays after the first, second and later failed attempts.
@@ -179,7 +180,7 @@ class Worker:
     async def _write(self, op: Extend | Settle | Release) -> Outcome:
         """Write until the store takes it: without its settlement a message is sent again."""
         try:
-            return await self._committer.apply(op, retry=True)
+            return await self._committer.retry_until_closed(op)
         except ClaimNotHeld as refusal:
             self.refused += 1
             log.warning("queue %r: a report came too late: %s", self.queue, refusal)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from broker_ext import Entry, StoreUnavailable
 from broker_ext.wire import Property
 from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
 
@@ -78,3 +79,22 @@ async def test_waiting_calls_end_when_the_broker_stops_without_their_commit(tmp_
         assert isinstance(error, RuntimeError)
         assert "may not have stored" in str(error)
     assert without_qos is None
+
+
+async def test_a_workers_report_ends_when_the_broker_stops_on_a_failed_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker_ext.broker.DRAIN_S", 0.05)
+    failed = asyncio.Event()
+
+    def fail(_batch, done):
+        asyncio.get_running_loop().call_soon(done, StoreUnavailable("the disk has failed"))
+        failed.set()
+
+    async with running(tmp_path) as broker:
+        await broker.plugin.producer("mail").enqueue(Entry(0, b"a", b"1", 1))
+        worker = broker.plugin.worker("mail")
+        (message,) = (await worker.claim()).messages
+        monkeypatch.setattr(broker.core.store, "submit", fail)
+        report = asyncio.create_task(worker.done(message))
+        await failed.wait()
+    with pytest.raises(StoreUnavailable, match="closed"):
+        await asyncio.wait_for(report, PATIENCE_S)
