@@ -1,4 +1,5 @@
-"""A message, wherever it is stored."""
+"""``Entry``, the type of every stored message: in the history, retained, in a will or in the
+outbox."""
 
 from __future__ import annotations
 
@@ -7,7 +8,8 @@ from typing import Final, NamedTuple
 RETAINED: Final = 0x04
 """Entry.flags: the publisher set RETAIN (for Retain As Published of MQTT 5)."""
 AUTHORIZED: Final = 0x08
-"""Entry.flags of a will: allowed at CONNECT, by a token or claimed name that is not stored."""
+"""Entry.flags of a will: the topic was authorized at CONNECT, using a token or claimed user name
+that is not stored."""
 LATEST: Final = 0x40
 """Entry.flags: the topic has ``keep: latest``, so a later entry with this flag supersedes it."""
 

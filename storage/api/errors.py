@@ -60,7 +60,7 @@ class StoreRefusal(StoreError):
 
 @dataclass
 class Fenced(StoreRefusal):
-    """Another owner has the record, or the record is deleted."""
+    """The write has an outdated incarnation: the consumer was taken over or deleted."""
 
     consumer_id: int
     text = "consumer {consumer_id}: the incarnation is no longer on the record"
@@ -70,10 +70,11 @@ class Fenced(StoreRefusal):
 class ClaimNotHeld(StoreRefusal):
     """The claim that a write names was settled, reaped or never made.
 
-    consumer_id: the consumer, if the claim is of deliveries; else 0.
-    message_id: the message, if the claim is of the outbox; else 0.
-    found: what the message is instead: a state ("waiting", "done", ...), "claimed" under another
-        acquisition, "lapsed", "gone", or "incomplete" if a part of the credential is missing.
+    consumer_id: the consumer, for a claim of deliveries. Otherwise 0.
+    message_id: the message, for a claim in the outbox. Otherwise 0.
+    found: the message's actual state, such as "waiting" or "done". "claimed" means another claim,
+        "lapsed" an expired lease, "gone" a deleted message, and "incomplete" that a part of the
+        credential is missing.
     """
 
     consumer_id: int
@@ -91,8 +92,10 @@ class ClaimNotHeld(StoreRefusal):
 class ReissueRefused(StoreRefusal):
     """A message cannot be reissued.
 
-    found: "live": ``live`` is a newer one for its key; "erased": it has no body; else its state, or
-        "gone".
+    found: the reason. "live" means that a newer message has the same supersede key, "erased" that
+        the body was not kept, and "gone" that the message does not exist. Any other value is the
+        state of a message that is not a dead letter.
+    live: the id of that newer message, or 0.
     """
 
     message_id: int
@@ -235,7 +238,7 @@ class StoreFull(StoreUnavailable):
 
 
 class LeadershipLost(StoreUnavailable):
-    """Another node writes to the log now. This one closes its connections."""
+    """Another cluster node has taken over the log, so this node must close its connections."""
 
 
 @dataclass
@@ -327,15 +330,15 @@ class StoreOfOtherVersion(StoreUnusable):
 
 
 StoreTooNew = StoreOfOtherVersion
-"""Its name in the first release."""
+"""The name of ``StoreOfOtherVersion`` in the first release."""
 
 
 class StoreCorrupt(StoreUnusable):
-    """The database is damaged, or not one of ours."""
+    """The database is damaged, or was not created by amqtt-durable."""
 
 
 class ReplicaMismatch(StoreUnusable):
-    """The store does not fit the log that it is to be a replica of."""
+    """The store does not match the cluster log that it should replicate."""
 
 
 # the names that earlier releases exported

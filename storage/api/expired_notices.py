@@ -1,4 +1,5 @@
-"""What the store keeps of a client whose notice has expired unread.
+"""Remembers clients whose reset notice has expired unread, so that they can still be told of the
+reset.
 
 ``Expire`` writes the state in the transaction that deletes the notice. The broker deletes the state
 when the client returns, or when there are too many.

@@ -1,4 +1,4 @@
-"""How a changed ``session_expiry_interval`` reaches the sessions that are offline.
+"""Applies a changed ``session_expiry_interval`` to the sessions that are offline.
 
 | session                                        | new interval                            |
 |------------------------------------------------|-----------------------------------------|
@@ -30,8 +30,8 @@ class ChangeExpiry(Operation[int]):
     """Apply the option to some consumers. The last operation of a change stores APPLIED_EXPIRY.
 
     option_s: the value of ``session_expiry_interval``, or NEVER_S if the option is not set.
-    after: begin behind the consumer with this id.
-    limit: how many consumers to look at.
+    after: begin after the consumer with this id.
+    limit: how many consumers to examine.
 
     Outcome: ``after`` for the next operation, or 0 if the change is complete.
     """

@@ -1,6 +1,7 @@
-"""The names of generations. Each is a random UUID, whose version tells if it is a store's first.
+"""Generation ids that show whether a store has had an earlier generation, as after a restore.
 
-So every way to a new generation leaves that mark, also without the keys and in an older format.
+Each id is a random UUID, and its version digit carries this information. No extra row is needed, so
+this also works without the encryption keys and in older store formats.
 """
 
 from __future__ import annotations
@@ -10,15 +11,15 @@ from typing import Final
 
 _VERSION_AT: Final = 12
 _LATER: Final = "8"
-"""The version for an application's own layout (RFC 9562). A first generation has 4."""
+"""The UUID version for custom layouts (RFC 9562). A store's first generation has version 4."""
 
 
 def later_generation() -> str:
-    """Return a name for the next generation of a store that has had one."""
+    """Return a new id for any generation but a store's first."""
     name = uuid.uuid4().hex
     return name[:_VERSION_AT] + _LATER + name[_VERSION_AT + 1 :]
 
 
 def is_later_generation(name: str) -> bool:
-    """Return whether ``later_generation`` has made a name."""
+    """Return whether an id was created by ``later_generation``."""
     return name.startswith(_LATER, _VERSION_AT)

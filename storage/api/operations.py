@@ -1,4 +1,8 @@
-"""The operations of a batch. Each reads one record, checks a condition, and changes rows."""
+"""The write operations that a ``Batch`` can contain, and their results (*outcomes*).
+
+Operations are plain values, so a cluster can replicate them. Most read one record, check a
+condition such as the incarnation, and change rows. ``storage.engine`` implements them.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ if TYPE_CHECKING:
 _YEAR_S: Final = 365 * 86_400
 
 UNCHANGED: Final = -1
-"""Detach.expiry_s: the record keeps its own."""
+"""The value of ``Detach.expiry_s`` that keeps the record's expiry interval."""
 
 
 @dataclass(slots=True)
@@ -51,7 +55,7 @@ class Acquire(Operation["Acquired"]):
         "expired" instead.
     asked_expiry_s: see ``Consumer``.
 
-    Outcome: Acquired; or NotOwner unless ``may_own``, and then nothing changes.
+    Outcome: Acquired, or NotOwner if ``may_own`` denies the user.
     """
 
     client_id: bytes
@@ -80,11 +84,10 @@ class Assign(Operation[bool]):
 class Snapshot:
     """A consumer with all that is stored for it.
 
-    copies: number -> retained copy.
+    copies: the copies of retained messages in flight, by number.
     inbound: the QoS 2 packet ids that were received and not released.
-    loss: None means that the history has every matching entry after the cursor, and those in
-        flight.
-    gone: the members (``Claim.member``) whose record was deleted.
+    loss: the last needed entry that was deleted, or None if the history has all needed entries.
+    gone: the group members (``Claim.member``) whose records were deleted.
     fingerprints: packet id -> fingerprint, for those of ``inbound`` that have a fingerprint.
     """
 
@@ -122,8 +125,8 @@ class Acquired:
 class Advance(Operation[None]):
     """Save the progress of a consumer: one operation for each consumer and batch.
 
-    A sink moves its cursor and enqueues in this one step, and a session settles a delivery and
-    leaves a dead letter.
+    The same operation can add to the outbox. So a sink advances its cursor and enqueues messages
+    atomically, and a session settles a delivery and creates its dead letter atomically.
 
     cursor: the new cursor; None keeps it. It goes back when unsent deliveries are given back.
     claims: the claims to insert or replace. A number below next_claim must be there, else the
@@ -133,10 +136,11 @@ class Advance(Operation[None]):
     held: (number, retained copy) to store for this consumer. The offset of a copy is the number of
         its retained message, or 0 if there is none.
     unheld: the numbers of the retained copies to delete.
-    retained: (filter, the retained messages that are due now). Filters without a subscription are
-        passed over.
+    retained: each filter with the retained messages that it still has to receive. Filters without a
+        subscription are ignored.
     received: the inbound QoS 2 packet ids to add.
-    fingerprints: empty, or for each of ``received`` a u64 that identifies its message (0 = none).
+    fingerprints: for each id in ``received``, a u64 that identifies the message, or 0. May be
+        empty.
     released: the inbound QoS 2 packet ids to delete.
     next_packet_id: the new value; None keeps it.
     checkpoint: has no effect. It stays because log records of store format 12 have it.
@@ -233,13 +237,13 @@ class Notify(Operation[None]):
 
 @dataclass(slots=True)
 class Detach(Operation[None]):
-    """The last save of an owner: it leaves at ``now_ms``, and the expiry of the record starts. Also
-    a checkpoint.
+    """Save a consumer for the last time in this connection, and take it offline. Expiry counts from
+    ``now_ms``.
 
-    expiry_s: a new expiry (MQTT 5 DISCONNECT), UNCHANGED = that of the record. Another value than
-        the record's is the client's own interval, and clears ``Consumer.asked_expiry_s``.
-    qos0_after: of the record, None = unchanged.
-    cursor: None = unchanged.
+    expiry_s: a new interval from an MQTT 5 DISCONNECT, or UNCHANGED. A value that differs from the
+        record's is the client's own interval, and clears ``Consumer.asked_expiry_s``.
+    qos0_after: the new ``Consumer.qos0_after``, or None to keep the value.
+    cursor: the new cursor, or None to keep the cursor.
     Outcome: None or Fenced. The incarnation stays on the record, but its owner writes nothing more.
     """
 
@@ -266,7 +270,7 @@ class CloseBacklog(Operation[None]):
 
 
 def notice_s(gone: Consumer) -> int:
-    """Return how long a deleted session leaves a notice, 0 = none.
+    """Return for how many seconds a deleted consumer leaves a notice, or 0 if it leaves none.
 
     The notice is on an empty record, and tells the client at its next CONNECT why the session is
     gone. The record stays ten times as long as the session would have, a year at most.
@@ -280,11 +284,13 @@ def notice_s(gone: Consumer) -> int:
 class Discard(Operation[LostBacklog | None]):
     """Delete a consumer with all its rows.
 
-    reset_ms: the time, if the client did not ask for the deletion. Then a notice takes the place of
-        the record (``notice_s``). With 0, none does.
-    why: store a LostBacklog, if this cause has a code or the consumer has a backlog.
-    through: the last offset that the consumer is owed, if the router knows already that it is
-        gone. A batch appends its messages first, those from after this operation too.
+    reset_ms: the current time, if the client did not ask for the deletion. A notice then replaces
+        the record (``notice_s``). With 0, no notice is left.
+    why: the cause. If given, a LostBacklog is stored when the cause has a code or the consumer has
+        a backlog.
+    through: the last offset that the consumer is owed, if the router has already removed the
+        consumer. The head may be higher, because a batch appends all its messages before any
+        operation.
 
     Outcome: that LostBacklog, None, or Fenced.
     """
@@ -331,7 +337,7 @@ class Expired(NamedTuple):
     """A consumer that has expired.
 
     filters: the consumer's durable filters (QoS >= 1).
-    was_notice: the record was not a session, but the notice of one.
+    was_notice: the record held only the notice of an earlier deletion.
     lost: what the consumer has lost, if anything.
     """
 
@@ -377,32 +383,36 @@ class DropWill(Operation[bool]):
 class Prune(Operation["Pruned"]):
     """Compact the history. Outcome: Pruned.
 
-    Entries that no consumer needs are deleted wherever they are, if they were stored before
-    ``before_ms``. One that shares its block with needed ones may take further calls.
+    Entries that no consumer needs are deleted anywhere in the history, if they were stored before
+    ``before_ms``. An entry that shares its block with needed entries may take several operations.
 
-    upto: later entries are left alone, None = the head.
-    young_ms: a needed block that was stored since then will soon be acknowledged, so the call may
-        stop there. 0 = none is young.
-    fit_bytes: while the history is larger than this, neither time counts; 0 means no such size.
-    fit_messages: the same for the number of entries.
-    revisits: False = within those two sizes, blocks that have survived and their index are left to
-        a later call, and the newest blocks are young whatever their age, unless there are receipts.
+    upto: the highest offset to touch, or None for the head.
+    young_ms: blocks stored since this time are *young*. The operation may stop at a young block
+        that is still needed, because its messages will soon be acknowledged. 0 disables this.
+    fit_bytes: while the history is larger, ``before_ms`` and ``young_ms`` are ignored. 0 disables
+        this.
+    fit_messages: the same, for the number of entries.
+    revisits: False postpones work while readers catch up, as long as the history is within those
+        two sizes. Blocks that were already cleaned, and their index, are left alone. Unless there
+        are receipts, the newest blocks count as young regardless of their age.
     ends_superseded: report superseded entries even if they stay in the history. An owner of store
         format 15 or earlier does not, so its standby must leave those reports for later, too.
 
-    Needed entries are deleted from the old end, if one of these says so (0 = it does not):
+    These limits delete the oldest entries even if they are needed. 0 disables a limit:
 
     through: delete entries up to this offset.
     older_than_ms: delete blocks that were stored before this time.
     bytes_max: delete while the history is larger (LogState).
     messages_max: delete while the history has more entries.
 
-    One call has limits:
+    These fields bound the work of one operation and the data that it keeps:
 
-    blocks_max: blocks to delete or rewrite.
-    topics_max: topics to look up, those of each block counted. This is the cost of a call.
-    marks_max: marks to keep (storage.engine.deletion.watermarks).
-    now_ms: messages that have expired by then are not needed, and leave no mark; 0 = none has.
+    blocks_max: how many blocks to delete or rewrite.
+    topics_max: how many topics to look up, counted per block. Lookups are the main cost.
+    marks_max: how many watermarks to keep (storage.engine.deletion.watermarks).
+
+    Messages that have expired by ``now_ms`` are not needed, and their deletion is not a loss. With
+    0, no message counts as expired.
     """
 
     through: int
@@ -427,10 +437,9 @@ class Pruned(NamedTuple):
 
     blocks: how many blocks were deleted or rewritten.
     more: work is left.
-    expired, superseded, forced: how many queued messages were deleted that had expired, had a newer
-        one (``Entry.flags``), or neither. Those for which each subscriber gets a receipt are left
-        out.
-    stale: the offsets of the expired and of the superseded ones.
+    expired, superseded, forced: how many queued messages were deleted because of expiry, ``keep:
+        latest``, or a limit. Messages for which every subscriber gets a receipt are not counted.
+    stale: the offsets of the expired messages, and those of the superseded messages.
     lost: what sinks and bridges have lost. The store has recorded it (``LostBacklog.continues``).
     """
 
@@ -446,14 +455,15 @@ class Pruned(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DropQos0(Operation[int]):
-    """Delete indexed entries with QoS 0, the oldest of a filter first. One call is bounded.
+    """Delete a bounded number of indexed QoS 0 entries, the oldest of each filter first.
 
-    client_id: the session that they are queued for, b"" = any, the fullest filters first. Its
-        ``qos0_after`` rises, and the entries stay that subscribers of other filters need.
+    client_id: the session whose messages are dropped. Its ``qos0_after`` rises, and entries that
+        subscribers of other filters need are kept. If empty, messages of any session are dropped,
+        beginning with the fullest filters.
     messages: how many entries to delete.
     bytes: how many bytes to free. The call stops when it has reached both. If ``bytes`` is not 0,
         the fullest filters are those with the most bytes, otherwise those with the most QoS 0.
-    Outcome: how many entries were dropped. One that was sent to all its sessions does not count.
+    Outcome: how many entries were dropped, without those already sent to all their sessions.
     """
 
     client_id: bytes
@@ -463,7 +473,7 @@ class DropQos0(Operation[int]):
 
 @dataclass(frozen=True, slots=True)
 class EndStale(Operation[None]):
-    """Report stale entries for all subscribers that have them queued, unless that is done.
+    """Report expired or superseded entries, once, for all subscribers that have them queued.
 
     The entries stay in the history. See ``storage.engine.reporting.stale``.
 
@@ -479,8 +489,8 @@ class EndStale(Operation[None]):
 class Erase(Operation[int]):
     """Delete entries anywhere in the history, needed or not.
 
-    offsets: ascending. Entries that are gone, or in a damaged block, are passed over.
-    is_marked: they are a loss to those who have not read them.
+    offsets: in ascending order. Entries that are gone, or in a damaged block, are skipped.
+    is_marked: whether to record a loss for readers that have not read these entries.
     Outcome: how many entries were erased.
     """
 
@@ -490,10 +500,10 @@ class Erase(Operation[int]):
 
 @dataclass(frozen=True, slots=True)
 class TakeOver(Operation["Opened"]):
-    """Begin to write to the store.
+    """Become the store's writer, at a start or a failover.
 
-    The owners of all consumers are gone. So their records go offline at ``now_ms``, or at the
-    latest time that the store has seen.
+    All earlier connections have ended. So all consumers go offline at ``now_ms``, or at the latest
+    time that the store has seen if that is later.
 
     db_id: the id of the database.
     generation: the generation from now on.

@@ -1,20 +1,20 @@
-"""The outbox: messages that wait to be sent, each leased to one worker at a time. The contract.
+"""The interface of the outbox: durable queues whose messages are leased to one worker at a time.
 
 The broker *enqueues* a message. A worker *claims* it, sends it and *settles* it. A message that
 cannot be delivered becomes a *dead letter*, which an operator can *reissue*. Each of these is an
 operation of a Batch, so it can share its transaction with others; ``Store.outbox`` reads.
 
-Rule 1. Each ClaimNext gets a claim number of its own. Extend, Settle and Release state the number.
-        They are refused (ClaimNotHeld) and change nothing if the message is not leased under it any
-        more: it was claimed again, superseded, settled or purged, or its lease has ended.
-Rule 2. A lease ends at ``until_ms``, whoever looks. Reap returns such messages to their queue.
-Rule 3. No operation reads a clock or draws a random number: ``now_ms`` is the caller's.
-Rule 4. Messages are claimed in the order of their due times, then of their ids.
-Rule 5. An attempt counts when a message is settled or its lease is reaped, not when it is claimed
-        or released. If the last attempt (``attempts_max``) fails, the message is a dead letter.
-Rule 6. Of two operations on a message, the one that commits first counts; the other is refused.
-Rule 7. A message that is done, superseded, expired or reissued loses its body. A dead letter keeps
-        its body for a reissue.
+A slow worker must not change a message that another worker has taken over. So each ClaimNext gets a
+new claim number, which Extend, Settle and Release must present. They are refused with ClaimNotHeld
+if the message was claimed again, superseded, settled or purged, or if its lease has ended. Of two
+conflicting operations, the first to commit wins.
+
+A lease ends at ``until_ms``, even before Reap returns the message to its queue. No operation reads
+a clock or draws a random number: the caller provides ``now_ms``.
+
+An attempt counts when a message is settled or reaped, not when it is claimed or released. If
+attempt number ``attempts_max`` fails, the message becomes a dead letter, which keeps its body for a
+reissue. In any other final state, the body is deleted.
 
 For example, a sink moves its cursor and enqueues what it passed in one operation, and then::
 
@@ -53,11 +53,11 @@ FAILED_ATTEMPTS_KEPT: Final = 10
 """A message remembers this many of its latest failed attempts."""
 
 FOREVER_MS: Final = (1 << 63) - 1
-"""End of a lease that only a start of the broker ends (Reap.all_leases)."""
+"""The end time of a lease that lasts until the broker restarts (``Reap.all_leases``)."""
 
 CLAIM_MESSAGES_MAX: Final = 256
 CLAIM_BYTES_MAX: Final = 4 << 20
-"""Most that one ClaimNext takes. A larger message is claimed alone."""
+"""The limits of one ClaimNext. A larger message is claimed alone."""
 
 
 # ---------------------------------------------------------------------------- legal moves
@@ -152,8 +152,8 @@ MOVES: Final[dict[State, dict[MessageEvent, State]]] = {
     State.EXPIRED: {},
     State.REISSUED: {},
 }
-"""State -> event -> state. A missing key is an illegal move. Only Purge, Trim and Drop delete
-messages."""
+"""The state machine, as state -> event -> next state. A missing key is an illegal transition. Only
+Purge, Trim and Drop delete messages."""
 
 SETTLED_BY: Final[dict[Failure, MessageEvent]] = {
     Failure.NONE: MessageEvent.DONE,
@@ -165,7 +165,7 @@ SETTLED_BY: Final[dict[Failure, MessageEvent]] = {
     Failure.UNREADABLE: MessageEvent.DEAD,
     Failure.UNEXPECTED: MessageEvent.RETRY,
 }
-"""The report of a worker -> the event of the message."""
+"""The event that follows from each result that a worker can report."""
 
 
 # ---------------------------------------------------------------------------------- values
@@ -252,7 +252,7 @@ class Message(NamedTuple):
 class Backlog(NamedTuple):
     """The counts of one queue: how many messages it has in each state, until they are purged.
 
-    oldest_due_ms: when the first waiting message is due, 0 = none waits.
+    oldest_due_ms: when the first waiting message is due, or 0 if no message waits.
     dead_bytes: the size of the dead letters that have a body (``Entry.size``).
     """
 
@@ -305,12 +305,14 @@ class DeadLetter(NamedTuple):
 class Enqueue(Operation["Enqueued"]):
     """Add a message to a queue. The queue is made if it is new.
 
-    message: its body. It is not sent after its ``expires_ms``.
-    not_before_ms: when it is due; 0 = at once.
-    key: idempotency key. If the queue has a message with this key, in any state, nothing is added.
-    supersede_key: a live message of the queue with this key becomes superseded, even if it is
-        leased. Keys are stored as hashes; b"" = none.
-    attempts_max: the attempt that makes it a dead letter, 0 = no limit.
+    message: the body, which is not sent after its ``expires_ms``.
+    not_before_ms: when the message is due, or 0 for immediately.
+    key: an idempotency key. If the queue has a message with this key, in any state, nothing is
+        added.
+    supersede_key: a waiting or leased message of the queue with this key is superseded. Both keys
+        are optional, and are stored as hashes.
+    attempts_max: after how many failed attempts the message becomes a dead letter, or 0 for no
+        limit.
     Outcome: Enqueued.
     """
 
@@ -339,16 +341,16 @@ class Enqueued(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClaimNext(Operation["Claimed"]):
-    """Claim the messages of a queue that are due.
+    """Claim the due messages of a queue, in the order of their due times and then their ids.
 
-    A message whose deadline has passed becomes expired instead. One whose body cannot be read
-    becomes a dead letter (UNREADABLE). One whose last lease ended is claimed alone: if it kills its
-    worker, it takes no others along.
+    A message whose deadline has passed expires instead, and an unreadable message becomes a dead
+    letter. A message whose last lease lapsed is claimed alone, so that it cannot make other
+    messages fail if it crashes the worker.
 
     until_ms: the end of the lease.
     limit: the most messages to claim, from 1 to CLAIM_MESSAGES_MAX.
     bytes_max: the most payload bytes to claim. One message is claimed in any case.
-    after: claim only messages behind this (due_ms, id).
+    after: claim only messages that sort after this (due_ms, id).
     generation: becomes ``Message.generation`` of the claimed messages that have none.
 
     Outcome: Claimed.
@@ -389,12 +391,12 @@ class Extend(Operation[None]):
 
 @dataclass(frozen=True, slots=True)
 class Settle(Operation[State]):
-    """Report the end of an attempt. SETTLED_BY has what it means for the message.
+    """Report the result of an attempt. SETTLED_BY determines what happens to the message.
 
-    failure: NONE = it was delivered.
+    failure: why the attempt failed, or NONE if the message was delivered.
     due_ms: when to try again, if the failure allows that; not before ``now_ms``.
     said: the receiver's answer. A dead letter keeps it, unless its body is too large.
-    erase: if this makes it a dead letter, it keeps neither its body nor the answer.
+    erase: if the message becomes a dead letter, keep neither its body nor the answer.
     Outcome: the State of the message now, or ClaimNotHeld. Raises ValueError for a failure that
     workers do not report.
     """
@@ -427,7 +429,7 @@ class Reap(Operation["Reaped"]):
     """Return up to ``limit`` messages whose lease has ended to their places in their queues. An
     attempt counts, so a message may become a dead letter.
 
-    all_leases: also those that have not ended: after a start, when all workers are gone.
+    all_leases: end the running leases too. This is for a start, when all earlier workers are gone.
     Outcome: Reaped.
     """
 
@@ -477,8 +479,8 @@ class Reissue(Operation["ReissueOutcome"]):
     replaces_older: if the live message with the same supersede key is the reissue of an older
         message, supersede that message instead of refusing.
 
-    Outcome: ReissueOutcome; or ReissueRefused: it is no dead letter, has no body, or a live
-    message has its supersede key.
+    Outcome: ReissueOutcome. The outcome is ReissueRefused if the message is not a dead letter, has
+    no body, or shares its supersede key with a live message.
     """
 
     message_id: int
@@ -496,7 +498,10 @@ class ReissueOutcome(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Drop(Operation[None]):
-    """Delete a dead letter. The audit records it. Outcome: None, or ReissueRefused: it is none."""
+    """Delete a dead letter, and add an audit record.
+
+    Outcome: None, or ReissueRefused if the message is not a dead letter.
+    """
 
     message_id: int
     now_ms: int
@@ -552,8 +557,11 @@ class Trim(Operation["Trimmed"]):
     limit: int
 
     def beyond(self, queues: Sequence[Backlog]) -> Sequence[Backlog]:
-        """Return the queues whose oldest dead letter goes next: one that has too many, or all.
-        Empty = none has to go."""
+        """Return the queues among which the oldest dead letter must be deleted.
+
+        The result is one queue that exceeds its limit, all queues if the total exceeds a limit, or
+        an empty list.
+        """
         for queue in queues:
             if queue.dead > self.queue_max or queue.dead_bytes > self.queue_bytes_max:
                 return [queue]
@@ -605,16 +613,17 @@ class OutboxReads(Protocol):
     async def dead_letters(
         self, queue: bytes, after: tuple[int, int] = (0, 0), limit: int = 100
     ) -> list[Message]:
-        """Return dead letters in the order in which they died. One with a damaged body has none.
+        """Return dead letters in the order of their ``ended_ms``. A damaged body is returned as
+        None.
 
         after: (ended_ms, id) of the last dead letter of the page before.
         """
         ...
 
     async def show(self, message_id: int) -> Message | None:
-        """Return a message, None = there is none (any more). Raises MessageDamaged."""
+        """Return a message, or None if it does not exist. Raises MessageDamaged."""
         ...
 
     async def audit(self, after: int = 0, limit: int = 100) -> list[AuditRecord]:
-        """Audit records behind number ``after``, in order."""
+        """Return the audit records with numbers above ``after``, in order."""
         ...

@@ -1,4 +1,4 @@
-"""What links an operation to the type of its outcome."""
+"""The base class of operations, which lets a type checker infer the type of each outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Consumers, wills and the state of the history, as values."""
+"""The values that the store accepts and returns: consumers, subscriptions, deliveries, wills and
+losses."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from storage.api.entry import Entry
 from storage.api.notices import NO_NOTICE, Notice
 
 INCARNATION_BYTES: Final = 16
-"""An incarnation is 16 random bytes, minted for each owner of a consumer."""
+"""An incarnation is 16 random bytes, generated for each new owner of a consumer."""
 
 NAME_BYTES_MAX: Final = 65_535
 """Longest client id, topic, filter or user name: a UTF-8 string has a 16-bit length [1.5.3]."""
@@ -25,23 +26,26 @@ BLOCK_BYTES_MAX: Final = 262_144
 its own."""
 
 CLAIM_DELIVERIES_MAX: Final = 256
-"""Deliveries in one claim: to write it again costs at most 3 KiB."""
+"""The most deliveries in one claim, so that rewriting a claim costs only about 3 KiB."""
 
 
 UNCLAIMED: Final = b"\x00"
-"""The user of a record that no client has connected to yet (amqtt's ``add_subscription``). It
-becomes the record of the first user. No MQTT user name has a NUL [MQTT-1.5.3-2]."""
+"""The user of a record that no client has connected to yet, as after amqtt's ``add_subscription``.
+The first user to connect becomes the owner. No MQTT user name contains NUL [MQTT-1.5.3-2]."""
 
 
 class ConsumerKind(Enum):
-    """What a consumer is. Each kind has names of its own: they begin with its value, and no client
-    id has a NUL [MQTT-1.5.3-2]."""
+    """The kinds of consumer. Each value is the prefix of the names under which such consumers are
+    stored.
+
+    No client can use these names, because a client id cannot contain NUL [MQTT-1.5.3-2].
+    """
 
     SESSION = b""
     """The session of a client, under its client id."""
     GROUP = b"\x00share/"
-    """A shared subscription. Its name goes on at random; its filter is a subscription of it, with
-    QoS 0."""
+    """A shared subscription. The rest of the name is random. The shared filter is stored as a QoS 0
+    subscription."""
     SINK = b"\x00sink/"
     """A webhook or a one-way bridge, under its configured name."""
     BRIDGE = b"\x00bridge/"
@@ -60,8 +64,8 @@ class ConsumerKind(Enum):
 
     @property
     def skips(self) -> bool:
-        """Whether it gives up its oldest messages at a limit: it has no client to tell of a
-        reset."""
+        """Whether a limit makes the consumer skip its oldest messages, because no client could be
+        told of a reset."""
         return self in {ConsumerKind.GROUP, ConsumerKind.SINK, ConsumerKind.BRIDGE}
 
 
@@ -83,10 +87,10 @@ HISTORY_CLIENT_ID: Final = b"\x00history"
 """The consumer behind ``history_filters``. It stands for readers that keep their own positions."""
 
 UNRECORDED: Final = 0xFFFF_FFFF_FFFF_FFFF
-"""Claim.member: a member without a record, so it cannot come back."""
+"""The ``Claim.member`` of a group member that has no stored session, and so cannot resume."""
 
 OVERDUE: Final = 1
-"""Will.due_ms: publish it now, because its session is deleted."""
+"""The ``Will.due_ms`` of a will that must be published now, because its session was deleted."""
 
 
 # ---------------------------------------------------------------------------------- values
@@ -133,8 +137,8 @@ class Delivery(NamedTuple):
         member. 0 means that the member has no record.
     qos: 1 or 2.
     state: SENT or RECEIVED, and the bits RETAINED_COPY, GROUP_COPY, UNSENT and AT_MOST_ONCE.
-    attempts: how many connections ended while this was their first delivery without an
-        acknowledgement; in a group, how many members left it. It is 255 at most.
+    attempts: how many connections ended while this was their first unacknowledged delivery. In a
+        group, how many members left without acknowledging it. At most 255.
     """
 
     offset: int
@@ -148,8 +152,8 @@ class Claim(NamedTuple):
     """Up to CLAIM_DELIVERIES_MAX deliveries that were stored together, in the order of sending.
 
     number: 1, 2, 3, ... for each consumer, never used again.
-    deliveries: those that are not settled.
-    member: in a group, the id of the member that has the deliveries, or UNRECORDED; 0 = none.
+    deliveries: the deliveries that are not settled yet.
+    member: in a group, the consumer id of the assigned member, or UNRECORDED. Otherwise 0.
     """
 
     number: int
@@ -168,9 +172,11 @@ class Claim(NamedTuple):
 class RetainedDue(NamedTuple):
     """The retained messages that a new subscription has not received yet, in the order of topics.
 
-    behind: the head when it was subscribed. They are sent after that entry and before the next one.
-    through: number of the newest retained message then. Later ones are in the history.
-    after: topic of the last one that was claimed, b"" = none.
+    behind: the head at the SUBSCRIBE. The retained messages are sent between that entry and the
+        next.
+    through: the number of the newest retained message at that time. Later messages are in the
+        history.
+    after: the topic of the last retained message that was claimed, or empty at the start.
     """
 
     behind: int
@@ -184,15 +190,15 @@ class Subscription(NamedTuple):
     filter: the filter, as UTF-8.
     qos: the granted QoS.
     options: MQTT 5 subscription options byte without the QoS bits; 0 with 3.1.1.
-    identifier: MQTT 5 Subscription Identifier, 0 = none.
-    from_offset: the head when it was first subscribed. Only later entries are delivered.
-    retained: the retained messages that are due, None = none.
-    denied_ms: since when the ACL denies it, 0 = it is allowed. While it is denied, it needs all its
-        entries above ``from_offset``, wherever the cursor is.
-    subscribed_at: the original ``from_offset``, if that was raised. The store only keeps it.
-    downgraded_at: the head when the client subscribed again with QoS 0, None = it has not. Later
-        entries arrive with QoS 0. ``qos`` stays until all are sent. The store only keeps it.
-    own_after: the head when No Local was switched off. It still holds for the entries up to there.
+    identifier: the MQTT 5 Subscription Identifier, or 0.
+    from_offset: the head at the first SUBSCRIBE. Only later entries are delivered.
+    retained: the retained messages that are still to be sent, or None.
+    denied_ms: since when the ACL has denied the subscription, or 0. A denied subscription needs all
+        its entries above ``from_offset``, wherever the cursor is.
+    subscribed_at: the original ``from_offset``, if that was raised.
+    downgraded_at: the head when the client subscribed again with QoS 0, or None. The broker sends
+        later entries with QoS 0, and ``qos`` is unchanged until the backlog is sent.
+    own_after: the head when No Local was switched off. No Local still applies up to that offset.
     A shared filter ($share/...) makes the consumer a member of a group. The group is a consumer,
     too, and needs the matching entries.
     """
@@ -250,8 +256,8 @@ class Consumer:
     next_claim: the number of the next claim.
     next_copy: the number of the next retained copy.
     next_packet_id: where the search for a free packet id begins.
-    expiry_s: how long the record stays without an owner, None = for ever.
-    detached_ms: when the last owner left, 0 = the consumer is online.
+    expiry_s: how long the record is kept while offline, or None if it never expires.
+    detached_ms: when the consumer went offline, or 0 while it is online.
     qos0_after: messages with QoS 0 up to this offset are not delivered, even above the cursor:
         a limit has dropped them, or an earlier release has sent them.
     version: MQTT protocol level of the last CONNECT (3, 4, 5).
@@ -351,7 +357,7 @@ class LogState:
     floor: every entry up to here is deleted; later ones may be, too.
     bytes: the size of the history on disk.
     messages: how many entries the history has.
-    forced: no later entry was deleted without regard to who needed it.
+    forced: the highest offset that was deleted regardless of whether a consumer needed it.
     """
 
     db_id: str
@@ -375,10 +381,10 @@ class ConsumerBacklog(NamedTuple):
     """What a consumer is still owed. ``storage.engine.consumers.backlogs`` has the definition.
 
     messages: how many messages, those with QoS 0 included.
-    bytes: what these messages take in the history, without their topics.
+    bytes: the size of these messages in the history, without their topics.
     qos0_messages: how many of the messages have QoS 0.
-    qos0_bytes: what those take.
-    oldest: offset of the first message, 0 = there is none.
+    qos0_bytes: the size of the QoS 0 messages.
+    oldest: the offset of the first message, or 0 if the backlog is empty.
     """
 
     messages: int = 0
@@ -416,7 +422,8 @@ class BacklogOrder(Enum):
 class Cause(NamedTuple):
     """Why a session is deleted. LostBacklog explains the fields that it shares.
 
-    offsets: ``position`` and ``through`` for the client's notice. None = those of the lost backlog.
+    offsets: ``position`` and ``through`` for the client's notice, or None to use the lost backlog's
+        range.
     """
 
     kind: str
@@ -428,7 +435,8 @@ class Cause(NamedTuple):
 
 
 class Headroom(NamedTuple):
-    """The least defaults of these options, for data of a release that did not have them."""
+    """Lower bounds for the defaults of these limits, in a store from a release that did not have
+    the limits."""
 
     max_held_messages: int = 0
     max_held_bytes: int = 0
@@ -437,9 +445,10 @@ class Headroom(NamedTuple):
 
 
 LOSSES_MAX: Final = 10_000
-"""Lost backlogs that the store remembers: so many requested ones, and so many others."""
+"""How many lost backlogs the store keeps. Requested losses and other losses each have this
+limit."""
 EXTENDED_MAX: Final = 256
-"""The newest of the others, which a later loss may continue."""
+"""How many of the newest unrequested losses are searched for a loss that a new loss continues."""
 LOST_IN_FLIGHT_MAX: Final = 128
 
 
@@ -454,7 +463,8 @@ class LostBacklog(NamedTuple):
     messages: how many messages were lost; 0 means none, or that it is not known.
     filters: (filter, from_offset) each. The store keeps the first 100, within 4 KiB.
     publishers: (client id, messages, bytes) of those that had published most before the loss.
-    taken_through: up to this offset only the messages ``in_flight`` are lost. The others had ended.
+    taken_through: up to this offset, only the messages in ``in_flight`` are lost. The others were
+        settled.
     in_flight: the offsets of the first LOST_IN_FLIGHT_MAX unacknowledged deliveries.
     """
 
@@ -474,7 +484,7 @@ class LostBacklog(NamedTuple):
     def with_taken(
         self, cursor: int, unacknowledged: Iterable[int], subs: Iterable[Subscription]
     ) -> LostBacklog:
-        """Return it with ``taken_through`` and ``in_flight`` of a consumer."""
+        """Return a copy with ``taken_through`` and ``in_flight`` set from a consumer's progress."""
         if self.after >= cursor:
             return self
         in_flight = sorted(unacknowledged)
@@ -484,19 +494,21 @@ class LostBacklog(NamedTuple):
         return self._replace(taken_through=through, in_flight=taken)
 
     def had_ended(self, offset: int) -> bool:
-        """Whether a message above ``after`` had ended before the loss, and is no part of it."""
+        """Return whether a message above ``after`` was settled before the loss, and so was not
+        lost."""
         return self.after < offset <= self.taken_through and offset not in self.in_flight
 
     def continues(self, earlier: LostBacklog) -> bool:
-        """Whether a limit has gone on deleting while the consumer has not moved."""
+        """Return whether the same limit has deleted more since ``earlier``, while the consumer has
+        not advanced."""
         is_alike = (self.client_id, self.reason) == (earlier.client_id, earlier.reason)
         return is_alike and self.after == earlier.after and earlier.kind == "skipped"
 
     def plus(self, later: LostBacklog) -> LostBacklog:
-        """Return it with a loss that continues it."""
+        """Return this loss merged with a later loss that continues it."""
         return self._replace(through=later.through, messages=self.messages + later.messages)
 
     @property
     def is_requested(self) -> bool:
-        """Whether a client or an operator asked for it, as by a clean start."""
+        """Whether a client or an operator asked for the deletion, for example with Clean Start."""
         return self.kind == "forgotten"

@@ -1,17 +1,16 @@
-"""Reports: what a transaction has deleted, stored by that transaction until the broker has told it.
+"""Reports describe what the store has deleted, until the broker has published the events and
+receipts.
 
 The event loop assigns offsets, so an operation cannot append a message to the history. It stores a
 *report* instead. The broker publishes the events of a report and deletes it in one later batch, so
 each event is published once, whenever the process dies.
 
-Rule 1. The store makes reports while it has the consumer ``REPORTING``. The subscriptions of that
-        consumer have QoS 0, and are the filters of the messages that get receipts.
-Rule 2. A report is a state of the kind ``REPORTS``. It waits for a batch that publishes it and has
-        its ``DropState``.
-Rule 3. A backlog may be too large for a report. So a subscriber that gives one up leaves a
-        *dropped backlog*: a consumer that is owed the same messages, and keeps them in the history
-        until the broker has read them. ``Consumer.dropped`` describes the backlog, and the
-        subscriptions are those of a ``PendingMessages``.
+A report is a state of the kind ``REPORTS``, which the broker deletes with ``DropState``.
+
+A backlog may be too large for a report. So when a session is deleted or unsubscribes, the store
+creates a *dropped backlog*: a new consumer that is owed the same messages, and keeps them in the
+history until the broker has read them. ``Consumer.dropped`` describes the backlog, and the
+subscriptions have the same meaning as in ``PendingMessages``.
 """
 
 from __future__ import annotations
@@ -28,13 +27,15 @@ from storage.api.records import Cause, ConsumerKind, Subscription
 from storage.api.states import StateKind
 
 REPORTING: Final = b"\x00reporting"
+"""The store creates reports only while a consumer with this name exists. That consumer's QoS 0
+subscriptions select the messages that get receipts."""
 BRIDGE: Final = ConsumerKind.BRIDGE.value
 """The client id of a bridge's session begins with this. It gets receipts as a client does."""
 
 DROPPED_PREFIX: Final = ConsumerKind.DROPPED.value
 DROPPED_INCARNATION: Final = b"dropped backlog "
 UNSUBSCRIBED: Final = "unsubscribed"
-"""The reason of a dropped backlog whose subscriber goes on."""
+"""The reason of a dropped backlog whose session still exists."""
 
 
 def backlog_name(consumer_id: int) -> bytes:
@@ -46,8 +47,9 @@ class PendingMessages(NamedTuple):
     """What one subscriber was owed.
 
     name: the client id, or the shared subscription of a group.
-    subscriptions: each was owed its messages above ``from_offset``, and has had those between
-        ``subscribed_at`` and there. One with QoS 0 goes on, so its messages are not lost.
+    subscriptions: each was owed its messages above ``from_offset``, and had received those from
+        ``subscribed_at`` up to that offset. QoS 0 marks a subscription that the subscriber keeps,
+        so messages that match it are not lost.
     in_flight: the offsets of the deliveries that were not acknowledged.
     dropped_for, dropped_ms: the reason and the time, if the subscriber has dropped this backlog.
     """
@@ -72,7 +74,8 @@ class SessionDeleted(msgspec.Struct, tag=1, array_like=True, frozen=True):
 
 
 class Scope(IntFlag):
-    """For which subscribers messages have ended: those that have them queued, or in flight."""
+    """Whether a report applies to subscribers that have its messages queued, in flight, or
+    either."""
 
     QUEUED = 1
     IN_FLIGHT = 2
@@ -80,9 +83,12 @@ class Scope(IntFlag):
 
 
 class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
-    """Messages of one block have ended that some of these subscribers were owed.
+    """Messages of one block will not be delivered: they expired, were superseded, or exceeded a
+    limit.
 
-    messages: each without its payload, and with "expired", "superseded" or "retention".
+    messages: each message without its payload, and the reason "expired", "superseded" or
+        "retention".
+    subscribers: the subscribers that may have been owed these messages.
     """
 
     messages: Sequence[tuple[Entry, str]]
@@ -91,14 +97,16 @@ class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
 
 
 ConsumerPosition: TypeAlias = tuple[int, tuple[int, ...]]
-"""Where a consumer was when messages ended: its cursor, and those that it had in flight."""
+"""A consumer's cursor and unacknowledged offsets, at the time when messages became
+undeliverable."""
 
 
 class Unresolved(msgspec.Struct, array_like=True, frozen=True):
-    """A ``MessagesDeleted`` whose pending messages the store has yet to work out
-    (storage.engine.reporting.stale).
+    """A postponed ``MessagesDeleted``, whose subscribers the store has yet to examine.
 
-    consumer_positions: by id, of the consumers that were online, since these move on.
+    ``storage.engine.reporting.stale`` explains when reports are postponed.
+
+    consumer_positions: the saved positions of online consumers by id, since they keep advancing.
     """
 
     messages: Sequence[tuple[Entry, str]]
@@ -122,7 +130,8 @@ REPORTS: Final = StateKind[SessionDeleted | MessagesDeleted](
 )
 UNRESOLVED: Final = StateKind[Unresolved](b"\x00unresolved\x00", Unresolved)
 AWAITED: Final = StateKind[Unresolved](b"\x00awaited\x00", Unresolved)
-"""Its keys go on with the id of its one consumer."""
+"""Reports that wait for an online consumer's deliveries. In the key, the consumer id follows the
+prefix."""
 UNREPORTED: Final = StateKind[bool](b"\x00unreported", bool)
 """Receipts were left to a cluster's owner with an older store format. That owner may have stopped
 before it published them, so the next owner publishes a ``gap``."""

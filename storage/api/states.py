@@ -39,15 +39,15 @@ class StateReads(Protocol):
     """The part of a store that reads states."""
 
     async def state(self, key: bytes) -> bytes | None:
-        """Return a state as it was put, None = there is none, or it is damaged."""
+        """Return the encoded value of a state, or None if the state is missing or damaged."""
         ...
 
 
 class StateKind(Generic[_Value]):
-    """The states of one type.
+    """Encodes and decodes the states of one type.
 
-    prefix: all their keys begin with this. The prefix alone is the key of a state that stands once.
-    layout: the type in brackets, which is stored in MessagePack.
+    prefix: the beginning of all their keys. A kind with a single state uses the prefix as its key.
+    layout: the type of the values, which are stored in MessagePack.
     """
 
     def __init__(self, prefix: bytes, layout: object) -> None:
@@ -63,16 +63,16 @@ class StateKind(Generic[_Value]):
         return sorted(filter(self.has, keys))
 
     def put(self, value: _Value, key: bytes = b"") -> PutState:
-        """Return the operation that stores a value. key: b"" = the prefix."""
+        """Return the operation that stores a value. The key defaults to the prefix."""
         return PutState(key or self.prefix, _encode(value))
 
     def decode(self, packed: bytes | None) -> _Value | None:
-        """Return the value of a state, None = there is none, or it has another layout."""
+        """Decode a state. Return None if ``packed`` is None or has another layout."""
         try:
             return None if packed is None else self._decoder.decode(packed)
         except msgspec.DecodeError:
             return None
 
     async def read(self, store: StateReads, key: bytes = b"") -> _Value | None:
-        """Read a value, None = there is none, or it is damaged. Raises StoreUnavailable."""
+        """Read a value, or None if the state is missing or damaged. Raises StoreUnavailable."""
         return self.decode(await store.state(key or self.prefix))

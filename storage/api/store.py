@@ -1,4 +1,4 @@
-"""The promises of a store, and its methods.
+"""The interface between the broker and a durable store.
 
 A store knows nothing of MQTT packets or of amqtt. It has
 
@@ -6,12 +6,13 @@ A store knows nothing of MQTT packets or of amqtt. It has
 * *consumers*, each with subscriptions, a cursor, deliveries in claims, and received packet ids;
 * retained messages, wills, the *states* of the broker's parts, and the identity of the database.
 
-Rule 1. A write is a ``Batch`` of entries and operations. The store applies all of it, in order, in
-        one transaction, or nothing.
-Rule 2. An operation that names an incarnation changes nothing unless that incarnation is on the
-        record (Fenced). A refused operation does not fail its batch: its outcome is the refusal.
-Rule 3. No operation reads a clock. Times are parameters, in milliseconds of broker time.
-Rule 4. The committer assigns offsets before it submits a batch, without gaps.
+Every write is a ``Batch`` of entries and operations, which the store applies in order and
+atomically. The committer assigns consecutive offsets before it submits the batch. No operation
+reads a clock: times are parameters, in milliseconds of broker time.
+
+An operation that presents an incarnation is refused with Fenced unless the record has that
+incarnation. A refused operation changes nothing and does not fail its batch. The refusal is its
+outcome.
 
 So every write appends to the history, or compares and sets the record of one consumer with its
 deliveries. Several writes share a commit only because that is faster.
@@ -50,7 +51,8 @@ T = TypeVar("T")
 class Batch:
     """One transaction: the entries are appended, then the operations applied in order.
 
-    entries: their offsets follow the head, else AssertionError.
+    entries: the new messages. AssertionError is raised unless their offsets directly follow the
+        head.
     stored_ms: now, for retention by age.
     blocks: the encoded entries, which a cluster's store adds. A batch from a log has these alone.
     uses_reserve: the batch may use the space that is kept back for deletions.
@@ -93,7 +95,7 @@ class HistoryRange(NamedTuple):
     through: every entry up to here was read. It is the head when the read came to the end.
     head: the head as this transaction saw it.
     loss: the last deleted entry of an accepted topic above ``after``, if there is one.
-    ended: the offsets of the entries that have had their receipts as stale ones.
+    ended: the offsets of the entries that were already reported as expired or superseded.
     stored_ms: when each of the entries was stored.
     """
 
@@ -114,12 +116,14 @@ class Opened:
     """Everything that the broker needs to start. Its size does not depend on sessions and messages.
 
     filters: each durable filter (granted QoS >= 1), and how many consumers have it.
-    wills: those that were not published; ``Store.will`` has their messages.
-    minted: why this opening made a new generation, "" = it did not.
+    wills: the unpublished wills. ``Store.will`` returns their messages.
+    minted: why the store got a new generation when it opened, or empty if the generation is
+        unchanged.
     seen_ms: the latest time that the store knows: ``now_ms``, or later if the clock was set back.
-    bytes_max: the default limit of the history, 0 = none. It follows from the free space of the
-        disk (storage.disk.space).
-    headroom: None = the store was not converted from a release without these limits.
+    bytes_max: the default size limit of the history, derived from the free disk space
+        (storage.disk.space). 0 means no limit.
+    headroom: raised defaults of limits, if the store comes from a release without them. Otherwise
+        None.
     timeline: the timeline of this opening, if it was given a reading of the clocks.
     is_nearly_full: as ``Batch.is_nearly_full``.
     states: the keys of all states (storage.api.states).
@@ -140,11 +144,11 @@ class Opened:
 class BacklogOwner(NamedTuple):
     """A consumer that needs history.
 
-    position: it needs nothing up to here.
-    after: it needs the matching entries above this offset.
-    filters: (filter, from_offset) each.
-    in_flight: the offsets of its deliveries, which it needs, too.
-    deadline_ms: when it expires, 0 = it does not.
+    position: the consumer needs no entry up to this offset.
+    after: the consumer needs the matching entries above this offset.
+    filters: each filter with its ``from_offset``.
+    in_flight: the offsets of the consumer's deliveries, which are needed too.
+    deadline_ms: when the consumer expires, or 0 for never.
     """
 
     position: int
@@ -157,12 +161,12 @@ class BacklogOwner(NamedTuple):
 
 
 Accept: TypeAlias = Callable[[bytes], int]
-"""topic -> highest granted QoS of the filters that match, 0 = none. The thread that reads calls it
-once for each topic, so it uses nothing that changes."""
+"""Returns the highest granted QoS for a topic, or 0 to skip the topic. The reader thread calls this
+function once per topic, so it must not use state that changes."""
 
 Missed: TypeAlias = Callable[[bytes, int, bytes], bool]
-"""(topic, deleted offset, origin) -> whether the reader would have received that entry. Topic or
-origin b"" = it is not known any more. Called like ``Accept``."""
+"""Given the topic, offset and origin of a deleted entry, returns whether the reader would have
+received it. An empty topic or origin is unknown. Runs in the reader thread, like ``Accept``."""
 
 
 class Store(StateReads, Protocol):
@@ -206,14 +210,17 @@ class Store(StateReads, Protocol):
         subscribed: bool = False,
         is_first: bool = False,
     ) -> HistoryRange:
-        """Read the entries after an offset that ``accept`` takes, in order.
+        """Read, in order, the entries above ``after`` whose topics ``accept`` selects.
 
-        filters: those of ``accept``: then the store passes over other topics. Empty = not known.
-        missed: which deleted entries are a loss; None = those whose topic ``accept`` takes.
+        filters: the filters that ``accept`` matches, if known. They let the store skip other topics
+            quickly.
+        missed: decides which deleted entries are a loss. By default, all entries with an accepted
+            topic are.
         subscribed: the filters are stored subscriptions of a consumer, which reads at or above its
             stored position. Then the read costs only what is queued for these filters, and may
             leave out entries that no subscriber of them needs.
-        is_first: the reader has had no entry yet. Among many reads it gets only a few, but soon.
+        is_first: the reader has received no entry yet. Under load, it then gets a few entries
+            quickly.
         entries_max: the most entries of the range.
         bytes_max: the most bytes of the range. It has at least one entry if there is one.
         Raises EntryDamaged if an entry is damaged that matches, or may match. The sound entries
@@ -233,17 +240,22 @@ class Store(StateReads, Protocol):
     ) -> list[int]:
         """Return the offset of the newest entry of each topic with QoS >= 1.
 
-        The offset is 0 if there is no such entry, or it is too far from the head. It is one higher
-        if that entry has had its receipts as a stale one, so that it stays superseded.
+        The offset is 0 if there is no such entry, or the entry is too far from the head. If the
+        entry was already reported as expired or superseded, its offset plus 1 is returned, so that
+        the caller treats the entry as superseded.
 
-        filters: those of a subscriber that has not read these entries.
+        filters: the filters of a subscriber that has not read these entries. Their index speeds up
+            the search.
         with_qos0: entries with QoS 0 count, too.
         """
         ...
 
     async def stored_ms(self, offset: int) -> int:
-        """Return when an entry was stored, 0 = it is damaged, or not above the floor. For other
-        deleted entries it is a time between those of their neighbours."""
+        """Return when an entry was stored, or 0 if its block is damaged or it is not above the
+        floor.
+
+        For other deleted entries, the result lies between the times of their neighbours.
+        """
         ...
 
     async def backlog_owners(
@@ -251,7 +263,7 @@ class Store(StateReads, Protocol):
     ) -> list[BacklogOwner]:
         """List consumers that need history, in the order of their ids.
 
-        after: the position and the consumer id of the last one of the page before.
+        after: the position and consumer id of the last item on the previous page.
         """
         ...
 
@@ -266,8 +278,9 @@ class Store(StateReads, Protocol):
         """Count what a consumer is owed; nothing if there is no such consumer.
 
         now_ms: messages that have expired by then do not count.
-        only: count what is queued for these filters and for no other one, without deliveries.
-        through: count up to this offset, None = the head.
+        only: count only the messages queued exclusively for these filters, without deliveries in
+            flight.
+        through: count up to this offset, or up to the head if None.
         """
         ...
 
@@ -278,17 +291,22 @@ class Store(StateReads, Protocol):
     async def first_candidates(
         self, order: BacklogOrder, limit: int, *, is_quick: bool = False
     ) -> list[int]:
-        """Return the ids of the consumers that may be the first ``limit`` in an order, and a few
-        times as many others. Unindexed messages, and those queued for an online consumer, may not
-        be seen.
+        """Return the ids of the consumers whose backlogs may rank among the first ``limit`` in
+        ``order``.
+
+        The list can be several times longer than ``limit``. The search may overlook unindexed
+        messages, and messages queued for online consumers.
 
         is_quick: the cost has a bound, however many deliveries are in flight.
         """
         ...
 
     async def candidates_above(self, messages: int, size: int) -> list[int]:
-        """Return the ids of the consumers that may be owed more messages or bytes. The same
-        messages may not be seen as by ``first_candidates``."""
+        """Return the ids of the consumers whose backlogs may exceed ``messages``, or ``size``
+        bytes.
+
+        The search may overlook the same messages as ``first_candidates``.
+        """
         ...
 
     async def losses(self) -> list[LostBacklog]:
@@ -296,7 +314,7 @@ class Store(StateReads, Protocol):
         ...
 
     async def owner(self, client_id: bytes) -> bytes | None:
-        """Return the user that a consumer belongs to, None = there is no such consumer."""
+        """Return the user who owns a consumer, or None if there is no such consumer."""
         ...
 
     async def pending_resets(self, client_ids: Sequence[bytes]) -> set[bytes]:
@@ -304,7 +322,7 @@ class Store(StateReads, Protocol):
         ...
 
     async def snapshot(self, client_id: bytes) -> Snapshot | None:
-        """Read a consumer without owning it, None = there is none."""
+        """Read a consumer without acquiring it. Return None if there is no such consumer."""
         ...
 
     async def consumers(self, after: bytes | None = None, limit: int = 1000) -> list[Consumer]:
@@ -322,7 +340,7 @@ class Store(StateReads, Protocol):
         ...
 
     async def will(self, incarnation: bytes) -> Will | None:
-        """Return the will of an incarnation, None = there is none, or it is damaged."""
+        """Return the will of an incarnation, or None if the will is missing or damaged."""
         ...
 
     async def log(self) -> LogState:
@@ -330,7 +348,7 @@ class Store(StateReads, Protocol):
         ...
 
     async def check(self) -> list[str]:
-        """Look for damage: one sentence for each fault, empty = the database is sound."""
+        """Check the database, and return one sentence for each fault."""
         ...
 
     async def close(self) -> None:
