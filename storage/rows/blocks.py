@@ -1,4 +1,4 @@
-"""Blocks of history and single messages, as bytes.
+"""Encodes and decodes the blocks of the history, and single messages such as wills.
 
 A block has the entries of one commit, at most BLOCK_ENTRIES_MAX and about BLOCK_BYTES_MAX. Its key
 is its first offset. All numbers are big-endian.
@@ -62,11 +62,11 @@ _new: Final = tuple.__new__  # a named tuple's own __new__ is a Python function
 
 
 PICK_PART: Final = 32
-"""Entries are read one by one, without decoding the table, if fewer than one in so many are."""
+"""A reader that needs less than 1/PICK_PART of a block's entries uses ``Block.pick``."""
 LARGE_BYTES: Final = 16 << 10
 """All readers get the same copy of a larger payload, such as a fleet's firmware."""
 _JUMP_NAMES_MIN: Final = 16
-"""A jump over names costs as much as a walk over so many."""
+"""In ``_name``, one jump costs as much as walking over this many names."""
 
 
 class Damage(Exception):
@@ -81,7 +81,8 @@ class Damage(Exception):
 
 
 _ROWS_AT_ONCE: Final = 64
-"""A Struct takes 160 bytes for each row, so one for every size of a block would take 21 MB."""
+"""Tables are packed in groups of this many rows. A Struct needs 160 bytes per row, so caching a
+Struct for every block size would take 21 MB."""
 
 
 @cache
@@ -128,14 +129,16 @@ def _body(entry: Entry) -> tuple[bytes, int]:
 
 
 def encode_block(entries: Sequence[Entry], start: int, stored_ms: int) -> Encoded:
-    """Encode entries from ``start`` on, as many as a block takes, at least one."""
+    """Encode as many entries from index ``start`` on as fit in a block, and at least one."""
     names, table, bodies = _columns(entries[start : start + BLOCK_ENTRIES_MAX], BLOCK_BYTES_MAX)
     return Encoded(_joined(entries[start].offset, stored_ms, names, table, bodies), len(bodies))
 
 
 def encode_sparse(first: int, last: int, entries: Sequence[Entry], stored_ms: int) -> bytes:
     """Encode a block that covers the offsets from ``first`` to ``last``, and has these entries.
-    Raises Damage if they are too far apart: an upgrade takes them from a stored block."""
+
+    Raises Damage if the range is too wide, because an upgrade takes these offsets from stored data.
+    """
     if entries and last - first >= BLOCK_ENTRIES_MAX:
         raise Damage(first)
     offsets = _packed_offsets(first, last, [entry.offset for entry in entries])
@@ -147,7 +150,7 @@ def _columns(
 ) -> tuple[Iterable[bytes], list[int], list[bytes]]:
     """Return the names, table and bodies of as many entries as fit in ``capacity``, at least one.
 
-    Every append calls it. Names are not looked up again while they are those of the entry before.
+    This is on the path of every append, so the lookup is skipped while topic and origin repeat.
     """
     names: dict[bytes, int] = {}
     table: list[int] = []
@@ -299,7 +302,7 @@ class Block:
 
     @property
     def text(self) -> bytes:
-        """Its topics, for a Prefilter."""
+        """The block's topics, joined for ``Prefilter.sift``."""
         self._text = self._text or text_of(set(self.topics))
         return self._text
 
@@ -317,7 +320,8 @@ class Block:
         return self._positions
 
     def position_of(self, offset: int) -> int | None:
-        """Return the position of an entry, None = the block does not have it."""
+        """Return the position of the entry at ``offset``, or None if the block has no such
+        entry."""
         distances, distance = self._distances, offset - self.first
         if type(distances) is range:
             return distance if 0 <= distance < self.count else None
@@ -349,8 +353,8 @@ class Block:
         return entry
 
     def pick(self, position: int) -> Entry:
-        """As ``entry``, but without decoding the others: a device reads one entry of many
-        blocks."""
+        """Like ``entry``, but without decoding the whole table. A device often needs just one entry
+        per block."""
         if self._parts is not None or self._unread is not None:
             return self.entry(position)
         raw, offset = self._raw, self.first + self._distances[position]
@@ -384,7 +388,8 @@ class Block:
         return self._raw[self._table_at + _BITS_AT : table_end : _ROW.size]
 
     def replaceable(self) -> list[int]:
-        """Return the positions of the entries that a later one of their topic supersedes."""
+        """Return the positions of the ``keep: latest`` entries, which later entries can
+        supersede."""
         column = self._bits
         if max(column, default=0) < LATEST:
             return []
@@ -401,7 +406,7 @@ class Block:
         return names[number] if number < len(names) else b""
 
     def deadlines(self) -> dict[int, int]:
-        """Return position -> expires_ms of the entries that expire. A damaged one never does."""
+        """Return ``expires_ms`` by position, for the undamaged entries that have an expiry."""
         if self._deadlines is None:
             column, found = self._bits, {}
             if max(column, default=0) >= _HAS_EXPIRY:
@@ -434,7 +439,8 @@ class Block:
         return bits & _QOS > 0 and not 0 < self.deadlines().get(position, 0) <= now_ms
 
     def last_promised(self, positions: Sequence[int], now_ms: int = 0) -> dict[bytes, int]:
-        """Return topic -> the last offset of those of these entries that are promised."""
+        """Return each topic's last offset among those of ``positions`` for which ``is_promised`` is
+        true."""
         topics, offsets = self.topics, self.offsets
         if any(bits & _HAS_EXPIRY or not bits & _QOS for bits in set(self._decoded().table[2::5])):
             positions = [position for position in positions if self.is_promised(position, now_ms)]
@@ -443,7 +449,7 @@ class Block:
         return {topics[position]: offsets[position] for position in positions}
 
     def keeping(self, positions: Sequence[int]) -> bytes:
-        """Encode it with these entries only. A damaged body stays damaged."""
+        """Encode the block with only the entries at ``positions``. A damaged body stays damaged."""
         old_names, old_table, _, starts = self._decoded()
         names: dict[bytes, int] = {}
         table: list[int] = []
@@ -476,10 +482,10 @@ def _split(packed: bytes) -> list[bytes]:
 
 
 def _name(packed: bytes, number: int) -> bytes:
-    """Return one name. Raises IndexError.
+    """Return the name with this number, without splitting all names. Raises IndexError.
 
-    The topics of a fleet mostly have one length, so it jumps over names of equal length. Between
-    two jumps it walks ever further, in case that the lengths are mixed.
+    The topics of a fleet mostly have the same length, so the search jumps over runs of equally long
+    names. The walks between jumps grow longer, so that mixed lengths waste few jumps.
     """
     at, steps = 0, 2
     while number > steps + _JUMP_NAMES_MIN:
@@ -495,7 +501,8 @@ def _name(packed: bytes, number: int) -> bytes:
 
 
 def _walk(packed: bytes, at: int, names: int) -> int:
-    """Return where a name begins that is so many behind the one at ``at``. Raises IndexError."""
+    """Skip ``names`` names from byte ``at``, and return where the next name begins. Raises
+    IndexError."""
     for _ in range(names):
         at += packed[at] * 256 + packed[at + 1] + 2
     return at
@@ -527,14 +534,14 @@ def _unpack(body: bytes | memoryview, bits: int, crc: int, entry: Entry) -> Entr
 def encode_message(message: Entry, number: int = 0, *, note: bytes = b"") -> bytes:
     """Encode a message by itself, as a block of one entry with offset 0.
 
-    number: the number of a retained message. It stands where a block has its time.
-    note: a text about the message. It is a second entry, if the block has the capacity.
+    number: the sequence number of a retained message, which is stored in the field ``stored_ms``.
+    note: a text about the message, which is stored as a second entry if it fits in the block.
     """
     _, topic, body, qos, flags, origin, expires_ms, properties = message
     if note or expires_ms or properties or origin == topic:
         entries = (message, Entry(1, b"", note, 0)) if note else (message,)
         return _joined(0, number, *_columns(entries, BLOCK_BYTES_MAX))
-    # the same bytes at less cost: each retained PUBLISH comes here
+    # A faster way to the same bytes, because every retained PUBLISH is encoded here.
     names = _U16.pack(len(topic)) + topic
     if origin:
         names += _U16.pack(len(origin)) + origin
@@ -544,13 +551,13 @@ def encode_message(message: Entry, number: int = 0, *, note: bytes = b"") -> byt
 
 
 def decode_note(raw: bytes) -> bytes:
-    """Return the note of a message, b"" = it has none. Raises Damage."""
+    """Return the note of a message, or empty bytes if there is no note. Raises Damage."""
     block = Block(0, raw)
     return block.entry(1).payload if block.count > 1 else b""
 
 
 def number_of(raw: bytes) -> int:
-    """Return the number of a message without a check, 0 = none."""
+    """Return the sequence number of an encoded message, or 0. The checksum is not verified."""
     return int.from_bytes(raw[3:11], "big")
 
 

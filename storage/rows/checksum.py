@@ -1,6 +1,7 @@
-"""The checksum at the end of a stored row: a CRC-32 that begins with the numbers of the key.
+"""Detects damaged rows with a CRC-32 at the end of each row.
 
-So a row under another key is damaged, too.
+The checksum's initial value, ``begun``, is derived from the row's key. So a row that appears under
+the wrong key also counts as damaged.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ def is_sound(raw: bytes, begun: int = 0) -> bool:
 
 
 def checked(raw: bytes, begun: int, layout: Struct) -> bytes | None:
-    """Return a row without its checksum, None = it is damaged, or too short for its layout."""
+    """Return a row without its checksum, or None if the row is damaged or too short for
+    ``layout``."""
     packed = raw[:-CRC_BYTES]
     crc = _CRC.pack(crc32(packed, begun & _MASK))
     return packed if len(packed) >= layout.size and crc == raw[-CRC_BYTES:] else None

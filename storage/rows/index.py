@@ -1,4 +1,4 @@
-"""The rows of the index by filter, as bytes. All numbers are big-endian.
+"""Encodes the rows of the index, which lists each filter's queued messages. Numbers are big-endian.
 
     key    filter id u64, offset u64: of the last index entry in the row, or OPEN
     value  summary: u64 first offset, u64 last offset, u64 messages, u64 bytes, u64 messages with
@@ -42,17 +42,17 @@ _ORIGIN: Final = Struct(">I")
 
 
 class IndexDamaged(Exception):
-    """A row of the index is damaged. The blocks have all that it said."""
+    """A row of the index is damaged. The index can be rebuilt from the blocks."""
 
 
 class IndexEntry(NamedTuple):
-    """Where one message is, and what a count of backlogs has to know of it.
+    """The location of one message, and the metadata needed for counting backlogs.
 
-    distance: of the offset from the first one of the block, which is the key of the block.
-    bytes: what the message takes in its block.
+    distance: the offset minus the block's first offset, which is the block's key.
+    bytes: the size of the message in its block.
     kind: any of QOS0 and REPLACEABLE; or UNKNOWN.
     origin: CRC-32 of the publisher's client id, for No Local.
-    expires_ms: 0 = the message does not expire.
+    expires_ms: when the message expires, or 0 for never.
     """
 
     offset: int
@@ -64,7 +64,8 @@ class IndexEntry(NamedTuple):
 
 
 class IndexSums(NamedTuple):
-    """The sums of some index entries. See the layout above."""
+    """The summary of a non-empty sequence of index entries, or zeros. The module docstring lists
+    the fields."""
 
     first: int = 0
     last: int = 0
@@ -76,7 +77,7 @@ class IndexSums(NamedTuple):
 
     @classmethod
     def of(cls, entries: Sequence[IndexEntry]) -> IndexSums:
-        """Sum up entries, at least one."""
+        """Summarize a non-empty sequence of entries."""
         offsets, _, sizes, kinds, _, deadlines = zip(*entries, strict=True)
         return cls(
             offsets[0],
@@ -102,7 +103,7 @@ class IndexRow(NamedTuple):
 
     @classmethod
     def unpack(cls, filter_id: int, bound: int, raw: bytes) -> IndexRow:
-        """Raises IndexDamaged."""
+        """Decode a row. Raises IndexDamaged."""
         packed = checked(raw, filter_id ^ bound, _SUMMARY)
         if packed is None or (len(packed) - _SUMMARY.size) % _ENTRY.size:
             raise IndexDamaged

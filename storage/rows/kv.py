@@ -1,11 +1,9 @@
-"""Transactions over ordered keys and values: what a kind of database has to offer.
+"""The interface that a database backend implements: transactions over ordered keys and values.
 
-Every operation of the store is written once, over these few calls. So each promise has one
-implementation.
+The engine uses only these few calls, so each guarantee of the store has one implementation for
+SQLite and LMDB. Rows are grouped into key spaces, which ``Space`` lists.
 
-Rule 1. A key has 1 to KEY_BYTES_MAX bytes. Keys sort as bytes; numbers in them are big-endian.
-Rule 2. A scan ends before its space is written to.
-Rule 3. A transaction is used in the thread that made it.
+A key has 1 to KEY_BYTES_MAX bytes. Keys sort as bytes, so numbers in keys are big-endian.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ Rows: TypeAlias = dict[tuple["Space", bytes], bytes]
 """(space, key) -> value."""
 
 KEY_BYTES_MAX: Final = 510
-"""One less than LMDB takes: a byte stands before some keys (storage.disk.trees)."""
+"""One less than LMDB's limit, because some keys get a one-byte prefix (storage.disk.trees)."""
 
 MAX_OFFSET: Final = (1 << 63) - 1
 
@@ -63,7 +61,7 @@ class Space(IntEnum):
     CLAIM = 11
     """consumer id u64, claim number u64 -> deliveries"""
     HELD = 12
-    """consumer id u64, number u64 -> message"""
+    """consumer id u64, number u64 -> copy of a retained message in flight"""
     INBOUND = 13
     """consumer id u64, packet id u16 -> fingerprint u64, or nothing in format 16"""
     POSITION = 14
@@ -89,9 +87,9 @@ class Space(IntEnum):
     OUTBOX_ENDED = 24
     """queue u64, u8 1 = dead, ended_ms u64, message id u64 -> nothing"""
     OUTBOX_KEY = 25
-    """queue u64, b"i" or b"s", hash of the key -> message id u64: who has the idempotency key; the
-    live one of a supersede key. With b"d", and the id also at the end of the key: the dead letters
-    of a supersede key that are not superseded yet"""
+    """queue u64, kind, hash of the key -> message id u64. Kind b"i" finds the message with an
+    idempotency key, and b"s" the live message with a supersede key. Kind b"d" appends the id to the
+    key, and lists a supersede key's dead letters that are not superseded yet."""
     AUDIT = 26
     """number u64 -> audit record (storage.outbox.rows)"""
     LENT = 27
@@ -130,14 +128,15 @@ MESSAGE_SPACES: Final = frozenset(
 """Spaces whose rows have messages, or many topics. These rows are large, and they are encrypted."""
 
 TOPIC_SPACES: Final = {Space.RETAINED: 0, Space.FILTER: 0, Space.SUBSCRIPTION: 8, Space.LATEST: 0}
-"""Spaces whose keys are made of a topic or a filter, from this byte on. See ``blinded``."""
+"""The spaces whose keys contain a topic or filter, and the byte at which it begins. See
+``blinded``."""
 
 NUMBERED_SPACES: Final = frozenset({Space.HISTORY, Space.JOURNAL, Space.MARK, Space.LOSS})
 """Spaces whose keys are one u64, up to MAX_OFFSET."""
 
 
 class ReadTxn(Protocol):
-    """The database as it was when the transaction began."""
+    """The database as it was when the transaction began. Use only in the thread that began it."""
 
     def get(self, space: Space, key: bytes) -> bytes | None:
         """Return the value at ``key``, or None."""
@@ -146,12 +145,18 @@ class ReadTxn(Protocol):
     def scan(
         self, space: Space, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Return rows with start <= key < stop, in key order or reversed."""
+        """Return rows with start <= key < stop, in key order or reversed.
+
+        Finish the scan before writing to the same space.
+        """
         ...
 
     def is_in_order(self) -> bool:
-        """Whether the keys of spaces that share a tree are in order. If not, the disk wrote a page
-        to the place of another one, and any of their rows may be missing."""
+        """Return whether the keys of spaces that share a tree are in order.
+
+        If not, the disk has overwritten a page with another page, and any row of these spaces may
+        be missing.
+        """
         ...
 
 
@@ -173,7 +178,7 @@ class Database(Protocol):
     def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         """Run ``work`` in a transaction and commit it. If anything raises, nothing changes.
 
-        ``work`` may run again from the start, in a new transaction (LMDB grows its map so).
+        ``work`` may run again in a new transaction, for example after LMDB has grown its map.
         frees: ``work`` frees space, so it may use space that is kept back for that.
         Raises StoreFull, StoreUnavailable, and the exceptions of ``work``.
         """
@@ -202,8 +207,11 @@ class Database(Protocol):
 
 
 def blinded(txn: ReadTxn, key: bytes) -> bytes:
-    """Return a key that is made of a topic as the database has it: a keyed hash of it, if topics
-    are encrypted (storage.encryption.database). Then such rows are in no useful order."""
+    """Return the stored form of a key that contains a topic.
+
+    If topics are encrypted, the stored key is a keyed hash (storage.encryption.database), so such
+    rows are not sorted by topic.
+    """
     blind: Callable[[bytes], bytes] | None = getattr(txn, "blind", None)
     return key if blind is None else blind(key)
 

@@ -1,4 +1,4 @@
-"""The format and identity of a database, and the ends of its history.
+"""Reads and writes the database's own metadata: its format, identity, counters and timeline.
 
 Rows in Space.META, each with a checksum:
 
@@ -96,7 +96,8 @@ class StoreCounters:
 
     head: the last offset.
     floor: every entry up to here is deleted.
-    coarse: one mark for all topics (storage.engine.deletion.watermarks).
+    coarse: up to this offset, any topic may have deleted entries
+        (storage.engine.deletion.watermarks).
     seen_ms: the latest time of a batch, to about SEEN_MS.
     bytes_max: as in Opened; 0 means that it is not known yet.
     next_...: the next ids of consumers and filter states; in the outbox, those of messages, claims,
@@ -104,17 +105,17 @@ class StoreCounters:
     blocks: how many blocks the history has.
     bytes: the size of these blocks.
     messages: how many entries the history has.
-    marks: how many marks are stored.
-    marks_merged: how many marks there were after the last merge.
-    indexed: the frontier of the index (storage.engine.deletion.compaction).
-    cleaned: the frontier up to which blocks were cleaned.
-    watermark: retention has never touched a later entry.
+    marks: how many topic watermarks are stored.
+    marks_merged: how many topic watermarks there were after the last merge.
+    indexed: the offset up to which blocks are indexed (storage.engine.deletion.compaction).
+    cleaned: the offset up to which compaction has deleted unneeded entries at least once.
+    watermark: the highest offset that compaction or a deletion has ever reached.
     released: where the RELEASE tasks continue.
     revisited: where the REVISIT tasks continue.
     journal_...: see storage.engine.consumers.journal.
-    lost: no filter has lost a later entry (``FilterState.lost``).
-    forced: no later entry was deleted without regard to who needed it.
-    ended: no later entry has the mark ENDED (storage.engine.deletion.tasks).
+    lost: the highest offset that any filter has lost (``FilterState.lost``).
+    forced: the highest offset that was deleted regardless of whether a consumer needed it.
+    ended: the highest offset that has had the marker ENDED (storage.engine.deletion.tasks).
     """
 
     head: int = 0
@@ -152,7 +153,7 @@ class StoreCounters:
     def take(
         self, kind: Literal["filter", "consumer", "message", "claim", "queue", "audit"]
     ) -> int:
-        """Return the next id of a kind, and count on. No id is used again."""
+        """Allocate the next id of a kind. Ids are never reused."""
         number: int = getattr(self, f"next_{kind}")
         setattr(self, f"next_{kind}", number + 1)
         return number
@@ -162,7 +163,7 @@ class StoreCounters:
         return _VALUES(self)
 
     def write(self, txn: WriteTxn, before: tuple[int, ...] = ()) -> None:
-        """Put the row, unless its numbers are those of ``before``."""
+        """Write the row, unless the values equal ``before``."""
         if (values := self.values()) != before:
             txn.put(Space.META, _COUNTERS_KEY, with_crc(_COUNTERS.pack(*values)))
 
@@ -176,38 +177,39 @@ _VALUES: Final = attrgetter(*(field.name for field in fields(StoreCounters)))
 
 
 class Applied(NamedTuple):
-    """The last record of the log of a cluster that this database has (storage.log): its number and
-    digest. Number 0 = none."""
+    """The sequence number and digest of the last applied record of the cluster log. 0 means no
+    record."""
 
     sequence: int = 0
     digest: bytes = bytes(16)
 
     def write(self, txn: WriteTxn) -> None:
-        """Put the row."""
+        """Store this position in the cluster log."""
         txn.put(Space.META, _APPLIED_KEY, with_crc(_APPLIED.pack(*self)))
 
 
 def read_applied(txn: ReadTxn) -> Applied:
-    """Raises MetaDamaged."""
+    """Read the replica's position in the cluster log. Raises MetaDamaged."""
     if txn.get(Space.META, _APPLIED_KEY) is None:
         return Applied()
     return Applied(*_opened(txn, _APPLIED_KEY, _APPLIED))
 
 
 def read_headroom(txn: ReadTxn) -> Headroom | None:
-    """None = there is no such row. Raises MetaDamaged."""
+    """Read the raised defaults of limits, or None if the store has none. Raises MetaDamaged."""
     if txn.get(Space.META, _HEADROOM_KEY) is None:
         return None
     return Headroom(*_opened(txn, _HEADROOM_KEY, _HEADROOM))
 
 
 def write_headroom(headroom: Headroom, txn: WriteTxn) -> None:
-    """Put the row."""
+    """Store the raised defaults of limits."""
     txn.put(Space.META, _HEADROOM_KEY, with_crc(_HEADROOM.pack(*headroom)))
 
 
 def read_timeline(txn: ReadTxn) -> Timeline:
-    """Read the timeline. In place of a damaged one, return one by which no outage counts."""
+    """Read the timeline. If the row is damaged, return a timeline in which downtime does not
+    count."""
     raw = txn.get(Space.META, _TIMELINE_KEY)
     if raw is None:
         return Timeline()
@@ -220,7 +222,7 @@ def read_timeline(txn: ReadTxn) -> Timeline:
 
 
 def write_timeline(timeline: Timeline, txn: WriteTxn) -> None:
-    """Put the row."""
+    """Store the timeline."""
     txn.put(Space.META, _TIMELINE_KEY, with_crc(msgspec.msgpack.encode(timeline)))
 
 
@@ -237,13 +239,13 @@ def write_format(txn: WriteTxn) -> None:
 
 
 def read_format(txn: ReadTxn) -> int:
-    """Raises MetaDamaged."""
+    """Read the store's format number. Raises MetaDamaged."""
     (number,) = _opened(txn, _FORMAT_KEY, _FORMAT)
     return int(number)
 
 
 def read_identity(txn: ReadTxn) -> Identity:
-    """Raises MetaDamaged."""
+    """Read the database's identity. Raises MetaDamaged."""
     db_id, generation, boot = _opened(txn, _IDENTITY_KEY, _IDENTITY)
     return Identity(db_id.hex(), generation.hex(), boot)
 
@@ -254,5 +256,5 @@ def log_state(txn: ReadTxn) -> LogState:
 
 
 def read_counters(txn: ReadTxn) -> StoreCounters:
-    """Raises MetaDamaged."""
+    """Read the store's counters. Raises MetaDamaged."""
     return StoreCounters(*_opened(txn, _COUNTERS_KEY, _COUNTERS))

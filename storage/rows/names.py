@@ -1,7 +1,7 @@
-"""Client ids, topics and filters as keys. They have up to 65,535 bytes, and are compared as bytes.
+"""Turns names (client ids, topics and filters) into database keys, and provides a bounded cache.
 
-A key has 510 bytes at most. So of a long name the key has the beginning and a hash, and the row has
-the whole name.
+A name has up to 65,535 bytes, but a key at most 510. So the key of a long name consists of its
+beginning and a hash, and the row's value has the whole name. Names are compared as bytes.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from typing import Final, TypeVar
 from storage.rows.kv import U64, ReadTxn, blinded
 
 KEPT_BYTES: Final = 400
-"""Names up to this length are their own key. The key of a longer one begins with so many bytes of
-it, so that it is found by its beginning."""
+"""A name up to this length is its own key. A longer name keeps this many bytes, so that prefix
+searches work."""
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 _EMPTY: Final = b"\x00"
-"""A key cannot be empty; no MQTT string has a NUL [MQTT-1.5.4-2]."""
+"""The key of the empty name. A key cannot be empty, and no MQTT string contains NUL
+[MQTT-1.5.4-2]."""
 
 
 def key_of(name: bytes) -> bytes:
@@ -45,7 +46,7 @@ def subscription_key(txn: ReadTxn, consumer_id: int, topic_filter: bytes) -> byt
 
 
 class NameCache(dict[K, V]):
-    """A cache with a limit for names and their bytes (P12).
+    """A cache that limits both its number of items and their total size (P12).
 
     A full cache forgets everything, so that a look-up needs no bookkeeping.
     """

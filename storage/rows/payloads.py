@@ -15,7 +15,7 @@ from threading import Lock
 from typing import Final
 
 SWEEP_BYTES: Final = 2 << 20
-"""Unused payloads are released whenever so many bytes were added."""
+"""Unused payloads are released each time this many bytes have been added."""
 
 
 class SharedPayloads:

@@ -1,4 +1,4 @@
-"""The rows of consumers and wills, as bytes. All numbers are big-endian.
+"""Encodes the rows of consumers, claims, subscriptions and wills. All numbers are big-endian.
 
     CONSUMER      16s generation, u64 expiry_s, u16 user_bytes, u16 login_bytes, u32 extras_bytes,
                   16s incarnation, u64 cursor, u64 next_claim, u64 next_copy, u16 next_packet_id,
@@ -13,8 +13,8 @@
     WILL          u32 delay_s, u64 due_ms, u64 number, u16 client_bytes, u16 user_bytes, client id,
                   user, message (storage.rows.blocks)
 
-Each row ends with a checksum that is begun with the numbers of its key. A cursor or a packet id
-that changed by itself would lose messages without a word; so a damaged row is refused.
+Each row ends with a checksum that also covers the numbers in its key. A damaged row is refused,
+because a corrupted cursor or packet id would silently lose messages.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class ConsumerRow:
 
     @property
     def consumer(self) -> Consumer:
-        """A copy of the record, which later changes leave alone."""
+        """A copy of the record that later changes do not affect."""
         return Consumer(*_SEEN(self))
 
     @property
@@ -139,7 +139,7 @@ class ConsumerRow:
 
     @classmethod
     def unpack(cls, consumer_id: int, raw: bytes) -> ConsumerRow:
-        """Raises RecordDamaged."""
+        """Decode a record. Raises RecordDamaged."""
         head, names = _opened(_CONSUMER, raw, consumer_id, consumer_id)
         generation, expiry_s, login_at, login_bytes, extras_bytes, *numbers = head
         extras_at = login_at + login_bytes
@@ -151,9 +151,10 @@ class ConsumerRow:
 
 
 def indexes(record: ConsumerRow, *, is_online: bool = False) -> Rows:
-    """Return the rows that lead to a consumer.
+    """Return the lookup rows of a consumer: by client id, by presence or expiry, and by
+    subscription count.
 
-    is_online: the journal has it, which says that it has an owner.
+    is_online: the consumer is in the journal, and so needs no ATTACHED row.
     """
     packed_id = U64.pack(record.id)
     found: Rows = {(Space.CLIENT, key_of(record.client_id)): packed_id}
@@ -164,7 +165,7 @@ def indexes(record: ConsumerRow, *, is_online: bool = False) -> Rows:
 
 
 def presence_rows(record: ConsumerRow, *, is_online: bool = False) -> Rows:
-    """Return those of the ``indexes`` that change when an owner comes or leaves."""
+    """Return the lookup rows that change when the consumer comes online or goes offline."""
     if record.detached_ms == 0:
         return {} if is_online else {(Space.ATTACHED, U64.pack(record.id)): b""}
     if (deadline_ms := record.deadline_ms) is None:
@@ -201,7 +202,7 @@ def encode_claim(consumer_id: int, claim: Claim) -> bytes:
 
 
 def decode_claim(consumer_id: int, number: int, raw: bytes) -> Claim:
-    """Raises RecordDamaged."""
+    """Decode the row of a claim. Raises RecordDamaged."""
     (member,), packed = _opened(_MEMBER, raw, consumer_id ^ number, consumer_id)
     return Claim(number, tuple(map(Delivery._make, _DELIVERY.iter_unpack(packed))), member)
 
@@ -219,7 +220,7 @@ def encode_subscription(consumer_id: int, sub: Subscription) -> bytes:
 
 
 def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
-    """Raises RecordDamaged."""
+    """Decode the row of a subscription. Raises RecordDamaged."""
     head, names = _opened(_SUBSCRIPTION, raw, consumer_id, consumer_id)
     qos, options, identifier, from_offset, behind, through, denied_ms = head[:7]
     subscribed_at, downgraded_at, own_after, topic_bytes = head[7:]
@@ -248,7 +249,7 @@ def encode_will(will: Will) -> bytes:
 
 
 def decode_will(incarnation: bytes, raw: bytes) -> Will:
-    """Raises RecordDamaged."""
+    """Decode the row of a will. Raises RecordDamaged."""
     head, body = _opened(_WILL, raw, crc32(incarnation), 0)
     delay_s, due_ms, number, client_bytes, user_bytes = head
     message_at = client_bytes + user_bytes

@@ -1,1 +1,1 @@
-"""Topic matching, for the store and the broker alike. Pure."""
+"""Topic matching without I/O, used by both the store and the broker."""

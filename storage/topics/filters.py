@@ -1,11 +1,12 @@
-"""Topic filters: which topics they match [MQTT-4.7].
+"""Matches topics against topic filters, and compares filters with each other [MQTT-4.7].
 
-Names are UTF-8 bytes and are compared as bytes [MQTT-4.7.3-4]. '+' matches one level, an empty one
-too; '#' matches any number of levels, none too; a topic that begins with '$' is not matched by a
-filter that begins with a wildcard [MQTT-4.7.2-1].
+Names are UTF-8, and are compared as bytes [MQTT-4.7.3-4]. '+' matches one level, even an empty
+level. '#' matches zero or more levels. A filter that begins with a wildcard does not match a topic
+that begins with '$' [MQTT-4.7.2-1].
 
-There is no tree with a node for each level: a filter of many slashes would cost a hundred times its
-bytes.
+``Filters`` groups filters by *pattern*, the places of their wildcards, and needs one dictionary
+lookup per pattern. In the usual tree with a node per level, a filter with many slashes would take a
+hundred times its size in memory.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ T = TypeVar("T")
 
 
 def is_shared(topic_filter: bytes) -> bool:
-    """Return whether a filter is of a shared subscription."""
+    """Return whether a filter denotes a shared subscription."""
     return topic_filter.startswith(b"$share/")
 
 
@@ -33,7 +34,7 @@ def unshared(topic_filter: bytes) -> bytes:
 
 
 def is_nested_share(topic_filter: bytes) -> bool:
-    """Return whether a shared subscription is to another one, as ``$share/a/$share/b``.
+    """Return whether a shared filter contains another shared filter, as in ``$share/a/$share/b``.
 
     SUBSCRIBE refuses these. Up to 0.2.0 they were stored, and never delivered a message.
     """
@@ -81,10 +82,10 @@ def overlap(one: bytes, other: bytes) -> bool:
 
 
 PAIRS_MAX: Final = 4096
-"""Pairs of filters with wildcards that ``Filters.may_overlap`` compares."""
+"""With more pairs of wildcard filters than this, ``Filters.may_overlap`` assumes an overlap."""
 
 _LITERALS: Final = re.compile(rb"[^/+#]+")
-_PLUS, _HASH = b"+#"  # numbers are found in bytes ten times faster than bytes are
+_PLUS, _HASH = b"+#"  # searching bytes for an int is ten times faster than for a substring
 
 
 def is_wild(topic_filter: bytes) -> bool:
@@ -102,9 +103,10 @@ def pattern_of(topic_filter: bytes) -> bytes:
 
 
 class _FilterPattern(NamedTuple):
-    """A pattern. A topic matches at most one of its filters: ``template % literals(levels)``.
+    """A compiled pattern. The only filter of this pattern that can match a topic is ``template %
+    literals(topic_levels)``.
 
-    levels: how many the filters have, '#' not counted.
+    levels: the number of levels in the pattern, without '#'.
     is_open: the filters end with '#'.
     """
 
@@ -133,7 +135,7 @@ class Filters(dict[bytes, T]):
     A match costs one look-up for each pattern, however many filters there are. ``drop`` removes a
     filter.
 
-    patterns: ``pattern_of`` a filter with wildcards -> how many filters have it.
+    patterns: how many wildcard filters have each pattern (``pattern_of``).
     """
 
     __slots__ = ("_looks", "patterns")
@@ -165,7 +167,7 @@ class Filters(dict[bytes, T]):
         return True
 
     def copy(self) -> Self:
-        """Return a copy that can change."""
+        """Return a copy that can be changed independently."""
         other = type(self)()
         dict.update(other, self)
         other.patterns = self.patterns.copy()
@@ -199,7 +201,7 @@ class Filters(dict[bytes, T]):
         return found
 
     def _looks_of(self, levels: int, is_special: bool) -> list[_FilterPattern]:
-        """Return the patterns for topics of so many levels.
+        """Return the patterns that can match a topic with this number of levels.
 
         is_special: the topics begin with '$'.
         """

@@ -50,7 +50,8 @@ class Prefilter:
         )
 
     def sift(self, text: bytes) -> set[bytes] | None:
-        """Return the topics of a ``text_of`` that may match, None = any of them may."""
+        """Return the topics in a ``text_of`` that may match, or None if the search cannot narrow
+        them down."""
         if not self._alternatives:
             return None
         found: set[bytes] = set()
