@@ -1,5 +1,7 @@
-"""The outbox in the store: the rows of messages, and what each operation does to them. The contract
-is ``storage.api.outbox``; programs also import its names from here."""
+"""Implements the outbox: durable queues with leases, retries and dead letters.
+
+``storage.api.outbox`` defines the interface. Programs can also import its names from here.
+"""
 
 from storage.api.outbox import (
     ATTEMPTS_MAX,

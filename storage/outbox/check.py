@@ -1,7 +1,7 @@
-"""Every invariant of the outbox, for ``storage.engine.check``.
+"""Checks the outbox for damage, as part of ``storage.engine.check``.
 
-Each message is looked up in all indexes. If an index has more rows than messages were found in it,
-some of its rows lead nowhere.
+Each message must have a consistent state, and be listed in the right indexes. An index with more
+rows than its messages need has dangling rows. Queue counts and audit records are checked too.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _LEAD_TO_MESSAGES: Final = (
 
 
 def missing(txn: ReadTxn, rows: Rows) -> Iterator[str]:
-    """Report rows that should be there."""
+    """Yield a sentence for each expected row that is missing or has another value."""
     for (space, key), value in rows.items():
         if txn.get(space, key) != value:
             yield f"its row of kind {space.name.lower()} is missing"
@@ -46,7 +46,7 @@ def missing(txn: ReadTxn, rows: Rows) -> Iterator[str]:
 def surplus(
     txn: ReadTxn, spaces: Iterable[Space], expected: Counter[Space], owners: str
 ) -> Iterator[str]:
-    """Report spaces that have other numbers of rows than their owners need."""
+    """Yield a sentence for each space whose number of rows differs from ``expected``."""
     for space in spaces:
         if (found := sum(1 for _ in txn.scan(space))) != expected[space]:
             yield f"{found} rows of kind {space.name.lower()}, {owners} have {expected[space]}"
@@ -77,7 +77,7 @@ def check_outbox(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
 
 
 def message_faults(txn: ReadTxn, row: MessageRow) -> Iterator[str]:
-    """Report faults of a message by itself."""
+    """Yield the faults of a message's own row and body, without checking the indexes."""
     is_live = row.state in LIVE
     if (row.ended_ms == 0) != is_live or (row.until_ms > 0) != (row.state is State.CLAIMED):
         yield f"it is {row.state.name.lower()}, and its times say something else"
@@ -107,7 +107,10 @@ def _index_faults(txn: ReadTxn, row: MessageRow, counters: StoreCounters) -> Ite
 def _queue_faults(
     txn: ReadTxn, counters: StoreCounters, counted: dict[int, Queue] | None
 ) -> Iterator[str]:
-    """counted: the counts as the messages have them, None = some messages are damaged."""
+    """Yield the faults of the queues.
+
+    counted: the counts derived from the messages, or None if some messages are damaged.
+    """
     for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX):
         if txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + packed) is None:
             yield f"queue {int.from_bytes(packed, 'big')} of the outbox has no figures"

@@ -1,7 +1,7 @@
-"""The effect of each operation of the outbox. ``storage.api.outbox`` says what each is for.
+"""Applies the outbox operations to rows. ``storage.api.outbox`` documents each operation.
 
-Rule 1. A refusal is raised before the first change, so a refused operation changes nothing.
-Rule 2. Each move is looked up in the table of legal moves (MOVES).
+Every change of a message's state is looked up in the table ``MOVES``. An operation raises any
+refusal before its first write, because the rest of its batch still commits.
 """
 
 from __future__ import annotations
@@ -66,11 +66,11 @@ ATTEMPTS_COUNTED_MAX: Final = 0xFFFF
 """Where MessageRow.attempts stops counting."""
 
 _ENDED_MS_AND_ID: Final = itemgetter(slice(9, None))
-"""Of a key in OUTBOX_ENDED."""
+"""Extracts the end time and message id from a key of OUTBOX_ENDED."""
 
 
 def _move(row: MessageRow, event: MessageEvent, **changes: Any) -> MessageRow:
-    """Return the row after an event. KeyError = an illegal move, which is a bug."""
+    """Return the row after an event. An illegal transition is a bug, and raises KeyError."""
     return row._replace(state=MOVES[row.state][event], **changes)
 
 
@@ -103,8 +103,11 @@ def _fail(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> Messag
 
 
 def _rows(tables: Tables, space: Space, keys: Iterable[bytes]) -> Iterator[MessageRow]:
-    """Return the messages that an index names in the last eight bytes of its keys. A damaged
-    message leaves the index, so that it does not block the others; ``check`` reports it."""
+    """Yield the messages whose ids are the last eight bytes of these index keys.
+
+    A damaged message is removed from the index, so that it does not block the others. ``check``
+    reports the damage.
+    """
     for key in keys:
         try:
             row = row_of(tables.txn, int.from_bytes(key[-8:], "big"))
@@ -166,7 +169,8 @@ def _add(tables: Tables, queue: Queue, body: Entry, now_ms: int, **fields: Any) 
 
 
 def _row_with_key(txn: ReadTxn, queue: int, kind: bytes, key: bytes) -> MessageRow | None:
-    """Return the message that has a key. A damaged one does not count: ``check`` reports it."""
+    """Return the message with an idempotency or supersede key, or None if it is missing or
+    damaged."""
     if key == NO_KEY:
         return None
     packed_id = txn.get(Space.OUTBOX_KEY, U64.pack(queue) + kind + key)
@@ -296,7 +300,8 @@ def settle(tables: Tables, op: Settle) -> State:
 
 
 def _supersede_dead_letters(tables: Tables, delivered: MessageRow) -> None:
-    """Mark the older dead letters with the same key. The mark outlasts the delivered message."""
+    """Mark older dead letters with the same supersede key. The mark remains after ``delivered`` is
+    purged."""
     prefix = dead_letters_prefix(delivered)
     keys = [key for key, _ in tables.txn.scan(Space.OUTBOX_KEY, prefix, prefix + b"\xff")]
     for row in _rows(tables, Space.OUTBOX_KEY, keys):
@@ -345,7 +350,8 @@ def purge(tables: Tables, op: Purge) -> PurgeOutcome:
 
 
 def _purge_audit(txn: WriteTxn, op: Purge) -> int:
-    """Audit records are in the order of their times, up to a clock that was set back."""
+    """Delete old audit records, and return their number. Records are in time order, unless the
+    clock was set back."""
     old: list[bytes] = []
     for key, raw in islice(txn.scan(Space.AUDIT), op.limit if op.audit_before_ms else 0):
         record = decode_audit(int.from_bytes(key, "big"), raw)
@@ -365,7 +371,7 @@ def trim(tables: Tables, op: Trim) -> Trimmed:
             return Trimmed(tuple(sorted(deleted.items())), more=True)
         oldest = [key for one in beyond for key in _oldest_dead(tables.txn, queues[one.queue])]
         if not oldest:
-            break  # the counts count damaged ones, too
+            break  # the counts also include damaged messages
         for row in _rows(tables, Space.OUTBOX_ENDED, [min(oldest, key=_ENDED_MS_AND_ID)]):
             tables.delete(row)
             deleted[tables.queue(row.queue).name] += 1
@@ -421,7 +427,7 @@ def drop(tables: Tables, op: Drop) -> None:
 
 
 def _dead_letter(txn: ReadTxn, message_id: int) -> MessageRow:
-    """Raises ReissueRefused if it is none."""
+    """Return a dead letter's row. Raises ReissueRefused if the message is not a dead letter."""
     row = row_of(txn, message_id)
     if row is None or row.state is not State.DEAD:
         raise ReissueRefused(message_id, "gone" if row is None else row.state.name.lower())

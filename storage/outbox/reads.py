@@ -1,4 +1,5 @@
-"""Reads of the outbox. ``storage.api.outbox.OutboxReads`` says what each returns."""
+"""Implements ``Store.outbox``: read-only queries for queue counts, dead letters and audit
+records."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ T = TypeVar("T")
 
 
 def backlog(txn: ReadTxn) -> list[Backlog]:
-    """See OutboxReads."""
+    """Return the counts of every queue, sorted by name."""
     found: list[Backlog] = []
     for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX):
         number = int.from_bytes(packed, "big")
@@ -29,13 +30,13 @@ def backlog(txn: ReadTxn) -> list[Backlog]:
 
 
 def first_expiry_ms(txn: ReadTxn) -> int:
-    """See OutboxReads."""
+    """Return the earliest deadline of all waiting messages, or FOREVER_MS."""
     deadlines = (int.from_bytes(key[:8], "big") for key, _ in txn.scan(Space.OUTBOX_EXPIRY))
     return next(deadlines, FOREVER_MS)
 
 
 def dead_letters(txn: ReadTxn, queue: bytes, after: tuple[int, int], limit: int) -> list[Message]:
-    """See OutboxReads."""
+    """Return a page of a queue's dead letters, beginning after the given (ended_ms, id)."""
     packed = txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)
     if packed is None:
         return []
@@ -62,7 +63,7 @@ def _sound_body(txn: ReadTxn, row: MessageRow) -> Entry | None:
 
 
 def show(txn: ReadTxn, message_id: int) -> Message | None:
-    """See OutboxReads."""
+    """Return a message, or None if it does not exist. Raises MessageDamaged."""
     row = row_of(txn, message_id)
     if row is None:
         return None
@@ -70,7 +71,7 @@ def show(txn: ReadTxn, message_id: int) -> Message | None:
 
 
 def audit(txn: ReadTxn, after: int, limit: int) -> list[AuditRecord]:
-    """See OutboxReads."""
+    """Return the undamaged audit records with numbers above ``after``, in order."""
     rows = txn.scan(Space.AUDIT, U64.pack(after + 1))
     records = (decode_audit(int.from_bytes(key, "big"), raw) for key, raw in rows)
     return list(islice((record for record in records if record is not None), limit))
@@ -83,7 +84,7 @@ class InTransaction(Protocol):
 
 
 class Reads:
-    """OutboxReads of a database."""
+    """Implements ``OutboxReads`` by running each query in its own read transaction."""
 
     def __init__(self, read: InTransaction) -> None:
         self._read = read

@@ -11,8 +11,8 @@
                   at b"n", name: u64 number
     AUDIT         u64 at_ms, message id, new id; u8 queue_bytes; queue; actor; u32 crc
 
-Each crc covers what stands before it, and the number in the key. The row of a message has no
-payload, topic or key in it, so it may stay when the body is erased.
+Each crc covers the preceding bytes, and the number in the key. A message's row contains no payload,
+topic or unhashed key, so the row can stay when the body is erased.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ _HAS_BODY: Final = 1
 _HAS_DETAILS: Final = 2
 
 NO_KEY: Final = bytes(16)
-"""Stands for a key that is not there."""
+"""The hash value that means that a message has no such key."""
 
 NAME_PREFIX: Final = b"n"
 COUNTS_PREFIX: Final = b"q"
-"""Of Space.OUTBOX_QUEUE."""
+"""The key prefixes in Space.OUTBOX_QUEUE."""
 
 
 class MessageDetails(NamedTuple):
@@ -102,7 +102,7 @@ class MessageRow(NamedTuple):
 
     @classmethod
     def unpack(cls, message_id: int, raw: bytes) -> MessageRow:
-        """Raises MessageDamaged."""
+        """Decode a message's row. Raises MessageDamaged."""
         packed = checked(raw, message_id, _ROW)
         if packed is None:
             raise MessageDamaged(message_id)
@@ -117,7 +117,7 @@ class MessageRow(NamedTuple):
 
     @property
     def first_id(self) -> int:
-        """The id before any reissue, which tells the older of two messages."""
+        """The id before any reissue. Of two messages, the older has the lower value."""
         return (self.details or NO_DETAILS).first_id or self.id
 
     @property
@@ -188,7 +188,7 @@ class Queue:
 
     @classmethod
     def unpack(cls, number: int, raw: bytes) -> Queue:
-        """Raises MetaDamaged."""
+        """Decode a queue's row. Raises MetaDamaged."""
         packed = checked(raw, number, _QUEUE)
         if packed is None:
             raise MetaDamaged(f"the figures of queue {number} of its outbox are damaged")
@@ -207,7 +207,7 @@ def encode_audit(record: AuditRecord) -> bytes:
 
 
 def decode_audit(number: int, raw: bytes) -> AuditRecord | None:
-    """Decode an audit record, None = it is damaged."""
+    """Decode an audit record. Return None if the row is damaged."""
     packed = checked(raw, number, _AUDIT)
     if packed is None:
         return None

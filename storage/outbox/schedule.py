@@ -1,4 +1,4 @@
-"""The delays between the attempts of a message."""
+"""Computes when to retry an outbox message after a failed attempt."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from storage.api.outbox import RETRY_DELAYS_MS
 
 JITTER: Final = 0.1
-"""Delays differ by this fraction, so that messages that failed together do not return together."""
+"""Delays vary by this fraction, so that messages that failed together are not retried together."""
 
 
 @dataclass(frozen=True, slots=True)

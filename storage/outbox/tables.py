@@ -1,9 +1,7 @@
-"""Reading and changing the rows of the outbox.
+"""Reads and writes outbox messages, and keeps their indexes, bodies and queue counts consistent.
 
-Rule 1. ``Tables.put`` and ``Tables.delete`` are the only ways to change a message. They bring the
-        rows by which it is found (rows.indexes), its body and the counts of its queue in line.
-Rule 2. The operations of a batch share one ``Tables``. Counts are read once, and ``close``
-        writes them. Damaged ones (MetaDamaged) fail the batch.
+One message affects several key spaces, so operations must change messages only through
+``Tables.put`` and ``Tables.delete``.
 """
 
 from __future__ import annotations
@@ -20,13 +18,13 @@ from storage.rows.meta import StoreCounters
 
 
 def row_of(txn: ReadTxn, message_id: int) -> MessageRow | None:
-    """Raises MessageDamaged."""
+    """Return a message's row, or None if it does not exist. Raises MessageDamaged."""
     raw = txn.get(Space.OUTBOX, U64.pack(message_id))
     return None if raw is None else MessageRow.unpack(message_id, raw)
 
 
 def body_of(txn: ReadTxn, row: MessageRow) -> Entry | None:
-    """Return the body of a message, None = it was erased. Raises MessageDamaged."""
+    """Return the body of a message, or None if the body was erased. Raises MessageDamaged."""
     if not row.has_body:
         return None
     raw = txn.get(Space.OUTBOX_BODY, U64.pack(row.id))
@@ -37,7 +35,7 @@ def body_of(txn: ReadTxn, row: MessageRow) -> Entry | None:
 
 
 def said_of(txn: ReadTxn, row: MessageRow) -> bytes:
-    """Return the answer of a dead letter's receiver, b"" = none."""
+    """Return the receiver's answer that a dead letter keeps, or empty bytes."""
     raw = txn.get(Space.OUTBOX_BODY, U64.pack(row.id)) if row.state is State.DEAD else None
     try:
         return decode_note(raw or b"")
@@ -46,13 +44,16 @@ def said_of(txn: ReadTxn, row: MessageRow) -> bytes:
 
 
 def read_queue(txn: ReadTxn, number: int) -> Queue:
-    """Raises MetaDamaged."""
+    """Read the name and counts of a queue. Raises MetaDamaged."""
     raw = txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + U64.pack(number))
     return Queue.unpack(number, raw or b"")
 
 
 class Tables:
-    """The outbox while the operations of one batch change it.
+    """Write access to the outbox, shared by consecutive operations of a batch.
+
+    Queue counts are read once, and ``close`` writes them. Damaged counts raise MetaDamaged, which
+    fails the batch.
 
     counters: the counters from which new ids are taken.
     """
@@ -73,12 +74,12 @@ class Tables:
         return found
 
     def numbers(self) -> list[int]:
-        """Return the numbers of all queues, ascending. A split or a repair leaves some out."""
+        """Return the numbers of all queues, ascending. A split or a repair may leave gaps."""
         names = self.txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX)
         return sorted(int.from_bytes(packed, "big") for _, packed in names)
 
     def find(self, name: bytes) -> Queue | None:
-        """Return the queue with a name, None = there is none."""
+        """Return the queue with this name, or None."""
         packed = self.txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + name)
         return None if packed is None else self.queue(int.from_bytes(packed, "big"))
 
