@@ -1,20 +1,21 @@
 """Group commit: the event loop collects writes while the store commits the previous batch.
 
-Batches are committed in order. A batch is retried until the store takes it, so an offset never goes
-to another message, and no promised write is dropped. Only operations that free space on a full disk
-go first (``delete``).
+Many writes then share one fsync. Batches are committed in order, and each is retried until it
+succeeds. So an offset is never reassigned, and no accepted message is dropped. Only deletions on a
+full disk may overtake waiting batches (``delete``).
 
 Each write says how long it can wait, and ``storage.commit.policy`` decides when the batch closes.
-Participants add their operations only then, so that a consumer writes once per batch.
+Consumers join a batch as *participants*, and add their operations only when it closes. So a
+consumer writes once per batch.
 
-The bytes that wait for the disk are bounded (P12). Above ``bytes_max``, or while retention is
-behind (``pace``), a connection stops reading until the committer calls it back.
+Uncommitted bytes are bounded (P12). Above ``bytes_max``, or while retention is behind (``pace``), a
+connection stops reading until the committer calls it back.
 
-Failures (P11). On StoreUnavailable the batch is tried again after 50 ms to 1 s. Operations whose
-caller has an answer of its own for that (``retry=False``: CONNECT, SUBSCRIBE) leave the batch and
-fail at once. Any other exception is a bug in one operation: the batch is taken apart, so that this
-operation fails alone. Messages, retained ones too, never fail: their PUBACK waits for the batch, so
-they are tried again whatever the error is.
+After StoreUnavailable, the batch is retried with a delay of 50 ms to 1 s (P11). Operations with
+``retry=False`` fail immediately instead, so that a CONNECT or SUBSCRIBE can be refused. Any other
+exception is a bug in one operation, so the batch is split until only that operation fails.
+Messages, including retained messages, are retried after any error, because their PUBACK follows the
+batch.
 """
 
 from __future__ import annotations
@@ -56,20 +57,20 @@ LARGE_BATCH_BYTES: Final = 64 << 10
 """A batch of this size waits for no further writes. Sharing its commit would save little, and a
 longer commit would hold up live traffic."""
 MANY_PARTICIPANTS: Final = 32
-"""For the same reason, a batch with so many participants waits only briefly."""
+"""A batch with this many participants waits only briefly, to keep its commit short."""
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 1000
 RECENT_BYTES_MAX: Final = 4 << 20
 """Recent messages stay in memory, so that a consumer that is a little behind reads no disk."""
 ENTRY_OVERHEAD_BYTES: Final = 64
 RESERVE_USE_BYTES_MAX: Final = 1 << 20
-"""Messages that may still be stored on a nearly full disk: those that were accepted before anybody
-knew, and those of the broker itself, such as wills."""
+"""How many bytes of messages may still be stored on a nearly full disk. This covers messages
+accepted before the shortage was noticed, and the broker's own messages, such as wills."""
 WILLS_ROOM_BYTES: Final = 1 << 20
-"""The room for wills beyond the room for small messages (``keep_room``)."""
+"""The extra allowance for wills, on top of the allowance for small messages (``keep_room``)."""
 QOS0_EXCESS_BYTES_MAX: Final = 32 << 20
-"""So far above ``bytes_max``, QoS 0 is no longer stored. This limits the publishers that cannot be
-paused, such as plugins."""
+"""When uncommitted bytes exceed ``bytes_max`` by this much, QoS 0 is no longer stored. This limits
+publishers that cannot be paused, such as plugins."""
 
 T = TypeVar("T")
 
@@ -77,7 +78,7 @@ log = logging.getLogger("amqtt_durable.store")
 
 
 class Pace(NamedTuple):
-    """How retention keeps up with publishers, in terms of ``Committer.appended_bytes``.
+    """Thresholds for ``Committer.appended_bytes`` that keep publishers from outrunning retention.
 
     wake: starts a compaction.
     wake_at: from here on, each commit calls ``wake``.
@@ -103,13 +104,13 @@ def _error_logger(name: str) -> Done:
 
 
 class Committer:
-    """The queue of everything that is written. All methods are called from the event loop.
+    """Collects all writes into batches, and commits them. Call all methods from the event loop.
 
     interval_s: see ``CommitPolicy``.
     """
 
     is_replicated = False
-    """The store is that of a cluster."""
+    """Whether the store belongs to a cluster."""
 
     def __init__(
         self,
@@ -130,28 +131,30 @@ class Committer:
         self.bytes_max = bytes_max
         self.is_crowded = False
         self.batches = self.reads = 0
-        """Commits, and answered reads of the history: they show that the store works."""
+        """The numbers of commits and of completed history reads, which show that the store is
+        working."""
         self.failing_since: float | None = None
         self._reported_since: float | None = None
-        """When the failure began that the log has reported, and not its end."""
+        """When the logged failure began, or None once the recovery has been logged."""
         self.full = False
         """The store cannot write because the disk is full."""
         self.is_nearly_full = False
         """Publishers have to wait for disk space. Everything else is still written."""
         self._reserve_used_bytes = 0
         self.timeline = Timeline()
-        """Gives the dates of broker times (storage.commit.timekeeper)."""
+        """Converts between broker time and dates (storage.commit.timekeeper)."""
         self.on_health: Callable[[StoreError | None], None] | None = None
         self.on_reports: Callable[[Sequence[Reported]], None] = lambda _: None
         """Called with ``Batch.reports``, after the outcomes of that batch."""
         self._loop = asyncio.get_running_loop()
         self.open_batch = PendingBatch()
-        """The batch that is being filled. For others it is an identity."""
+        """The batch that is being filled. Other code compares it by identity, to notice a new
+        batch."""
         self._committing: PendingBatch | None = None
         self._parts: deque[PendingBatch] = deque()
-        """The rest of a batch that was taken apart. It goes before the open batch."""
+        """The remaining parts of a split batch, which are committed before the open batch."""
         self._deleting: set[asyncio.Future[list[Outcome]]] = set()
-        """Deletions that have gone before the waiting batches, on a full disk."""
+        """The running deletions that have overtaken the waiting batches on a full disk."""
         self._bytes = self.reserved_bytes = 0
         self._policy = CommitPolicy(interval_s)
         self._timer = BatchTimer(self._policy, clock, self._close_batch)
@@ -161,7 +164,8 @@ class Committer:
         self._pace = Pace()
         self._recent = Recent()
         self.deletions = Deletions()
-        """``since`` also returns messages that are deleted."""
+        """What limits have deleted. Readers must check this, because ``since`` also returns deleted
+        messages."""
         self._paused = PausedPublishers(self._free_bytes)
         self._shedding = Shedding(clock)
         self._room_until: dict[Priority, int] = {}
@@ -225,7 +229,8 @@ class Committer:
             self.request_commit(wait)
 
     async def apply(self, op: Operation[T], *, retry: bool = False) -> T:
-        """Submit an operation and wait for its outcome. Raises StoreUnavailable, refusals, too."""
+        """Submit an operation and return its outcome. Raises StoreUnavailable, or the operation's
+        refusal."""
         if self._closed:
             raise StoreUnavailable("the store is closed")
         return await self.begin(op, retry=retry)
@@ -252,12 +257,14 @@ class Committer:
 
     @property
     def can_delete(self) -> bool:
-        """Whether the store takes operations that only delete: also when the disk is full."""
+        """Whether the store accepts deletions, which it does even when the disk is full."""
         return self.failing_since is None or self.full
 
     async def delete(self, op: Operation[T]) -> T:
-        """Apply an operation that only deletes, and that needs no place in the order. When the disk
-        is full, it goes before the batches that wait for space. Raises as ``apply``."""
+        """Like ``apply``, for a deletion whose order relative to other writes does not matter.
+
+        When the disk is full, the deletion overtakes the batches that wait for space.
+        """
         if not self.full:
             return await self.apply(op)
         future: asyncio.Future[list[Outcome]] = self._loop.create_future()
@@ -303,7 +310,8 @@ class Committer:
                 self._timer.request(Wait.BRIEFLY)
 
     def accompany(self, participant: Participant) -> None:
-        """Like ``join``, but this causes no commit: the participant waits for the next one."""
+        """Like ``join``, but without requesting a commit. The participant waits for another write's
+        commit."""
         self.open_batch.participants[participant] = None
 
     def after(self, call: Callable[[], None], patience: float = 0.0) -> None:
@@ -488,8 +496,8 @@ class Committer:
     def _succeeded(self, *, is_proved: bool) -> None:
         """Note that the store works.
 
-        is_proved: the batch had something to write. If all its operations had left it, nobody knows
-            whether the store can write, so nothing is logged.
+        is_proved: the batch wrote something. A batch whose operations were all removed does not
+            show that the store can write, so no recovery is logged.
         """
         if self._reported_since is None:
             return
@@ -526,7 +534,8 @@ class Committer:
         return self.is_crowded and self._free_bytes(priority, owes_acks=owes_acks) < 0
 
     def _free_bytes(self, priority: Priority, owes_acks: bool) -> float:
-        """Return how much such a publisher may still write. Negative = it has to wait."""
+        """Return how many bytes such a publisher may still write. If negative, the publisher must
+        wait."""
         limit: float = self.bytes_max
         if not (owes_acks and self._pace.hears_subscribers):
             pause_at = max(self._pace.pause_at, self._room_until.get(priority, 0))
@@ -547,7 +556,7 @@ class Committer:
 
     @property
     def takes_reserved(self) -> bool:
-        """Whether the store has capacity for messages, the reserved bytes aside."""
+        """Whether the store has capacity for messages, not counting the reserved bytes."""
         waiting = self.waiting_bytes - self.reserved_bytes
         is_ahead = self.appended_bytes + waiting > self._pace.pause_at
         return not (waiting > self.bytes_max or is_ahead)
@@ -569,8 +578,8 @@ class Committer:
 
     @property
     def log_level(self) -> int:
-        """The level for a line about one client whose write failed. While the store cannot write,
-        one line says so, and not another one for each client."""
+        """The log level for one client's failed write. While the store cannot write, the level is
+        DEBUG, because one error has already reported the cause."""
         return logging.WARNING if self.failing_since is None else logging.DEBUG
 
     @property
@@ -614,9 +623,10 @@ class Committer:
         self._free_capacity()
 
     def keep_room(self, size: int) -> None:
-        """Let so many bytes of small messages pass whatever the pace is, and some more of wills.
+        """Let ``size`` bytes of small messages, and some more of wills, bypass the wait for
+        retention.
 
-        size: 0 = all publishers keep to the pace again.
+        A size of 0 ends this exception.
         """
         self._room_until = {}
         if size:
@@ -642,12 +652,14 @@ class Committer:
         *,
         ranges_max: int = 1 << 30,
     ) -> Iterable[Entry] | None:
-        """Return messages after ``offset``, committed or not, whose topic ``accepts`` takes.
+        """Return the cached messages after ``offset``, committed or not, whose topic ``accepts``
+        selects.
 
-        None if some are not in memory any more; also if they are in more than ``ranges_max``
-        ranges (storage.commit.recent) and the store has some: it finds them at less cost.
-        filters: they match all that ``accepts`` takes, None = not known.
-        The caller reads the messages before the next append.
+        Return None if the caller should read from the store instead: some messages have left the
+        cache, or committed messages span more than ``ranges_max`` ranges (storage.commit.recent),
+        so that the store finds them faster. Consume the result before the next ``append``.
+
+        filters: if known, filters that match every accepted topic. They speed up the search.
         """
         if offset >= self.last:
             return ()
@@ -669,8 +681,11 @@ class Committer:
             await self._batch_ended.wait()
 
     def close(self) -> None:
-        """Take no more writes. Operations that wait in the open batch fail; the store finishes the
-        batch that it has."""
+        """Accept no more writes, and discard the open batch. The store finishes the running commit.
+
+        Discarded operations with ``retry=False``, and calls of ``retry_until_closed``, fail with
+        StoreUnavailable.
+        """
         self._closed = True
         for future in self._fail_at_close:
             settle(future, StoreUnavailable("the store is closed"))

@@ -1,7 +1,8 @@
-"""What the limits have deleted, for readers that hold messages in memory.
+"""Keeps readers from delivering cached messages that a limit has deleted from the store.
 
-The store makes the receipts of queued messages that a limit deletes. So nobody may take one of them
-from memory, neither afterwards nor while the deletion is being committed.
+The store reports such messages as lost, so delivering a copy from memory would contradict the
+receipt. Readers therefore check the offsets recorded here, and wait while a deletion is being
+committed.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ class Deletions:
     """The deletions of one store, as the event loop knows them.
 
     through: a limit has deleted all messages up to this offset.
-    some_through: some messages up to this offset may be deleted that were queued.
-    overtaken_through: the value of ``through`` when a limit last went before waiting batches.
+    some_through: some queued messages up to this offset may have been deleted.
+    overtaken_through: the value of ``through`` when a deletion last overtook waiting batches.
     qos0_drops: how often the limit of the history has dropped queued messages with QoS 0.
     is_pending: a limit may be deleting more, so readers wait.
     """
@@ -42,7 +43,7 @@ class Deletions:
         self._waiting: list[Callable[[], None]] = []
 
     def note(self, state: LogState) -> None:
-        """Learn from the state of the history."""
+        """Update the offsets from the current state of the history."""
         if state.forced > self.through:
             self.through = max(self.through, min(state.floor, state.forced))
             self.note_some(state.forced)
@@ -52,13 +53,14 @@ class Deletions:
         self.some_through = max(self.some_through, through)
 
     def note_qos0_drop(self, through: int) -> None:
-        """Note that queued messages with QoS 0 are counted as dropped, which a reader may hold."""
+        """Record that queued QoS 0 messages were counted as dropped. A reader may still have them
+        in memory."""
         self.qos0_drops += 1
         self.note_some(through)
 
     @contextmanager
     def pending(self) -> Iterator[None]:
-        """Have readers wait. Call ``note`` before the end."""
+        """Make readers wait during a deletion. Call ``note`` before leaving the block."""
         self._holders += 1
         self.is_pending = True
         try:
@@ -66,7 +68,7 @@ class Deletions:
         finally:
             self._holders -= 1
             self.is_pending = self._holders > 0
-            waiting, self._waiting = self._waiting, []  # they look again
+            waiting, self._waiting = self._waiting, []  # each reader checks is_pending again
             for call in waiting:
                 asyncio.get_running_loop().call_soon(call)
 

@@ -15,8 +15,8 @@ from storage.commit.fair_queue import FairQueue
 from storage.commit.stall import StallWatch
 
 WAKE_PART: Final = 4
-"""One turn of the loop wakes publishers for this part of the free capacity. Their data takes a few
-turns to arrive."""
+"""One turn of the loop wakes publishers for 1/WAKE_PART of the free capacity, because their data
+takes a few turns to arrive."""
 
 
 class Priority(IntEnum):

@@ -63,7 +63,7 @@ class PendingBatch:
 
     @property
     def is_one_message_write(self) -> bool:
-        """Whether it only appends to the history, or only stores one retained message."""
+        """Whether the batch only appends to the history, or only stores one retained message."""
         return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
 
     def collect(self) -> None:
@@ -105,8 +105,10 @@ class PendingBatch:
             call_done(done, error)
 
     def taken_apart(self) -> list[PendingBatch]:
-        """Return a batch of the entries, and one for each operation. The last one has the callbacks
-        of the whole batch."""
+        """Split the batch into one batch for the entries and one for each operation.
+
+        The last part gets the callbacks that wait for the whole batch.
+        """
         parts = [PendingBatch() for _ in (*self.ops, *self.entries[:1])]
         if self.entries:
             parts[0].entries = self.entries

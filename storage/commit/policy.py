@@ -98,7 +98,8 @@ class CommitPolicy:
         Slots work like a token bucket. A quiet broker saves up to BURST_COMMITS slots, and commits
         that could not wait for their slot leave no debt.
 
-        lone_arrival_s: when the commit's message arrived. None = the commit has several messages.
+        lone_arrival_s: when the commit's only message arrived, or None if there are several
+            messages.
         """
         ended_s = self._began_s + self._took_s
         is_chained = lone_arrival_s is not None and 0 <= lone_arrival_s - ended_s <= CHAIN_GAP_S

@@ -1,4 +1,5 @@
-"""One queue of the outbox: a ``Producer`` fills it, a ``Worker`` empties it.
+"""Durable queues for plugins: a ``Producer`` adds messages to the outbox, and a ``Worker`` sends
+them.
 
 Both write through the committer of the broker, so their operations share commits with all others.
 ``storage.api.outbox`` says what the operations do.
@@ -178,7 +179,8 @@ class Worker:
         return not isinstance(await self._write(op), ClaimNotHeld)
 
     async def _write(self, op: Extend | Settle | Release) -> Outcome:
-        """Write until the store takes it: without its settlement a message is sent again."""
+        """Retry an operation until it is stored, because an unsettled message would be sent
+        again."""
         try:
             return await self._committer.retry_until_closed(op)
         except ClaimNotHeld as refusal:

@@ -1,8 +1,8 @@
-"""The newest messages, in memory: a consumer that is a little behind reads them here.
+"""Caches the newest messages, so that a consumer that is slightly behind need not read the disk.
 
-They are in *ranges* of a few batches. A range knows its messages by topic, from the first
-question on: so 500 sessions that return at once, each for its own topic, do not look at every
-message 500 times.
+Messages are kept in *ranges* of a few batches. A range indexes its messages by topic when first
+queried. So 500 sessions that return at once, each with its own topic, do not each scan every
+message.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from storage.topics.prefilter import Prefilter, text_of
 
 RANGE_ENTRIES_MAX: Final = 1024
 RANGE_BYTES_MAX: Final = 256 << 10
-"""A batch joins the last range up to this size. Memory is freed by ranges."""
+"""A batch is added to the last range while that stays within these limits. Only whole ranges are
+evicted."""
 _OFFSET: Final = attrgetter("offset")
 _TOPIC: Final = attrgetter("topic")
 
@@ -43,7 +44,7 @@ class _CachedRange:
     )
 
     def __init__(self, entries: list[Entry], size: int) -> None:
-        self.entries = entries.copy()  # the batch is the store's
+        self.entries = entries.copy()  # the original list belongs to the store
         self.first = entries[0].offset
         self.size = size
         self.stored_ms: list[int] = []
@@ -62,7 +63,7 @@ class _CachedRange:
     def wanted(
         self, after: int, prefilter: Prefilter, accepts: Callable[[bytes], object]
     ) -> Iterable[Entry]:
-        """Return the messages behind an offset whose topics ``accepts`` takes, in order."""
+        """Return, in order, the messages above ``after`` whose topics ``accepts`` selects."""
         entries = self.entries
         if self._joined < len(entries):
             self._text += text_of(set(map(_TOPIC, entries[self._joined :])))
@@ -108,7 +109,8 @@ class Recent:
         return 0
 
     def trim(self, size_max: int, head: int) -> None:
-        """Forget the oldest messages above ``size_max`` bytes, but none above ``head``."""
+        """Evict the oldest ranges until the cache fits in ``size_max`` bytes. Keep all messages
+        above ``head``."""
         ranges = self._ranges
         while self.size > size_max and ranges and ranges[0].entries[-1].offset <= head:
             self.size -= ranges.popleft().size

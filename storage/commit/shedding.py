@@ -39,7 +39,7 @@ class Shedding:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._began_s = inf
-        """When the running commit began. inf = no commit is running."""
+        """When the running commit began, or infinity if no commit is running."""
         self._last_took_s = 0.0
         self._last_shed_s = -inf
 

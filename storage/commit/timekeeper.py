@@ -1,4 +1,9 @@
-"""Keeps the stored timeline current while the store is open (storage.system.timeline)."""
+"""Keeps the stored timeline up to date while the broker runs (storage.system.timeline).
+
+Deadlines use *broker time*, which follows the monotonic clock, so setting the wall clock makes
+nothing expire. The timeline converts broker time to dates, and lets broker time continue after a
+restart.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ from storage.system.clock import Clock
 from storage.system.timeline import ClockReading
 
 STALE_MS: Final = 60_000
-"""A stop saves the time, unless it was saved so recently."""
+"""At a stop, the timeline is saved only if it is older than this."""
 
 log = logging.getLogger("amqtt_durable.store")
 
@@ -33,7 +38,8 @@ def follow_wall_clock(committer: Committer) -> None:
 
 
 def save_time(committer: Committer) -> None:
-    """Store the time at a stop. An idle broker has not done so since its last write."""
+    """Store the current time at a stop. Otherwise the store would know only the time of the last
+    write."""
     follow_wall_clock(committer)
     clock = committer.clock
     if clock.now_ms() - committer.timeline.now_ms > STALE_MS:

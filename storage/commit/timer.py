@@ -19,7 +19,8 @@ from storage.commit.policy import CommitPolicy, Wait
 from storage.system.clock import Clock
 
 GATHER_WAITERS_MIN: Final = 5
-"""Operations and acknowledgements in a batch: more than one publisher and its subscriber make."""
+"""The next batch gathers after a commit with at least this many operations and acknowledgements.
+One publisher with one subscriber stays below this number."""
 GATHER_TURNS: Final = 8
 """Enough for a device to get from its accept to its first write."""
 GATHER_S_MAX: Final = 0.02
