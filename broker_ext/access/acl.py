@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from pathlib import Path
 from typing import Final
@@ -56,8 +56,8 @@ class Acl:
     def of(self, user: bytes, client_id: bytes, *, is_unverified: bool = False) -> Permissions:
         """Return the permissions of one client.
 
-        is_unverified: the client only claims the name. If the file has no ``topic`` lines for that
-            user, the lines for anonymous clients apply.
+        is_unverified: the client only claims the name. The ``topic`` lines for anonymous clients
+            then apply, too: in place of the user's lines if there are none, and otherwise last.
         """
         names = {b"%u": user, b"%c": client_id}
         usable = [] if is_wild(user + client_id) else self.patterns
@@ -66,8 +66,8 @@ class Acl:
             for pattern, access in usable
             if user or b"%u" not in pattern
         ]
-        fallback = self.users.get(b"") if is_unverified else None
-        return Permissions(self.users.get(user, fallback), patterns)
+        anonymous = self.users.get(b"") if is_unverified else None
+        return Permissions(self.users.get(user, anonymous), patterns, anonymous)
 
 
 class Permissions:
@@ -75,17 +75,24 @@ class Permissions:
 
     own: the rules of the client's user, None = the user has no rules.
     patterns: the patterns, with the client's names filled in.
+    fallback: the rules for topics that neither ``own`` nor ``patterns`` allow or deny.
     claimed: the permissions of a user name that the client sends, but does not get. A subscription
         that only that name could read is refused. A stored subscription is thereby paused, and
         keeps its backlog while the operator corrects the file.
     """
 
-    __slots__ = ("_own", "_patterns", "_readable", "_writable", "claimed")
+    __slots__ = ("_fallback", "_own", "_patterns", "_readable", "_writable", "claimed")
 
-    def __init__(self, own: Filters[int] | None, patterns: Iterable[tuple[bytes, int]]) -> None:
+    def __init__(
+        self,
+        own: Filters[int] | None,
+        patterns: Iterable[tuple[bytes, int]],
+        fallback: Filters[int] | None,
+    ) -> None:
         self.claimed: Permissions | None = None
         self._own = own
         self._patterns = tuple(patterns)
+        self._fallback = fallback
         self._readable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
         self._writable: NameCache[bytes, bool] = NameCache(CACHED_MAX, CACHED_BYTES_MAX)
 
@@ -99,7 +106,7 @@ class Permissions:
     def reads_some(self, topic_filter: bytes) -> bool:
         """Whether a rule grants read access to a part of a filter that no rule denies entirely."""
         denied: list[bytes] = []
-        for rules in (self._own.items() if self._own else (), self._patterns):
+        for rules in self._rule_sets():
             denied += (rule for rule, access in rules if access & DENY)
             for rule, access in rules:
                 if access & READ and _intersect(rule, topic_filter):
@@ -110,12 +117,20 @@ class Permissions:
 
     def reads_all(self, topic_filter: bytes) -> bool:
         """Whether one rule grants read access to a whole filter, and no rule denies a part."""
-        for rules in (self._own.items() if self._own else (), self._patterns):
+        for rules in self._rule_sets():
             if any(access & DENY and _intersect(rule, topic_filter) for rule, access in rules):
                 return False
             if any(access & READ and covers(rule, topic_filter) for rule, access in rules):
                 return True
         return False
+
+    def _rule_sets(self) -> Iterator[Iterable[tuple[bytes, int]]]:
+        """Yield the sets of rules, in the order in which they are tried."""
+        if self._own:
+            yield self._own.items()
+        yield self._patterns
+        if self._fallback:
+            yield self._fallback.items()
 
     def may_receive(self, topic: bytes) -> bool:
         allowed = self._readable.get(topic)
@@ -141,6 +156,9 @@ class Permissions:
             for topic_filter, access in self._patterns:
                 if matches(topic_filter, topic):
                     found |= access
+        if self._fallback is not None and not found & (wanted | DENY):
+            for access in self._fallback.match(topic):
+                found |= access
         return found & (wanted | DENY) == wanted
 
 

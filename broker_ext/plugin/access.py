@@ -168,18 +168,16 @@ class AccessControl:
     def reading_logins(self, member: MemberIdentity, topic: bytes) -> set[Hashable]:
         """Return the ways to log in with which the ACL files let a client read a topic.
 
-        A stored session names neither its listener, nor whether its user name was verified.
+        A stored session does not name its listener, so each listener is such a way.
         """
-        logins: set[Hashable] = set()
-        for is_unverified in (False, True):
-            allowing = set(self._listeners)
-            for file, listeners in self._acls.items():
-                user = member.user or (member.login if file.trusts_names else b"")
-                permissions = file.acl.of(user, member.client_id, is_unverified=is_unverified)
-                if not permissions.may_receive(topic):
-                    allowing.difference_update(listeners)
-            logins.update((listener, is_unverified) for listener in allowing)
-        return logins
+        is_unverified = self.logins.has_anonymous_rights(member.user)
+        allowing: set[Hashable] = set(self._listeners)
+        for file, listeners in self._acls.items():
+            user = member.user or (member.login if file.trusts_names else b"")
+            permissions = file.acl.of(user, member.client_id, is_unverified=is_unverified)
+            if not permissions.may_receive(topic):
+                allowing.difference_update(listeners)
+        return allowing
 
     def _files(self, option: str) -> dict[Path, set[str]]:
         """Return each file that an option names, and the listeners that use it."""

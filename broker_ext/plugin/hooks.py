@@ -363,7 +363,9 @@ def _view_of(client_id: bytes, user: bytes) -> SessionView:
     return view
 
 
-async def permits_will(plugins: Plugins, will: Will, session: Session | None) -> bool | None:
+async def permits_will(
+    plugins: Plugins, logins: Logins, will: Will, session: Session | None
+) -> bool | None:
     """Whether a will may be published. None = the topic plugins have not decided.
 
     session: the session whose will it is. None after a delay or a restart.
@@ -378,6 +380,8 @@ async def permits_will(plugins: Plugins, will: Will, session: Session | None) ->
         return True  # the ACLs cannot be asked again without the name that it claimed
     else:
         view = _view_of(will.client_id, will.user)
+        if logins.has_anonymous_rights(will.user):
+            view.claimed_name, view.has_anonymous_rights = will.user.decode(), True
     topic = will.message.topic
     if not plugins.topics.acl_of(view).may_publish(topic):
         return False

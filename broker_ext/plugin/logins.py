@@ -153,6 +153,15 @@ class Logins:
             or any(name.encode() in file.users for file in self._mechanisms.denied.values())
         )
 
+    def has_anonymous_rights(self, user: bytes) -> bool:
+        """Whether a stored user is a trusted name, which also has the rights of anonymous clients.
+
+        The store does not record how a user logged in. But the name of every verified user is
+        reserved, so any other name was claimed on a trusted listener.
+        """
+        trusts_names = self._guards_names and Unverified.TRUST_NAME in self._unverified.values()
+        return trusts_names and user != ANONYMOUS and not self._is_reserved(user.decode())
+
     def _rule_for_unverified(self, listener: str) -> Unverified:
         is_admitted = self._options[listener].admits_anonymous
         if is_admitted is None:

@@ -443,7 +443,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         broker.router.checks_acl = plugins.filter_topics
         broker.groups.reading_logins = access.reading_logins
         if plugins.filter_topics:
-            broker.wills.permits = partial(permits_will, plugins)
+            broker.wills.permits = partial(permits_will, plugins, access.logins)
         context = self._context = Context(self._amqtt_broker, broker, plugins)
         context.on_queue_taken = lambda client_id: self._tasks.spawn(
             clear_queue(plugins, broker.committer, client_id)

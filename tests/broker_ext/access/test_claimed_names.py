@@ -11,6 +11,7 @@ from cryptography import x509
 from broker_ext.cli.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
 from tests.broker_ext.access.test_tokens import FROM_FILE, pem
+from tests.broker_ext.mqtt import will
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -220,3 +221,34 @@ async def test_the_operator_is_told_if_certificates_can_name_any_user(caplog):
         await broker.login(b"backend")
         assert user_of(broker, "backend") == b""
         assert "only anonymous rights" in problems_of(broker, "backend")["name_ignored"]
+
+
+@pytest.mark.usefixtures("ca")
+async def test_anonymous_rules_apply_where_the_rules_of_a_trusted_name_do_not_decide():
+    anonymous = "topic news/#\ntopic deny news/staff\ntopic deny news/hidden\n"
+    write("acl", anonymous + "user backend\ntopic news/staff\ntopic deny news/ads\n")
+    async with beside(PASSWORDS) as broker:
+        reader = await broker.login(b"backend", client_id=b"reader")
+        assert await reader.subscribe(b"$share/g/news/other/#") == b"\x01"
+        await reader.subscribe(b"news/+")
+        writer = await broker.login(b"backend")
+        for name in b"ads", b"hidden", b"staff", b"all":
+            await writer.deliver(b"news/" + name, name)
+        assert await reader.payloads(2) == [b"staff", b"all"]
+
+
+@pytest.mark.parametrize("has_plugin", [False, True])
+async def test_a_stored_will_has_anonymous_rights_only_for_a_trusted_name(has_plugin):
+    rules = {"anonymous": ["public"]}
+    plugins = {name: {"acl": rules, "publish_acl": rules} for name in TOPIC_PLUGIN if has_plugin}
+    access = {"acl_file": "acl", "listeners": {"devices": PASSWORDS}}
+    deployment = {"default": TCP, "devices": TCP}, access, NEEDS_NAME | plugins
+    async with deployed(*deployment) as broker:
+        await (await broker.login(b"reader")).subscribe(b"public")
+        for name, listener in (b"sensor", "devices"), (b"script", "default"):
+            assert await broker.admits(name, listener, will=will(b"public", name))
+        await broker.plugin.close()  # the clients are connected, so their wills stay stored
+    async with deployed(*deployment, will_recovery_delay=0) as broker:
+        reader = await broker.login(b"reader")
+        assert await reader.payloads(1) == [b"script"]
+        await reader.quiet()
