@@ -73,7 +73,7 @@ def check(txn: ReadTxn) -> list[str]:
     return [
         *faults,
         *_counters(txn, counters),
-        *_writer(txn, counters, filter_states),
+        *_history_faults(txn, counters, filter_states),
         *_watermarks(txn, counters),
         *_consumers(txn, counters, journal, filter_states),
         *_messages(txn),
@@ -112,7 +112,7 @@ def _counters(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
 # ---------------------------------------------------------------------------------- history
 
 
-def _writer(
+def _history_faults(
     txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates | None
 ) -> Iterator[str]:
     """Check the blocks of the history, and their index."""

@@ -128,10 +128,12 @@ class MessageRow(NamedTuple):
     def message(self, queue: bytes, body: Entry | None, said: bytes = b"") -> Message:
         """Return the message as callers see it."""
         details = self.details or NO_DETAILS
-        return Message._make((self.id, queue, self.state, body, *_SEEN(self), said, *details))
+        return Message._make(
+            (self.id, queue, self.state, body, *_MESSAGE_FIELDS(self), said, *details)
+        )
 
 
-_SEEN: Final = attrgetter(*Message._fields[4 : Message._fields.index("said")])
+_MESSAGE_FIELDS: Final = attrgetter(*Message._fields[4 : Message._fields.index("said")])
 """Fields that a Message has under the same names."""
 
 

@@ -52,7 +52,7 @@ class MetaDamaged(Exception):
     """The database cannot be used: it, or a row about itself, is damaged."""
 
 
-def _opened(txn: ReadTxn, key: bytes, layout: Struct) -> tuple[Any, ...]:
+def _read_row(txn: ReadTxn, key: bytes, layout: Struct) -> tuple[Any, ...]:
     """Read a row. Raises MetaDamaged."""
     raw = txn.get(Space.META, key)
     if raw is None:
@@ -192,14 +192,14 @@ def read_applied(txn: ReadTxn) -> Applied:
     """Read the replica's position in the cluster log. Raises MetaDamaged."""
     if txn.get(Space.META, _APPLIED_KEY) is None:
         return Applied()
-    return Applied(*_opened(txn, _APPLIED_KEY, _APPLIED))
+    return Applied(*_read_row(txn, _APPLIED_KEY, _APPLIED))
 
 
 def read_headroom(txn: ReadTxn) -> Headroom | None:
     """Read the raised defaults of limits, or None if the store has none. Raises MetaDamaged."""
     if txn.get(Space.META, _HEADROOM_KEY) is None:
         return None
-    return Headroom(*_opened(txn, _HEADROOM_KEY, _HEADROOM))
+    return Headroom(*_read_row(txn, _HEADROOM_KEY, _HEADROOM))
 
 
 def write_headroom(headroom: Headroom, txn: WriteTxn) -> None:
@@ -240,13 +240,13 @@ def write_format(txn: WriteTxn) -> None:
 
 def read_format(txn: ReadTxn) -> int:
     """Read the store's format number. Raises MetaDamaged."""
-    (number,) = _opened(txn, _FORMAT_KEY, _FORMAT)
+    (number,) = _read_row(txn, _FORMAT_KEY, _FORMAT)
     return int(number)
 
 
 def read_identity(txn: ReadTxn) -> Identity:
     """Read the database's identity. Raises MetaDamaged."""
-    db_id, generation, boot = _opened(txn, _IDENTITY_KEY, _IDENTITY)
+    db_id, generation, boot = _read_row(txn, _IDENTITY_KEY, _IDENTITY)
     return Identity(db_id.hex(), generation.hex(), boot)
 
 
@@ -257,4 +257,4 @@ def log_state(txn: ReadTxn) -> LogState:
 
 def read_counters(txn: ReadTxn) -> StoreCounters:
     """Read the store's counters. Raises MetaDamaged."""
-    return StoreCounters(*_opened(txn, _COUNTERS_KEY, _COUNTERS))
+    return StoreCounters(*_read_row(txn, _COUNTERS_KEY, _COUNTERS))

@@ -75,7 +75,7 @@ _NO_EXTRAS: Final = _Extras()
 _decode_extras: Final = msgspec.msgpack.Decoder(_Extras).decode
 
 
-def _opened(
+def _unpack_checked(
     layout: Struct, raw: bytes, begun: int, consumer_id: int
 ) -> tuple[tuple[Any, ...], bytes]:
     """Return the fields that a row begins with, and the bytes behind them. Raises RecordDamaged."""
@@ -118,7 +118,7 @@ class ConsumerRow:
     @property
     def consumer(self) -> Consumer:
         """A copy of the record that later changes do not affect."""
-        return Consumer(*_SEEN(self))
+        return Consumer(*_CONSUMER_FIELDS(self))
 
     @property
     def deadline_ms(self) -> int | None:
@@ -140,7 +140,7 @@ class ConsumerRow:
     @classmethod
     def unpack(cls, consumer_id: int, raw: bytes) -> ConsumerRow:
         """Decode a record. Raises RecordDamaged."""
-        head, names = _opened(_CONSUMER, raw, consumer_id, consumer_id)
+        head, names = _unpack_checked(_CONSUMER, raw, consumer_id, consumer_id)
         generation, expiry_s, login_at, login_bytes, extras_bytes, *numbers = head
         extras_at = login_at + login_bytes
         extras = _decode_extras(names[extras_at:][:extras_bytes]) if extras_bytes else _NO_EXTRAS
@@ -173,7 +173,7 @@ def presence_rows(record: ConsumerRow, *, is_online: bool = False) -> Rows:
     return {(Space.EXPIRY, U64_U64.pack(deadline_ms, record.id)): b""}
 
 
-_SEEN: Final = attrgetter(*(field.name for field in fields(Consumer)))
+_CONSUMER_FIELDS: Final = attrgetter(*(field.name for field in fields(Consumer)))
 _NUMBERS: Final = attrgetter(*(field.name for field in fields(ConsumerRow)[5:-5]))
 """Fields that are stored as they are, in the order of the row."""
 
@@ -203,7 +203,7 @@ def encode_claim(consumer_id: int, claim: Claim) -> bytes:
 
 def decode_claim(consumer_id: int, number: int, raw: bytes) -> Claim:
     """Decode the row of a claim. Raises RecordDamaged."""
-    (member,), packed = _opened(_MEMBER, raw, consumer_id ^ number, consumer_id)
+    (member,), packed = _unpack_checked(_MEMBER, raw, consumer_id ^ number, consumer_id)
     return Claim(number, tuple(map(Delivery._make, _DELIVERY.iter_unpack(packed))), member)
 
 
@@ -221,7 +221,7 @@ def encode_subscription(consumer_id: int, sub: Subscription) -> bytes:
 
 def decode_subscription(consumer_id: int, raw: bytes) -> Subscription:
     """Decode the row of a subscription. Raises RecordDamaged."""
-    head, names = _opened(_SUBSCRIPTION, raw, consumer_id, consumer_id)
+    head, names = _unpack_checked(_SUBSCRIPTION, raw, consumer_id, consumer_id)
     qos, options, identifier, from_offset, behind, through, denied_ms = head[:7]
     subscribed_at, downgraded_at, own_after, topic_bytes = head[7:]
     after, topic_filter = names[:topic_bytes], names[topic_bytes:]
@@ -250,7 +250,7 @@ def encode_will(will: Will) -> bytes:
 
 def decode_will(incarnation: bytes, raw: bytes) -> Will:
     """Decode the row of a will. Raises RecordDamaged."""
-    head, body = _opened(_WILL, raw, crc32(incarnation), 0)
+    head, body = _unpack_checked(_WILL, raw, crc32(incarnation), 0)
     delay_s, due_ms, number, client_bytes, user_bytes = head
     message_at = client_bytes + user_bytes
     try:

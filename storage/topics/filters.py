@@ -117,7 +117,7 @@ class _FilterPattern(NamedTuple):
 
 
 @lru_cache(maxsize=4096)
-def _look_for(pattern: bytes) -> _FilterPattern:
+def _compile_pattern(pattern: bytes) -> _FilterPattern:
     levels = pattern.split(b"/")
     places = [i for i, level in enumerate(levels) if not level]
     is_open = levels[-1] == b"#"
@@ -191,23 +191,23 @@ class Filters(dict[bytes, T]):
         if self.patterns:
             levels = topic.split(b"/")
             kind = (len(levels), topic[:1] == b"$")
-            looks = self._looks.get(kind)
-            if looks is None:
-                looks = self._looks[kind] = self._looks_of(*kind)
-            for template, literals, _, _ in looks:
+            patterns = self._looks.get(kind)
+            if patterns is None:
+                patterns = self._looks[kind] = self._patterns_for(*kind)
+            for template, literals, _, _ in patterns:
                 value = self.get(template % literals(levels))
                 if value is not None:
                     found.append(value)
         return found
 
-    def _looks_of(self, levels: int, is_special: bool) -> list[_FilterPattern]:
+    def _patterns_for(self, levels: int, is_special: bool) -> list[_FilterPattern]:
         """Return the patterns that can match a topic with this number of levels.
 
         is_special: the topics begin with '$'.
         """
         return [
-            look
-            for look in map(_look_for, self.patterns)
-            if (look.levels == levels or (look.is_open and look.levels < levels))
-            and not (is_special and look.template[:1] in (b"+", b"#"))
+            pattern
+            for pattern in map(_compile_pattern, self.patterns)
+            if (pattern.levels == levels or (pattern.is_open and pattern.levels < levels))
+            and not (is_special and pattern.template[:1] in (b"+", b"#"))
         ]

@@ -215,7 +215,7 @@ class _Pruning:
         operation.
         """
         indexed, self._young_ms = self._counters.indexed, 0
-        return self._pass(cleans=False) or self._counters.indexed > indexed
+        return self._advance_frontier(cleans=False) or self._counters.indexed > indexed
 
     def _lose(self, block_range: BlockRange, block: Block, count: int, limit: str) -> None:
         """Delete the first ``count`` entries of a block to enforce a limit, and record the
@@ -282,7 +282,9 @@ class _Pruning:
             released = self._release_filter(filter_state, entries_left)
             released += self._release_unneeded(filter_state, entries_left - len(released))
             self._to_revisit += released
-            done = len(released) + self._sift(filter_state, entries_left - len(released))
+            done = len(released) + self._revisit_own_entries(
+                filter_state, entries_left - len(released)
+            )
             entries_left -= done
             if entries_left <= 0:
                 break
@@ -325,7 +327,7 @@ class _Pruning:
                 return offsets
         return ()
 
-    def _sift(self, filter_state: FilterState, limit: int) -> int:
+    def _revisit_own_entries(self, filter_state: FilterState, limit: int) -> int:
         """Schedule revisits for the ``OwnEntries`` that the other subscribers have passed since the
         last call.
 
@@ -441,9 +443,11 @@ class _Pruning:
 
     def sweep(self) -> bool:
         """Clean the blocks that have become old enough, then index the newer ones."""
-        return self._pass(cleans=True) or (not self._waits and self._pass(cleans=False))
+        return self._advance_frontier(cleans=True) or (
+            not self._waits and self._advance_frontier(cleans=False)
+        )
 
-    def _pass(self, *, cleans: bool) -> bool:
+    def _advance_frontier(self, *, cleans: bool) -> bool:
         """Advance the frontier ``cleaned`` if ``cleans`` is set, otherwise only the frontier
         ``indexed``."""
         counters = self._counters

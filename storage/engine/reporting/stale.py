@@ -239,7 +239,7 @@ class DeletionReports:
         offsets = frozenset(entry.offset for entry, _ in messages)
         by_awaited: dict[frozenset[int], list[int]] = defaultdict(list)
         for consumer_id in online:
-            by_awaited[offsets & self._left_to(consumer_id, scope)].append(consumer_id)
+            by_awaited[offsets & self._undecided_offsets(consumer_id, scope)].append(consumer_id)
         by_awaited[frozenset()] += offline
         for left, consumer_ids in by_awaited.items():
             awaited, others = _split(messages, left)
@@ -248,7 +248,7 @@ class DeletionReports:
             if others:
                 taken = self._take(consumer_ids)
                 self._report(others, scope, taken)
-                self._put_off(others, scope, consumer_ids[len(taken) :])
+                self._postpone(others, scope, consumer_ids[len(taken) :])
 
     def _await(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
         """Postpone the reports until these online consumers have finished with their deliveries."""
@@ -257,7 +257,7 @@ class DeletionReports:
             states.put(self._txn, AWAITED.put(Unresolved(messages, scope, [consumer_id]), key))
         self._writer.awaited.update(consumer_ids)
 
-    def _put_off(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
+    def _postpone(self, messages: _Messages, scope: Scope, consumer_ids: Sequence[int]) -> None:
         """Store unresolved reports for these consumers, with the current positions of the online
         consumers."""
         online, offsets = self._writer.journal.online, {entry.offset for entry, _ in messages}
@@ -314,7 +314,7 @@ class DeletionReports:
                 found[offset].append(progress.id)
         return found
 
-    def _left_to(self, consumer_id: int, scope: Scope) -> set[int]:
+    def _undecided_offsets(self, consumer_id: int, scope: Scope) -> set[int]:
         """Return the offsets of the deliveries whose outcome an online consumer has yet to
         decide."""
         progress = self._writer.journal.online.get(consumer_id)
@@ -376,10 +376,12 @@ class DeletionReports:
 
         has_left: the consumer's connection has ended, so all its awaited reports are completed.
         """
-        left_to = cache(partial(self._left_to, consumer_id))
+        undecided_offsets = cache(partial(self._undecided_offsets, consumer_id))
         self._writer.awaited.discard(consumer_id)
         for key, report in states.of_kind(self._txn, AWAITED, U64.pack(consumer_id)):
-            awaited, others = _split(report.messages, () if has_left else left_to(report.scope))
+            awaited, others = _split(
+                report.messages, () if has_left else undecided_offsets(report.scope)
+            )
             self._report(others, report.scope, [consumer_id])
             if not awaited:
                 states.drop(self._txn, key)
