@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 SMALL_BYTES: Final = 1 << 10
 """Messages of one read are small if they take no more memory than this together."""
 
+_OWN_PAUSES: Final = frozenset({Pause.STORE, Pause.INBOX, Pause.UPLOAD})
+
 
 class Backpressure:
     """The flow control of what one client sends.
@@ -37,11 +39,12 @@ class Backpressure:
     pooled_bytes: what the connection counts for the pool.
     """
 
-    __slots__ = ("_committer", "_connection", "_session", "_spool", "pooled_bytes")
+    __slots__ = ("_committer", "_connection", "_expects_ack", "_session", "_spool", "pooled_bytes")
 
     def __init__(self, connection: Connection, session: Session) -> None:
         self.pooled_bytes = 0
         self._connection = connection
+        self._expects_ack = False
         self._session = session
         self._committer = connection.registry.committer
         self._spool = connection.connection_set.spool
@@ -56,6 +59,33 @@ class Backpressure:
         if self._committer.is_crowded:
             return max(self._connection.decoder.missing_bytes, SHORT_READ_BYTES)
         return LONG_READ_BYTES
+
+    @property
+    def needs_pingresp(self) -> bool:
+        """Whether reading is paused at a QoS 1 or 2 message.
+
+        After a QoS 0 message, the client may have closed its socket. A write would then reset the
+        connection, and discard the unread bytes.
+        """
+        return self._expects_ack and not _OWN_PAUSES.isdisjoint(self._connection.channel.paused)
+
+    def _pause(self, reason: Pause) -> None:
+        connection = self._connection
+        if _OWN_PAUSES.isdisjoint(connection.channel.paused):
+            self._expects_ack = self._last_message_needs_ack()
+            connection.timer.restart_keep_alive()  # schedules the first PINGRESP
+        connection.channel.pause(reason)
+
+    def _last_message_needs_ack(self) -> bool:
+        connection = self._connection
+        decoder, upload = connection.decoder, connection.upload
+        if upload is not None and upload.missing_bytes:
+            return upload.needs_ack
+        if decoder.pending_bytes and (incomplete := decoder.incomplete_publish()) is not None:
+            return incomplete.qos > 0
+        inbox = connection.inbound.inbox if connection.inbound else None
+        waiting = reversed(inbox.packets) if inbox else ()
+        return next((one.qos > 0 for one in waiting if type(one) is Publish), connection.awaiting)
 
     # --------------------------------------------------------------------------------- the store
 
@@ -106,7 +136,7 @@ class Backpressure:
             return
         priority = Priority.SMALL if added_bytes <= SMALL_BYTES else Priority.BULK
         if self._committer.must_wait(priority, owes_acks=owes_acks):
-            channel.pause(Pause.STORE)
+            self._pause(Pause.STORE)
             resume, size = partial(channel.resume, Pause.STORE), self._expected_bytes(added_bytes)
             self._committer.when_has_capacity(
                 resume, priority, size, owes_acks=owes_acks, or_stalls=True
@@ -135,13 +165,13 @@ class Backpressure:
             # on a nearly full disk the acknowledgements behind the messages have to free space
             waits_for_store = waits_for_store and not self._committer.is_nearly_full
             if inbox.is_full or lacks_memory or waits_for_store:
-                connection.channel.pause(Pause.INBOX)
+                self._pause(Pause.INBOX)
         elif lacks_memory:
             connection.upload = Upload(
                 self._spool, connection.decoder, self.count_buffered, self._note_waiting_upload
             )
         if connection.upload is not None and connection.upload.must_pause:
-            connection.channel.pause(Pause.UPLOAD)
+            self._pause(Pause.UPLOAD)
         elif upload is not None:
             connection.channel.resume(Pause.UPLOAD)
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from broker_ext.connections.channel import Pause
 from broker_ext.connections.close_reasons import KEEP_ALIVE, LOST, TOKEN_EXPIRED, UNREAD
 from broker_ext.connections.state import ConnectionState
+from broker_ext.wire import PINGRESP
 
 if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection
@@ -44,7 +45,7 @@ def check_timeouts(connection: Connection, now_s: float) -> float:
         # on a slow disk a burst of files takes minutes, so the limit starts after loading
         connection.timer.limit(DRAIN_S)
         return now_s
-    due_s = min(_due_s(connection), token_due_s)
+    due_s = min(_due_s(connection), token_due_s, _answer_unread_ping(connection, now_s))
     if now_s < due_s:
         return due_s
     if connection.state is ConnectionState.CLOSING:
@@ -59,6 +60,24 @@ def check_timeouts(connection: Connection, now_s: float) -> float:
         log.warning("client %s: its last packets were not handled in time", connection.peername)
         connection.finish(LOST)
     return connection.timer.deadline_s
+
+
+def _answer_unread_ping(connection: Connection, now_s: float) -> float:
+    """Send PINGRESP to a paused QoS 1 or 2 publisher. Returns when the next PINGRESP is due.
+
+    The client's PINGREQ waits behind its messages. Without an answer, the client would reconnect
+    and send those messages again, to a store that is already behind.
+    """
+    if connection.state is not ConnectionState.CONNECTED or connection.is_throttled:
+        return inf
+    if connection.inbound is None or not connection.inbound.backpressure.needs_pingresp:
+        return inf
+    due_s = connection.timer.heard.ended_s + connection.keep_alive_s / 2
+    if now_s < due_s:
+        return due_s
+    connection.timer.heard = connection.timer.wheel.tick
+    connection.write(PINGRESP)
+    return now_s + connection.keep_alive_s / 2
 
 
 def _token_due_s(connection: Connection, now_s: float) -> float:

@@ -58,6 +58,11 @@ class Upload:
         return self._file is not None
 
     @property
+    def needs_ack(self) -> bool:
+        """Whether the packet is a PUBLISH with QoS 1 or 2."""
+        return self._placeholder is not None and self._placeholder.qos > 0
+
+    @property
     def must_pause(self) -> bool:
         """Whether the socket has to wait for room, or for the disk."""
         place = self._requests[-1].place

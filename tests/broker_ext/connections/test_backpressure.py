@@ -5,7 +5,7 @@ import pytest
 from broker_ext.connections.channel import Pause
 from broker_ext.connections.reading import LONG_READ_BYTES, SHORT_READ_BYTES
 from broker_ext.connections.spool import FREE_BYTES
-from broker_ext.wire import Puback
+from broker_ext.wire import Pingresp, Puback
 from storage.commit.fair_queue import FairQueue
 from tests.broker_ext.mqtt import running
 
@@ -60,20 +60,27 @@ async def test_a_burst_fits_into_memory_and_into_each_commit(size, count, monkey
         assert max(commits) < BUDGET + size + LONG_READ_BYTES
 
 
-async def test_a_publisher_that_is_not_read_keeps_its_connection_and_is_sent_nothing():
-    """Some clients treat an unrequested PINGRESP as a protocol error."""
+@pytest.mark.parametrize(
+    ("qos", "seconds", "answers"),
+    [(1, 4, [Puback]), (1, 18, [Pingresp, Pingresp, Pingresp, Puback]), (0, 18, [])],
+)
+async def test_a_paused_publisher_gets_pingresp_only_in_a_long_wait_for_its_ack(
+    qos, seconds, answers
+):
     async with running(commit_bytes_max=BUDGET) as broker:
         clients, peers = await fleet(broker, 2, keep_alive=10)
         gate = broker.store.hang_submit()
         for client, peer in zip(clients, peers, strict=True):
-            client.publish(b"up", bytes(BUDGET))
+            client.publish(b"up", bytes(BUDGET), qos, retain=True)
             await broker.turns(lambda peer=peer: peer.channel.paused)
         assert [peer.channel.paused for peer in peers] == [(Pause.STORE,), (Pause.INBOX,)]
-        for _ in range(12):
-            pass_time(broker, 3)
+        for _ in range(seconds):
+            pass_time(broker, 1)
         gate.release()
         for client in clients:
-            await client.next(Puback)
+            for kind in answers:
+                await client.next(kind)
+            assert await client.subscribe(b"other") == b"\x01"
 
 
 def test_small_requests_pass_large_ones_but_not_for_ever():
