@@ -368,6 +368,10 @@ class Connection(asyncio.Protocol):
             return self.acl.may_receive(topic)
         return self.hooks.may_receive(topic)
 
+    def is_denied(self, topic: bytes) -> bool:
+        """Whether the client may not receive a topic. False if a plugin has to be asked."""
+        return self.acl is not None and not self.acl.may_receive(topic)
+
     # ----------------------------------------------------------------------------------- writing
 
     def write(self, data: bytes) -> None:

@@ -36,6 +36,9 @@ class LocalPeer:
         del topic_filter
         return True
 
+    def is_denied(self, topic: bytes) -> bool:
+        return not self.may_receive(topic)
+
     def may_receive(self, topic: bytes) -> bool:
         del topic
         return True

@@ -372,7 +372,7 @@ class Group:
             if inflight.has_expired(self.committer.clock.now_ms()):
                 self._drop(inflight, DropReason.EXPIRED)
                 continue
-            member, fits = self.balancer.choose(entry, inflight.forbidden)
+            member, fits, denied = self._choose(entry, inflight.forbidden)
             if member is not None:
                 self.unassigned.remove(inflight)
                 self.assign(inflight, entry, member)
@@ -380,22 +380,50 @@ class Group:
                 return
             elif fits:
                 self._drop(inflight, DropReason.SLOW_CLIENT)
-            elif self._is_for_offline_member(inflight, entry):
-                if len(self.unassigned.withheld) >= WITHHELD_MAX:
+            elif inflight.offset > 0 and self._is_for_offline_member(entry):
+                if not self._withhold(inflight, entry, denied):
                     self._warn_of_waiting()
                     return
-                self.outcomes.prepare(inflight)  # for its receipt, since the message leaves memory
-                self.unassigned.withhold_first()
-            elif inflight.forbidden:
+            elif denied:
                 self._drop(inflight, DropReason.FORBIDDEN)
             else:
                 self._too_large(entry, inflight)
 
-    def _is_for_offline_member(self, inflight: GroupDelivery, entry: Entry) -> bool:
-        """Whether a delivery that no online member can take has to be kept."""
-        if inflight.offset < 0 or not self._awaits_member:
+    def _choose(
+        self, entry: Entry, denied: tuple[Member, ...] = ()
+    ) -> tuple[Member | None, bool, tuple[Member, ...]]:
+        """Return the result of ``MemberBalancer.choose``, and the members that are denied.
+
+        After a crash, a QoS 2 message stays with the member for which the message was claimed. So
+        the ACL is checked before the claim, and not only when the message is sent.
+        """
+        first, fits = self.balancer.choose(entry, denied)
+        if first is None or entry.qos < QOS or not self.router.checks_acl:
+            return first, fits, denied
+        member: Member | None = first
+        while member is not None and member.client.peer.is_denied(entry.topic):
+            denied += (member,)
+            member, fits = self.balancer.choose(entry, denied)
+        if fits or self._is_for_offline_member(entry):
+            return member, fits, denied
+        return first, True, denied  # nobody can receive the message; the member reports the denial
+
+    def _is_for_offline_member(self, entry: Entry) -> bool:
+        """Whether a stored message that no online member can take has to be kept."""
+        return self._awaits_member and self._offline.may_read(entry.topic)
+
+    def _withhold(self, inflight: GroupDelivery, entry: Entry, denied: tuple[Member, ...]) -> bool:
+        """Set the first unassigned delivery aside. Returns False if the group has to wait."""
+        if len(self.unassigned.withheld) < WITHHELD_MAX:
+            self.outcomes.prepare(inflight)  # for its receipt, since the message leaves memory
+            self.unassigned.withhold_first()
+        elif self._offline.may_read(entry.topic, denied):
             return False
-        return self._offline.may_read(entry.topic, inflight.forbidden)
+        else:
+            now_ms = self.committer.clock.now_ms()
+            self.add_dead_letter(DeadLetter(entry, Failure.REJECTED, now_ms, inflight.attempts))
+            self._drop(inflight, DropReason.FORBIDDEN)
+        return True
 
     def _warn_of_waiting(self) -> None:
         if not (self._has_warned or self._offline.is_loading):
@@ -410,14 +438,16 @@ class Group:
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. Returns False if no member has send quota."""
         entry = self.groups.as_published(entry)
-        member, fits = self.balancer.choose(entry)
+        member, fits, denied = self._choose(entry)
         if member is not None:
             self.assign(GroupDelivery(self, entry.offset, entry), entry, member)
-        elif not fits and self._awaits_member:
+        elif denied or (not fits and self._awaits_member):
             self._claim_unassigned(entry)
         elif not fits:
             self._too_large(entry)
-        return member is not None or not fits
+        else:
+            return False
+        return True
 
     def _claim_unassigned(self, entry: Entry) -> None:
         """Claim a message of the history without a member."""

@@ -4,7 +4,9 @@ A group keeps such a message, so that a client with few rights cannot drop anoth
 But a group must not keep messages that no member will ever read, because they would stop the group.
 
 ACL files can be evaluated for an offline client. Topic plugins cannot be asked, because they may
-need the client's credentials. So plugins are assumed to give all clients of a user the same rights.
+need the client's credentials. A plugin probably gives all clients of a user the same rights, but
+may also decide by client id. So a group relies on equal user names only when the group would
+otherwise stop, and then makes the message a dead letter.
 """
 
 from __future__ import annotations
@@ -43,8 +45,11 @@ class OfflineMembers:
         if member.identity not in self._durable:
             self._loaded_count = None
 
-    def may_read(self, topic: bytes, denied: Sequence[Member]) -> bool:
-        """Return False if no offline member can have the right that these members lack."""
+    def may_read(self, topic: bytes, denied: Sequence[Member] = ()) -> bool:
+        """Return whether an offline member may be allowed a topic.
+
+        denied: ignore the offline members that have the same user and logins as these members.
+        """
         group = self._group
         if self._loaded_count != group.wanted and not self.is_loading:
             self._loaded_count, self.is_loading = group.wanted, True

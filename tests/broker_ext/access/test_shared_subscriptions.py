@@ -9,6 +9,7 @@ from broker_ext import DurableSessionPlugin
 from broker_ext.access.acl import read_acl
 from broker_ext.plugin.topic_checks import TopicChecks
 from broker_ext.plugin.views import SessionView
+from broker_ext.sessions.groups.member import GroupRecord
 from tests.broker_ext.access.deployment import TCP, deployed, users, write
 from tests.broker_ext.plugin.amqtt_broker import DURABLE
 from tests.broker_ext.sinks.steps import until
@@ -103,7 +104,7 @@ async def test_messages_that_no_member_may_read_do_not_stop_the_group(
         worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
         assert await worker.subscribe(JOBS) == b"\x01"
         await sender.deliver(b"jobs/keys", *10 * [b"hidden"])
-        await until(lambda: broker.core.metrics.forbidden == 10)
+        await until(lambda: broker.core.metrics.forbidden == (7 if denial == "plugin" else 10))
         await sender.deliver(b"jobs/print", b"1")
         assert await worker.payloads(1) == [b"1"]
 
@@ -129,6 +130,57 @@ async def test_a_denied_message_waits_for_a_member_with_other_rights(
         await until(lambda: "waits for an offline member" in caplog.text)
         printer = await broker.login(offline_user, client_id=b"printer")
         assert sorted(await printer.payloads(3)) == [b"1", b"2", b"3"]
+
+
+class OnlyPrinterReceives(BaseTopicPlugin):
+    async def topic_filtering(self, *, session=None, action=None, **_):
+        return action != Action.RECEIVE or session.client_id == "printer"
+
+
+async def test_a_plugin_that_decides_by_client_id_loses_no_message(monkeypatch):
+    monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", 2)
+    letters, add_dead_letter = [], GroupRecord.add_dead_letter
+
+    def note_letter(record, letter):
+        letters.append(letter.message.payload)
+        add_dead_letter(record, letter)
+
+    monkeypatch.setattr(GroupRecord, "add_dead_letter", note_letter)
+    write("passwd", users("worker", "sender"))
+    plugins = {f"{__name__}.OnlyPrinterReceives": {}}
+    async with deployed(access={"password_file": "passwd"}, plugins=plugins) as broker:
+        await park_member(broker, b"worker", b"printer")
+        worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
+        await worker.subscribe(JOBS)
+        await sender.deliver(b"jobs/print", b"1", b"2", b"3")
+        await until(lambda: broker.core.metrics.forbidden)
+        assert letters == [b"3"]
+        printer = await broker.login(b"worker", client_id=b"printer")
+        assert await printer.payloads(2) == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("is_online", [False, True])
+async def test_a_qos2_message_is_never_claimed_for_a_denied_member(monkeypatch, is_online):
+    """After a crash, no other member could get that message."""
+    claimed_for, claim = set(), GroupRecord.claim
+
+    def note_claim(record, inflight):
+        if inflight.member is not None:
+            claimed_for.add(inflight.member.client.id)
+        claim(record, inflight)
+
+    monkeypatch.setattr(GroupRecord, "claim", note_claim)
+    write("passwd", users("printer", "scanner", "sender"))
+    write("acl", "pattern read jobs/%u\nuser sender\ntopic write jobs/#\n")
+    async with deployed(access=ACCESS) as broker:
+        await park_member(broker, b"printer", b"printer")
+        printer = await broker.login(b"printer") if is_online else None
+        scanner, sender = await broker.login(b"scanner"), await broker.login(b"sender")
+        await scanner.subscribe((JOBS, 2))
+        await sender.deliver(b"jobs/printer", b"1", b"2", b"3", qos=2)
+        printer = printer or await broker.login(b"printer")
+        assert await printer.payloads(3) == [b"1", b"2", b"3"]
+        assert claimed_for == {b"printer"}
 
 
 class OnlyWorkerReceives(BaseTopicPlugin):
