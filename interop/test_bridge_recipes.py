@@ -12,15 +12,15 @@ import pytest
 import yaml
 
 from broker_ext.wire import Puback, Publish
-from interop.mqtt5.mqttjs_device import NotInstalled
-from interop.test_mosquitto import printed
+from interop.support.mosquitto import printed
 from storage.system.tasks import Tasks
 from tests.broker_ext.access.deployment import TLS, Authority, deployed, users, write
 from tests.broker_ext.bridges.steps import Scripted, bridge, connected, publish
-from tests.broker_ext.sinks.steps import until
 from tests.gateway.brokers import Aedes, Nats
 from tests.gateway.devices import Logger, Meter
 from tests.gateway.uplink import HOST
+from tests.support.npm import NotInstalled
+from tests.support.waiting import until
 
 QUOTA = 100
 

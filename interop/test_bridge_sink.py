@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.config.sinks import BridgeSettings
-from interop.test_examples import client
-from interop.test_mosquitto import mosquitto, needs_mosquitto, subscribe
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sinks.steps import backlog, dead_letters, done, publish, sink, until
-from tests.programs import free_port
+from interop.support.clients import client
+from interop.support.mosquitto import mosquitto, needs_mosquitto, subscribe
+from tests.broker_ext.sinks.steps import backlog, dead_letters, done, publish, sink
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = [needs_mosquitto, pytest.mark.promise("P17")]
 

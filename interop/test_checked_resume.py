@@ -5,16 +5,13 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from itertools import islice
-from pathlib import Path
 
 import paho.mqtt.client as mqtt
 import pytest
-from paho.mqtt.packettypes import PacketTypes
-from paho.mqtt.properties import Properties
 
-from broker_ext.cli.demo.broker import BrokerProcess, free_ports
+from broker_ext.cli.demo.broker import free_ports
 from broker_ext.client import (
     Follower,
     GenerationChanged,
@@ -22,9 +19,15 @@ from broker_ext.client import (
     Refused,
     ResumeError,
 )
-from tests.broker_ext.access.deployment import printed
-from tests.broker_ext.cli.processes import run
-from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
+from interop.support.checked_resume import (
+    command,
+    device_asks_for_its_state,
+    program,
+    publish,
+    restore,
+    running,
+)
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -32,31 +35,6 @@ pytestmark = pytest.mark.timeout(120)
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-@contextmanager
-def running(folder, plugins=(), **options):
-    ours = {"history_filters": ["sensors/#"], "retain_for": "1h", **options}
-    plugins = {
-        "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
-        "broker_ext.DurableSessionPlugin": ours,
-        **dict(plugins),
-    }
-    with BrokerProcess(folder, plugins) as broker:
-        broker.start()
-        yield broker
-
-
-def command(*arguments):
-    ended = run(*arguments)
-    assert ended.code == 0, ended.err
-    return ended.out
-
-
-def restore(broker):
-    broker.kill()
-    command("restore", "backup", "--force")
-    broker.start()
 
 
 def wait_until_pruned():
@@ -67,46 +45,8 @@ def wait_until_pruned():
     wait_until(is_empty)
 
 
-def publish(broker, *payloads, topic="sensors/1", qos=1, pairs=()):
-    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=mqtt.MQTTv5)
-    client.connect("127.0.0.1", broker.port)
-    client.loop_start()
-    wait_until(client.is_connected)
-    properties = Properties(PacketTypes.PUBLISH)
-    properties.UserProperty = list(pairs)
-    sent = [client.publish(topic, payload, qos, properties=properties) for payload in payloads]
-    sent[-1].wait_for_publish(PATIENCE_S)
-    client.disconnect()
-    client.loop_stop()
-
-
 def take(follower, count):
     return [message.payload for message in islice(follower, count)]
-
-
-@contextmanager
-def program(broker, name):
-    """Run an example or a program of the manual, until it is killed at the end of the block."""
-    example = Path(__file__).with_name("examples") / name
-    text = example.read_text() if example.exists() else printed("receiving", name)
-    arguments = [sys.executable, "-c", text.replace("1883", str(broker.port))]
-    with subprocess.Popen(
-        arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def device_asks_for_its_state(broker, name="device.py"):
-    """Run the page's device until it has subscribed and asked. Returns what it printed."""
-    with (
-        Follower("devices/+/resync", port=broker.port) as requests,
-        program(broker, name) as device,
-    ):
-        next(requests)
-        return device.stdout.readline().strip()
 
 
 def rows(query):
@@ -161,7 +101,7 @@ def test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409(tmp_
             wait_until(lambda: rows("SELECT payload FROM readings") == [b"one", b"two"])
             command("backup", "backup")
             restore(broker)
-            assert backend.wait(PATIENCE_S) == 1
+            assert backend.wait(TIMEOUT_S) == 1
             assert "GenerationChanged: 409 generation-changed" in backend.stdout.read()
 
 
@@ -221,7 +161,7 @@ def test_stop_ends_a_follower_that_cannot_reach_its_broker(caplog):
     thread.start()
     wait_until(lambda: "cannot reach the broker" in caplog.text)
     follower.stop()
-    thread.join(PATIENCE_S)
+    thread.join(TIMEOUT_S)
     assert not thread.is_alive()
 
 

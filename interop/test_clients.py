@@ -37,11 +37,11 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "devices.md").read_text()
 HOST: Final = "127.0.0.1"
-PATIENCE_S: Final = 20.0
 AGAIN_S: Final = 0.05
 
 P = TypeVar("P")
@@ -63,7 +63,7 @@ class Accepted:
         self._version = 4
         self._decoder = Decoder()
         self._packets: list[Packet] = []
-        sock.settimeout(PATIENCE_S)
+        sock.settimeout(REPLY_TIMEOUT_S)
 
     def next(self, kind: type[P]) -> P:
         """The next packet of a kind."""
@@ -111,7 +111,7 @@ class ScriptedBroker:
                 with connection.sock, contextlib.suppress(EOFError, OSError):
                     script(connection)
 
-    def over(self, within_s: float = PATIENCE_S) -> bool:
+    def over(self, within_s: float = REPLY_TIMEOUT_S) -> bool:
         """Whether every script was played."""
         self._thread.join(within_s)
         return not self._thread.is_alive()
@@ -178,7 +178,7 @@ async def test_a_restarted_publisher_may_use_a_number_that_is_in_flight() -> Non
             await before.cut()
             client = paho(broker.port, clean=clean)
             told = client.publish("t", b"second", 2)
-            await asyncio.to_thread(told.wait_for_publish, PATIENCE_S)
+            await asyncio.to_thread(told.wait_for_publish, REPLY_TIMEOUT_S)
             assert told.is_published()
             client.disconnect()
             client.loop_stop()
@@ -229,7 +229,7 @@ def test_paho_acknowledges_after_on_message() -> None:
     broker = ScriptedBroker(expects_puback)
     client = mqtt.Client(CallbackAPIVersion.VERSION2, "device")
     handled = threading.Event()
-    client.on_message = lambda *_: handled.wait(PATIENCE_S)
+    client.on_message = lambda *_: handled.wait(REPLY_TIMEOUT_S)
     client.connect(HOST, broker.port)
     client.loop_start()
     assert not broker.over(within_s=0.3)
@@ -263,8 +263,8 @@ async def aiomqtt_gets(
     *scripts: Script,
     anew: bool,
     is_handled: bool = True,
-    timeout_s: float = PATIENCE_S,
-    within_s: float = PATIENCE_S,
+    timeout_s: float = REPLY_TIMEOUT_S,
+    within_s: float = REPLY_TIMEOUT_S,
 ) -> list[bytes] | None:
     """What a device gets; None = it does not come back."""
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # of aiomqtt's callbacks
@@ -305,7 +305,7 @@ async def test_a_client_of_aiomqtt_that_is_used_again_may_wait_for_ever(anew: bo
         time.sleep(AGAIN_S)
 
     scripts = (closes, *(lambda _: None,) * 10, closes)
-    within_s = PATIENCE_S if anew else 5
+    within_s = REPLY_TIMEOUT_S if anew else 5
     got = await aiomqtt_gets(*scripts, anew=anew, timeout_s=0.2, within_s=within_s)
     assert got == ([] if anew else None)
 
@@ -349,7 +349,7 @@ async def test_gmqtt_acknowledges_before_on_message_is_done_unless_it_is_told(
         return 0
 
     client = await gmqtt_client(broker.port, on_message, optimistic_acknowledgement=optimistic)
-    is_over = await asyncio.to_thread(broker.over, PATIENCE_S if optimistic else 0.3)
+    is_over = await asyncio.to_thread(broker.over, REPLY_TIMEOUT_S if optimistic else 0.3)
     assert is_over == optimistic
     handled.set()
     assert await asyncio.to_thread(broker.over)

@@ -14,17 +14,23 @@ from pathlib import Path
 
 import paho.mqtt.client as mqtt
 import pytest
-import yaml
 
 from broker_ext import wire
 from broker_ext.client import AsyncCommander, Commander, JournalError, Refused, command_protocol
 from broker_ext.client.journal import CommandJournal, OutgoingCommand
 from broker_ext.wire.home import home_of
-from interop.devices import Device, running
-from interop.test_checked_resume import command
-from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_manual import PATIENCE_S, blocks, wait_until
-from tests.programs import free_port
+from interop.support.checked_resume import command
+from interop.support.commander import (
+    broker,
+    closing_at_once,
+    outcome,
+    subscribe_and_leave,
+    wait_until_accepted,
+)
+from interop.support.fleet import FleetDevice, running
+from tests.support.manual import blocks
+from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -40,39 +46,6 @@ def port():
 
 
 @contextmanager
-def broker(port, **options):
-    """A broker in the current folder, which is killed at the end of the block."""
-    ours = {"events": True, "receipts": ["cmd/#"], "access": {"allow_anonymous": True}, **options}
-    plugins = {"broker_ext.DurableSessionPlugin": ours}
-    Path("broker.yaml").write_text(yaml.safe_dump({"plugins": plugins}))
-    with serving("--config", "broker.yaml", "--bind", f"127.0.0.1:{port}"):
-        yield
-
-
-@contextmanager
-def impatient(*arguments, **options):
-    """A commander that does not wait for the broker when it closes."""
-    with Commander(*arguments, **options) as commander:
-        yield commander
-        commander.close(timeout=0)
-
-
-def subscribe_and_leave(port, number, expiry_s=3600):
-    with running([device := Device(number, port, expiry_s, qos=2)]):
-        wait_until(lambda: device.is_subscribed)
-    return device
-
-
-def outcome(commander, command_id):
-    return str(commander.outcome(command_id, PATIENCE_S))
-
-
-def wait_until_accepted(commander):
-    """Commands are published in order, so the broker has all before one that has an outcome."""
-    assert outcome(commander, commander.send("nobody", "")) == "dropped (no_subscriber)"
-
-
-@contextmanager
 def logger(port):
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "logger", protocol=mqtt.MQTTv5)
     subscribed = threading.Event()
@@ -80,7 +53,7 @@ def logger(port):
     client.connect("127.0.0.1", port)
     client.subscribe("#", 1)
     client.loop_start()
-    assert subscribed.wait(PATIENCE_S)
+    assert subscribed.wait(TIMEOUT_S)
     yield
     client.disconnect()
     client.loop_stop()
@@ -145,12 +118,15 @@ def test_a_command_arrives_once_at_whichever_packet_its_backend_ends(port):
         (wire.Publish, False),
         (wire.Puback, True),
     ]
-    with broker(port), running([device := Device(1, port, qos=2)]):
+    with broker(port), running([device := FleetDevice(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
         for n, kind in enumerate(cuts):
-            with cutting(port, kind) as (near, has_cut), impatient("j.db", port=near) as commander:
+            with (
+                cutting(port, kind) as (near, has_cut),
+                closing_at_once("j.db", port=near) as commander,
+            ):
                 commander.send("dev-1", "open", id=f"cut-{n}")
-                assert has_cut.wait(PATIENCE_S)
+                assert has_cut.wait(TIMEOUT_S)
             with Commander("j.db", port=port) as commander:
                 commander.send("dev-1", "open", id=f"cut-{n}")  # it does not know how far it came
                 commander.send("dev-1", "open", id=f"next-{n}")
@@ -161,12 +137,12 @@ def test_a_command_arrives_once_at_whichever_packet_its_backend_ends(port):
 
 
 def test_a_command_that_expires_on_a_dead_connection_is_not_sent_again(port, monkeypatch):
-    with broker(port), running([device := Device(1, port, qos=2)]):
+    with broker(port), running([device := FleetDevice(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
         with cutting(port, (wire.Publish, True)) as (near, has_cut):  # noqa: SIM117
-            with impatient("j.db", port=near) as commander:
+            with closing_at_once("j.db", port=near) as commander:
                 commander.send("dev-1", "open", id="late", expiry=600)
-                assert has_cut.wait(PATIENCE_S)
+                assert has_cut.wait(TIMEOUT_S)
         monkeypatch.setattr(command_protocol, "wall_s", lambda: time.time() + 601)
         with Commander("j.db", port=port) as commander:
             assert outcome(commander, "late") == "unknown (expired)"
@@ -207,7 +183,7 @@ def test_a_new_journal_loses_no_command_to_the_packet_ids_of_an_old_one(port):
         with cutting(port, (wire.Pubrel, True)) as (near, has_cut):  # noqa: SIM117
             with Commander("old.db", port=near) as commander:
                 commander.send("nobody", "open")
-                assert has_cut.wait(PATIENCE_S)
+                assert has_cut.wait(TIMEOUT_S)
         with Commander("new.db", port=port) as commander:
             sent = [commander.send("nobody", "open") for _ in command_protocol.PACKET_IDS]
             assert {outcome(commander, one) for one in sent} == {"dropped (no_subscriber)"}
@@ -335,7 +311,7 @@ def test_a_second_backend_with_the_same_client_id_ends_the_first(port):
         sent = one.send("dev-1", "open")
         wait_until_accepted(one)
         with Commander("two.db", port=port), pytest.raises(Refused, match="id 'commander'"):
-            one.outcome(sent, PATIENCE_S)
+            one.outcome(sent, TIMEOUT_S)
         with pytest.raises(Refused):
             one.send("dev-1", "open")
 
@@ -391,7 +367,7 @@ def test_the_programs_of_the_manual_are_as_printed(port):
     with broker(port):
         for program in (retry, retry, with_asyncio):
             run = [sys.executable, "-c", program.replace("1883", str(port))]
-            assert subprocess.check_output(run, timeout=PATIENCE_S) == b"dropped (no_subscriber)\n"
+            assert subprocess.check_output(run, timeout=TIMEOUT_S) == b"dropped (no_subscriber)\n"
 
 
 @pytest.mark.parametrize("shard", range(3))

@@ -9,7 +9,7 @@ from amqtt.broker import Broker
 
 from broker_ext import DurableSessionPlugin
 from broker_ext.client import AsyncCommander
-from tests.broker_ext.cli.test_manual import PATIENCE_S
+from tests.support.waiting import TIMEOUT_S
 
 
 class SmallBufferClient(mqtt.Client):
@@ -43,7 +43,7 @@ async def test_a_command_larger_than_the_send_buffer_does_not_stall_commands(tmp
         port = DurableSessionPlugin.of(broker).port()
         async with AsyncCommander(tmp_path / "j.db", port=port, client=client) as commander:
             sent = [await commander.send("nobody", bytes(size)) for size in (300_000, 1, 1)]
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 outcomes = [str(await commander.outcome(command_id)) for command_id in sent]
         assert outcomes == ["dropped (no_subscriber)"] * 3
     finally:

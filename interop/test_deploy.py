@@ -20,8 +20,8 @@ import pytest
 import yaml
 
 from broker_ext.admin.metrics import _nodes
-from tests.broker_ext.cli.processes import Process, run, serving
 from tests.broker_ext.shards.served import served
+from tests.support.processes import Process, run, serving
 
 DEPLOY: Final = Path(__file__).parent / "deploy"
 NAME: Final = re.compile(r"amqtt_durable_\w+")

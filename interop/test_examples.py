@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import queue
 import re
 import shutil
 import sqlite3
@@ -12,21 +11,20 @@ import sys
 import textwrap
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-import paho.mqtt.client as mqtt
 import pytest
 import yaml
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from tests.broker_ext.cli.processes import executed, serving
-from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
-from tests.broker_ext.plugin.conftest import make_certificate
-from tests.programs import free_port
+from interop.support.clients import client
+from tests.support.certificates import make_certificate
+from tests.support.ports import free_port
+from tests.support.processes import executed, serving
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -66,30 +64,6 @@ def serve(plugins: dict[str, Any]) -> Any:
     return serving(*at, start=executed)
 
 
-@contextmanager
-def client(
-    port: int, user: str = "", password: str = "", ca: str = "", *, device: str = ""
-) -> Iterator[Any]:
-    """One of paho. device: its client id, if it has a durable session. got: what it received."""
-    made: Any = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, device or user, not device)
-    made.got = queue.Queue()
-    made.codes = queue.Queue()
-    made.on_message = lambda _c, _u, message: made.got.put((message.topic, message.payload))
-    made.on_connect = lambda *args: made.codes.put(args[3].value)
-    made.on_subscribe = lambda *args: made.codes.put(args[3][0].value)
-    if user:
-        made.username_pw_set(user, password)
-    if ca:
-        made.tls_set(ca)
-    made.connect("localhost" if ca else "127.0.0.1", port)
-    made.loop_start()
-    try:
-        yield made
-    finally:
-        made.disconnect()
-        made.loop_stop()
-
-
 def rows(database: str, query: str) -> list[Any]:
     with closing(sqlite3.connect(database)) as db, suppress(sqlite3.OperationalError):
         return db.execute(query).fetchall()
@@ -104,7 +78,7 @@ def test_the_warehouse_has_each_message_once_whenever_the_broker_is_killed() -> 
             wait_until(lambda: bool(rows("warehouse.db", "SELECT 1 FROM position")))
             for _ in range(100):
                 payload = b"%d" % len(sent)
-                sensor.publish("sensors/1", payload, qos=1).wait_for_publish(PATIENCE_S)
+                sensor.publish("sensors/1", payload, qos=1).wait_for_publish(TIMEOUT_S)
                 sent.append((payload,))
     with serve(plugins):
         wait_until(lambda: len(rows("warehouse.db", "SELECT 1 FROM readings")) >= len(sent))
@@ -120,7 +94,7 @@ def test_the_receiver_takes_what_is_signed() -> None:
     try:
         with serve(printed("webhook_receiver.py", **{"8000": str(port)})) as broker:
             with client(broker.port) as sensor:
-                sensor.publish("alerts/1", "on fire", qos=1).wait_for_publish(PATIENCE_S)
+                sensor.publish("alerts/1", "on fire", qos=1).wait_for_publish(TIMEOUT_S)
             wait_until(lambda: bool(rows("alerts.db", "SELECT 1 FROM alerts")))
         assert rows("alerts.db", "SELECT topic, payload FROM alerts") == [("alerts/1", "on fire")]
         with pytest.raises(urllib.error.HTTPError, match="403"):
@@ -141,21 +115,21 @@ def test_secure_yaml_lets_each_user_do_what_it_says(folder: Path) -> None:
         client(broker.port, "sensor", "sensorsensor", ca) as sensor,
         client(broker.port, "mallory", "guessed", ca) as mallory,
     ):
-        assert [one.codes.get(timeout=PATIENCE_S) for one in (alice, sensor, mallory)] == [
+        assert [one.codes.get(timeout=TIMEOUT_S) for one in (alice, sensor, mallory)] == [
             0,
             0,
             135,
         ]
         assert may_read(alice, "sensors/#")
         assert not may_read(alice, "plans/#")
-        alice.publish("sensors/1", "forged", qos=1).wait_for_publish(PATIENCE_S)
-        sensor.publish("sensors/1", "20", qos=1).wait_for_publish(PATIENCE_S)
-        assert alice.got.get(timeout=PATIENCE_S) == ("sensors/1", b"20")
+        alice.publish("sensors/1", "forged", qos=1).wait_for_publish(TIMEOUT_S)
+        sensor.publish("sensors/1", "20", qos=1).wait_for_publish(TIMEOUT_S)
+        assert alice.got.get(timeout=TIMEOUT_S) == ("sensors/1", b"20")
 
 
 def may_read(one: Any, topic_filter: str) -> bool:
     one.subscribe(topic_filter, qos=1)
-    code: int = one.codes.get(timeout=PATIENCE_S)
+    code: int = one.codes.get(timeout=TIMEOUT_S)
     return code < 0x80
 
 
@@ -173,15 +147,15 @@ def test_users_and_rules_of_mosquitto_hold() -> None:
         client(broker.port, "bob", "bobbob") as bob,
         client(broker.port, "bob", "guessed") as mallory,
     ):
-        assert [one.codes.get(timeout=PATIENCE_S) for one in (alice, bob, mallory)] == [0, 0, 135]
+        assert [one.codes.get(timeout=TIMEOUT_S) for one in (alice, bob, mallory)] == [0, 0, 135]
         for one in (alice, bob):
             assert may_read(one, "#")
         for one in (bob, alice):
             for topic in ("secret/1", "secret/plans", "news", "devices/alice/state"):
-                one.publish(topic, one._username, qos=1).wait_for_publish(PATIENCE_S)
-            one.publish("devices/bob/state", one._username, qos=1).wait_for_publish(PATIENCE_S)
-        assert bob.got.get(timeout=PATIENCE_S) == ("devices/bob/state", b"bob")
-        assert [alice.got.get(timeout=PATIENCE_S) for _ in range(2)] == [
+                one.publish(topic, one._username, qos=1).wait_for_publish(TIMEOUT_S)
+            one.publish("devices/bob/state", one._username, qos=1).wait_for_publish(TIMEOUT_S)
+        assert bob.got.get(timeout=TIMEOUT_S) == ("devices/bob/state", b"bob")
+        assert [alice.got.get(timeout=TIMEOUT_S) for _ in range(2)] == [
             ("secret/1", b"alice"),
             ("devices/alice/state", b"alice"),
         ]

@@ -1,14 +1,11 @@
 """A fleet from day to day, with what the manual offers: identities, commands, readings, a flood."""
 
 import json
-import os
-import signal
-import subprocess
 import sys
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import jwt
@@ -18,14 +15,13 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from broker_ext.admin.client import call
-from interop.devices import Device, running
-from interop.postgresql import postgresql
-from tests.broker_ext.cli.processes import COMMAND
-from tests.programs import free_port
+from interop.support.fleet import FLEET_TIMEOUT_S, FleetDevice, running
+from interop.support.postgresql import READINGS, postgresql
+from tests.support.ports import free_port
+from tests.support.processes import COMMAND, ProcessGroup
+from tests.support.waiting import wait_until
 
-READINGS = Path(__file__).parent / "examples" / "readings.py"
 DATA = Path("data")
-PATIENCE_S = 120
 DEVICES, ROUNDS = 100, 6
 ISSUER = "https://login.example.com"
 
@@ -71,37 +67,7 @@ with Commander("commands.db", port=port, client=client) as commander:
 """
 
 
-def wait_until(is_done):
-    end_s = time.monotonic() + PATIENCE_S
-    while not is_done():
-        assert time.monotonic() < end_s, "it does not happen"
-        time.sleep(0.05)
-
-
-class Program:
-    """A process with its children, which is killed and started again."""
-
-    def __init__(self, *command, **environment):
-        self._command = [str(word) for word in command]
-        self._environment = {**os.environ, **environment}
-        self.start()
-
-    def start(self):
-        self.process = subprocess.Popen(
-            self._command, env=self._environment, stdout=subprocess.PIPE, start_new_session=True
-        )
-
-    def close(self):
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.communicate()  # until no child has the pipe any more
-
-    def restart(self):
-        self.close()
-        self.start()
-
-
-class Sensor(Device):
+class Sensor(FleetDevice):
     """Answers each command with a reading, which is the command's id."""
 
     def _received(self, client, userdata, message):
@@ -172,7 +138,7 @@ def test_a_backend_knows_every_outcome_and_has_every_reading_once(tmp_path, monk
 
     with ExitStack() as stack:
         database = stack.enter_context(postgresql())
-        broker = stack.enter_context(closing(Program(*COMMAND, *serve, *shards)))
+        broker = stack.enter_context(closing(ProcessGroup(*COMMAND, *serve, *shards)))
         assert broker.process.stdout.readline().startswith(b"listening on")
 
         login = {"MQTT_USER": "backend", "MQTT_PASSWORD": new_password("backend")}
@@ -180,22 +146,24 @@ def test_a_backend_knows_every_outcome_and_has_every_reading_once(tmp_path, monk
         for number, sensor in enumerate(sensors):
             new_secret = new_token if number % 2 else new_password
             sensor.client.username_pw_set(sensor.name, new_secret(sensor.name))
-        readings = Program(sys.executable, READINGS, port, database.address, **login)
+        readings = ProcessGroup(sys.executable, READINGS, port, database.address, **login)
         stack.enter_context(closing(readings))
         stack.enter_context(running(sensors))
-        wait_until(lambda: all(sensor.is_subscribed for sensor in sensors))
-        wait_until(lambda: database.rows("SELECT * FROM progress"))
+        wait_until(
+            lambda: all(sensor.is_subscribed for sensor in sensors), timeout_s=FLEET_TIMEOUT_S
+        )
+        wait_until(lambda: database.rows("SELECT * FROM progress"), timeout_s=FLEET_TIMEOUT_S)
         stack.enter_context(flooding(port))
 
-        backend = Program(sys.executable, "-c", BACKEND, port, DEVICES, ROUNDS, **login)
+        backend = ProcessGroup(sys.executable, "-c", BACKEND, port, DEVICES, ROUNDS, **login)
         stack.enter_context(closing(backend))
         for n, victims in enumerate([[backend], [broker], [readings], [broker, backend]]):
-            wait_until(lambda: seen() >= n * DEVICES + 50)  # noqa: B023 - in the middle of a round
+            wait_until(lambda: seen() >= n * DEVICES + 50, timeout_s=FLEET_TIMEOUT_S)  # noqa: B023 - in the middle of a round
             for victim in victims:
                 victim.restart()
         outcomes = json.loads(backend.process.stdout.readline())
-        wait_until(lambda: len(stored()) == len(commands))
-        wait_until(lambda: is_named("runaway"))
+        wait_until(lambda: len(stored()) == len(commands), timeout_s=FLEET_TIMEOUT_S)
+        wait_until(lambda: is_named("runaway"), timeout_s=FLEET_TIMEOUT_S)
 
         missing = {f"dev-{DEVICES}:{n}": "dropped (no_subscriber)" for n in range(ROUNDS)}
         assert outcomes == dict.fromkeys(commands, "delivered") | missing

@@ -18,8 +18,8 @@ import yaml
 from broker_ext import wire
 from broker_ext.cli.demo.broker import free_ports
 from broker_ext.client import AsyncFollower, Follower, GenerationChanged, Refused, connection
-from interop.mqtt5.mqttjs_device import NotInstalled, install
-from interop.test_checked_resume import (
+from interop.mqtt5.mqttjs_device import MQTTJS
+from interop.support.checked_resume import (
     command,
     device_asks_for_its_state,
     program,
@@ -28,8 +28,9 @@ from interop.test_checked_resume import (
     running,
 )
 from tests.broker_ext.access.deployment import Authority, client_context
-from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
+from tests.support.npm import NotInstalled, install
+from tests.support.processes import serving
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -182,7 +183,7 @@ def answering(*answers):
                 answer(peer) if callable(answer) else peer.sendall(answer)
 
     with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(PATIENCE_S)
+        server.settimeout(TIMEOUT_S)
         threading.Thread(target=serve, daemon=True).start()
         yield server.getsockname()[1]
 
@@ -218,7 +219,7 @@ async def test_a_cancelled_wait_loses_no_message(broker):
         await asyncio.to_thread(publish, broker, *sent, topic="sensors/cancel")
         while len(got) < len(sent):
             try:
-                async with asyncio.timeout(0 if timeouts <= len(got) else PATIENCE_S):
+                async with asyncio.timeout(0 if timeouts <= len(got) else TIMEOUT_S):
                     got.append(await anext(messages))
             except TimeoutError:
                 timeouts += 1
@@ -228,7 +229,7 @@ async def test_a_cancelled_wait_loses_no_message(broker):
 
 async def poll(follower):
     """Wait for a message in steps that are shorter than any pause of the follower."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(0.02):
@@ -302,7 +303,7 @@ def node_program(broker, name):
 def test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409(tmp_path, start, name):
     if start is node_program:
         try:
-            install(tmp_path)
+            install(tmp_path, MQTTJS)
         except NotInstalled as missing:
             pytest.skip(str(missing))
 
@@ -322,5 +323,5 @@ def test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409(tmp_path, star
             assert next_message(backend) == "sensors/1 two"
             command("backup", "backup")
             restore(broker)
-            assert backend.wait(PATIENCE_S) == 1
+            assert backend.wait(TIMEOUT_S) == 1
             assert "409 generation-changed" in backend.stdout.read()

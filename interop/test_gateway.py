@@ -4,7 +4,7 @@ with NATS and aedes, too.
 
 import pytest
 
-from interop.test_mosquitto import needs_mosquitto
+from interop.support.mosquitto import needs_mosquitto
 from tests.gateway import faults
 from tests.gateway.devices import Logger, Meter
 

@@ -14,8 +14,9 @@ import pytest
 from paho.mqtt import MQTTException, publish
 from pwdlib.hashers.argon2 import Argon2Hasher
 
-from interop.test_paho import HOST, Device, until
-from tests.programs import free_port
+from tests.support.device import Device
+from tests.support.ports import HOST, free_port
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -87,13 +88,13 @@ def send_command(host):
             backend.publish_all("commands/forbidden", [b"forbidden"], lambda _: 1)
         if host.name.startswith("relay"):
             backend.subscribe("relayed", 1).publish("requests", b"open", 1)
-            until(lambda: backend.got, "the request is not relayed")
+            wait_until(lambda: backend.got, "the request is not relayed")
         else:
             backend.publish_all("commands/door", [b"open"], lambda _: 1)
 
 
 def expect_command(device):
-    until(lambda: device.got, "no command")
+    wait_until(lambda: device.got, "no command")
     device.settle()
     assert device.payloads == [b"open"]
 

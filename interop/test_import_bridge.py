@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from interop.test_import_mosquitto import import_and_serve, mosquitto, port
-from interop.test_mosquitto import answers, needs_mosquitto
-from tests.broker_ext.cli.test_manual import wait_until
-from tests.programs import free_port
-from tests.remote import Remote
+from interop.support.mosquitto import needs_mosquitto
+from interop.support.mosquitto_import import import_and_serve, mosquitto, port
+from tests.support.ports import free_port, is_listening
+from tests.support.remote import Remote
+from tests.support.waiting import wait_until
 
 __all__ = ["port"]
 
@@ -33,7 +33,7 @@ def cloud_at(port):
     Path("cloud.conf").write_text(f"{conf}listener {port} 127.0.0.1\n")
     with subprocess.Popen(["mosquitto", "-c", "cloud.conf"]) as process:
         try:
-            wait_until(lambda: answers(port))
+            wait_until(lambda: is_listening(port))
             yield
         finally:
             process.terminate()

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from broker_ext.wire import Publish
-from interop.test_import_mosquitto import import_and_serve, mosquitto, port
-from interop.test_mosquitto import needs_mosquitto
-from tests.broker_ext.mosquitto.test_dynsec import PATTERN, RECEIVE, SEND, content, role, user
-from tests.remote import Remote
+from interop.support.mosquitto import needs_mosquitto
+from interop.support.mosquitto_import import import_and_serve, mosquitto, port
+from tests.broker_ext.mosquitto.dynsec import PATTERN, RECEIVE, SEND, content, role, user
+from tests.support.remote import Remote
 
 __all__ = ["port"]
 

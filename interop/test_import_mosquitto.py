@@ -1,25 +1,23 @@
 """A real Mosquitto is imported, and its clients come back. $DEVICES sizes the fleet."""
 
 import os
-import re
 import select
-import shlex
 import socket
 import ssl
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
-import pytest
 import trustme
 from paho.mqtt import client as paho
 
-from interop.test_mosquitto import answers, needs_mosquitto
-from tests.broker_ext.cli.processes import run, serving
-from tests.broker_ext.cli.test_manual import PAGES, wait_until
+from interop.support.mosquitto import needs_mosquitto
+from interop.support.mosquitto_import import import_and_serve, mosquitto, port
 from tests.broker_ext.mosquitto import traffic
-from tests.programs import free_port
-from tests.remote import Remote
+from tests.support.ports import free_port
+from tests.support.remote import Remote
+
+__all__ = ["port"]
 
 pytestmark = needs_mosquitto
 
@@ -34,35 +32,6 @@ require_certificate true
 use_identity_as_username true
 """
 ACL = "user backend\ntopic #\n\npattern readwrite devices/%u/#\npattern read all\n"
-
-
-@pytest.fixture
-def port(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    return free_port()
-
-
-@contextmanager
-def mosquitto(port, more):
-    conf = f"user root\npersistence true\nset_tcp_nodelay true\n{more}\nlistener {port} 127.0.0.1\n"
-    Path("mosquitto.conf").write_text(conf)
-    with subprocess.Popen(["mosquitto", "-c", "mosquitto.conf"]) as process:
-        try:
-            wait_until(lambda: answers(port))
-            yield
-        finally:
-            process.terminate()
-
-
-def import_and_serve():
-    """Run the commands of the manual."""
-    page = (PAGES / "mosquitto.md").read_text().replace("/etc/mosquitto/", "")
-    *imports, serve = (shlex.split(line) for line in re.findall(r"(?m)^amqtt-durable (.*)", page))
-    for arguments in imports:
-        ended = run(*arguments)
-        assert ended.code == 0, ended
-    print(ended.out)
-    return serving(*serve[1:], "--log-level", "error")  # nobody reads the pipe of its log
 
 
 async def test_every_kind_of_state_is_imported(port):

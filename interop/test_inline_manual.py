@@ -11,8 +11,9 @@ import pytest
 from paho.mqtt import publish
 
 from tests.broker_ext.access.deployment import printed, server
-from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
-from tests.programs import free_port
+from tests.support.amqtt_broker import running
+from tests.support.ports import free_port
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 README = Path(__file__).parents[1] / "README.md"
 
@@ -34,7 +35,7 @@ async def test_the_program_of_the_guide_stores_a_reading(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     port = free_port()
     (tmp_path / "store.py").write_text(printed("receiving", "store.py").replace("1883", str(port)))
-    async with server(sys.executable, "store.py", port=port), asyncio.timeout(PATIENCE_S):
+    async with server(sys.executable, "store.py", port=port), asyncio.timeout(REPLY_TIMEOUT_S):
         await asyncio.to_thread(publish.single, "sensors/1", "21.5", 1, retain=True, port=port)
         with closing(sqlite3.connect("store.db")) as db:
             query = "SELECT topic, payload FROM readings"

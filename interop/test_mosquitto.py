@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-import re
-import shutil
 import signal
-import socket
-import subprocess
-import textwrap
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,50 +11,14 @@ from typing import Any
 import pytest
 
 from broker_ext.config.settings import Settings
-from interop.test_examples import client
-from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_manual import PAGES, PATIENCE_S, sh, wait_until
-from tests.programs import free_port
+from interop.support.clients import client
+from interop.support.mosquitto import mosquitto, needs_mosquitto, printed, subscribe
+from tests.support.manual import sh
+from tests.support.ports import free_port
+from tests.support.processes import serving
+from tests.support.waiting import TIMEOUT_S
 
-MOSQUITTO = shutil.which("mosquitto")
-pytestmark = needs_mosquitto = pytest.mark.skipif(
-    MOSQUITTO is None or shutil.which("mosquitto_sub") is None,
-    reason="mosquitto and mosquitto-clients are not installed",
-)
-
-
-def printed(heading: str, language: str, ours: int, theirs: int) -> str:
-    """The block of a section, with the ports of this test."""
-    pages = (PAGES / "bridges.md").read_text() + (PAGES / "mosquitto.md").read_text()
-    text = pages.partition(f"## {heading}")[2].partition("\n## ")[0]
-    (block,) = re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.DOTALL | re.MULTILINE)
-    ports = {"1884": str(ours), "1883": str(theirs)}
-    return re.sub(r"188[34]", lambda found: ports[found[0]], textwrap.dedent(block))
-
-
-@contextmanager
-def mosquitto(port: int, bridge: str = "") -> Iterator[None]:
-    """It finds what an earlier one has saved."""
-    Path("mosquitto.conf").write_text(
-        f"listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n"
-        f"persistence true\npersistence_location {Path.cwd()}/\n{bridge}"
-    )
-    assert MOSQUITTO is not None
-    process = subprocess.Popen([MOSQUITTO, "-c", "mosquitto.conf"], stderr=subprocess.DEVNULL)
-    try:
-        wait_until(lambda: answers(port))
-        yield
-    finally:
-        process.terminate()
-        process.wait()
-
-
-def answers(port: int) -> bool:
-    try:
-        socket.create_connection(("127.0.0.1", port)).close()
-    except ConnectionRefusedError:
-        return False
-    return True
+pytestmark = needs_mosquitto
 
 
 def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +29,7 @@ def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.M
             subscribe(device, "devices/7/#")
         with client(old) as publisher:
             publish(publisher, "before")
-            publisher.publish("news", "retained", qos=1, retain=True).wait_for_publish(PATIENCE_S)
+            publisher.publish("news", "retained", qos=1, retain=True).wait_for_publish(TIMEOUT_S)
     with (
         serving("--bind", "127.0.0.1:0", "--admin", "off") as broker,
         mosquitto(old, printed("Mirror", "conf", broker.port, old)),
@@ -79,7 +37,7 @@ def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.M
         client(broker.port) as reader,
     ):
         subscribe(reader, "news")
-        assert reader.got.get(timeout=PATIENCE_S) == ("news", b"retained")
+        assert reader.got.get(timeout=TIMEOUT_S) == ("news", b"retained")
         sh(printed("Migrate", "sh", broker.port, old))
         publish(publisher, "while it is away")
         with client(old, device="device-7") as device:
@@ -96,7 +54,7 @@ def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.M
 def send(port, topic, payloads):
     with client(port) as publisher:
         for sent in [publisher.publish(topic, payload, qos=2) for payload in payloads]:
-            sent.wait_for_publish(PATIENCE_S)
+            sent.wait_for_publish(TIMEOUT_S)
 
 
 @pytest.mark.campaign
@@ -155,16 +113,10 @@ def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(
                 assert got == up + down
 
 
-def subscribe(one: Any, topic_filter: str) -> None:
-    one.subscribe(topic_filter, qos=1)
-    while one.codes.get(timeout=PATIENCE_S) != 1:  # that of the CONNACK is before it
-        pass
-
-
 def publish(one: Any, payload: str) -> None:
-    one.publish("devices/7/do", payload, qos=1).wait_for_publish(PATIENCE_S)
+    one.publish("devices/7/do", payload, qos=1).wait_for_publish(TIMEOUT_S)
 
 
 def next_of(one: Any) -> bytes:
-    payload: bytes = one.got.get(timeout=PATIENCE_S)[1]
+    payload: bytes = one.got.get(timeout=TIMEOUT_S)[1]
     return payload

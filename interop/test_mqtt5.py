@@ -16,10 +16,12 @@ import pytest
 from broker_ext.admin.client import call
 from broker_ext.cli.demo.broker import BrokerProcess
 from interop.mqtt5.aiomqtt_device import AiomqttDevice
-from interop.mqtt5.device import Device, Options, Will, until
+from interop.mqtt5.device import Device, Options, Will
 from interop.mqtt5.gmqtt_device import GmqttDevice
-from interop.mqtt5.mqttjs_device import MqttjsDevice, Node, NotInstalled
+from interop.mqtt5.mqttjs_device import MqttjsDevice, Node
 from interop.mqtt5.paho_device import PahoDevice
+from tests.support.npm import NotInstalled
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -177,7 +179,7 @@ def test_the_newer_connection_takes_over(bench: Bench) -> None:
     older.up()
     older.subscribe(bench.topic("a"), 1)
     assert newer.up().present
-    until(lambda: older.ends, "the older one was told nothing")
+    wait_until(lambda: older.ends, "the older one was told nothing")
     assert older.ends == [0x8E]
     sensor = bench.device("sensor")
     sensor.up()
@@ -223,7 +225,7 @@ def test_a_reset_says_why(bench: Bench) -> None:
     sensor = bench.device("sensor")
     sensor.up()
     sensor.publish(bench.topic(device.client_id[-5:]), *numbered(FEW + 10))
-    until(lambda: bench.saw("reset", device.client_id), "it holds too much, and is not reset")
+    wait_until(lambda: bench.saw("reset", device.client_id), "it holds too much, and is not reset")
     assert not device.up().present
     assert device.answers[-1].text
     assert device.answers[-1].user["resume"] == "410 max_messages"
@@ -250,7 +252,7 @@ def test_a_will_waits_for_its_delay(bench: Bench) -> None:
     lost.cut()
     back.cut()
     assert back.up().present
-    until(lambda: watcher.got, "no will")
+    wait_until(lambda: watcher.got, "no will")
     assert time.monotonic() - cut_at > 0.9
     watcher.has(b"lost")
 
@@ -266,7 +268,7 @@ def test_a_large_window_drains(bench: Bench) -> None:
     sensor.publish(bench.topic("a"), *numbered(3000))
     sensor.down()
     assert device.up(Options(window=5000)).present
-    until(lambda: len(device.got) >= 3000, "not everything arrived")
+    wait_until(lambda: len(device.got) >= 3000, "not everything arrived")
     device.quiet()
     assert device.payloads == numbered(3000)
 
@@ -281,7 +283,7 @@ def test_a_shared_subscription_serves_one_of_its_group(bench: Bench) -> None:
     sensor = bench.device("sensor")
     sensor.up()
     sensor.publish(bench.topic("a"), *numbered(40))
-    until(lambda: len(first.got) + len(second.got) >= 40, "not everything arrived")
+    wait_until(lambda: len(first.got) + len(second.got) >= 40, "not everything arrived")
     first.quiet()
     second.quiet()
     assert sorted(first.payloads + second.payloads) == sorted(numbered(40))
@@ -293,6 +295,6 @@ def test_a_shared_subscription_serves_one_of_its_group(bench: Bench) -> None:
     sensor.down()
     bench.restart()
     assert second.up().present
-    until(lambda: len(first.got) + len(second.got) >= 80, "not everything arrived")
+    wait_until(lambda: len(first.got) + len(second.got) >= 80, "not everything arrived")
     second.quiet()
     assert sorted(first.payloads + second.payloads) == sorted(numbered(80))

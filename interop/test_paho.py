@@ -16,149 +16,20 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 import paho.mqtt.client as mqtt
 import pytest
-from paho.mqtt.enums import CallbackAPIVersion
-from paho.mqtt.properties import Properties
-from paho.mqtt.reasoncodes import ReasonCode
 
 from broker_ext.cli.demo.broker import BrokerProcess
+from tests.support.device import QUIET_S, Device, Got
+from tests.support.ports import HOST
+from tests.support.waiting import wait_until
 
-HOST: Final = "127.0.0.1"
-PATIENCE_S: Final = 20.0
-QUIET_S: Final = 0.3
-"""How long nothing may arrive before we believe that nothing more comes."""
 FIGHTERS: Final = 50
 IDS: Final = 5
-
-
-class Got(NamedTuple):
-    """A message as paho handed it over."""
-
-    topic: str
-    payload: bytes
-    qos: int
-    dup: bool
-    retain: bool
-
-
-def until(condition: Callable[[], bool], what: str, within_s: float = PATIENCE_S) -> None:
-    end = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < end, f"in {within_s} s: {what}"
-        time.sleep(0.005)
-
-
-class Device:
-    """A paho client that notes what it sees. It comes back by itself when it is cut off."""
-
-    def __init__(self, broker: BrokerProcess, client_id: str, *, clean: bool = False) -> None:
-        self.port = broker.port
-        self.got: list[Got] = []
-        self.acknowledged: set[int] = set()
-        self.present: list[bool] = []
-        self.subacks: list[int] = []
-        self.is_up = False
-        self.paho = mqtt.Client(
-            CallbackAPIVersion.VERSION2, client_id, clean_session=clean, protocol=mqtt.MQTTv311
-        )
-        self.paho.reconnect_delay_set(1, 1)
-        self.paho.max_inflight_messages_set(100)
-        self.paho.on_connect = self._on_connect
-        self.paho.on_disconnect = self._on_disconnect
-        self.paho.on_message = self._on_message
-        self.paho.on_publish = self._on_publish
-        self.paho.on_subscribe = self._on_subscribe
-
-    def _on_connect(
-        self,
-        _client: mqtt.Client,
-        _userdata: Any,
-        flags: mqtt.ConnectFlags,
-        reason: ReasonCode,
-        _properties: Properties | None,
-    ) -> None:
-        if not reason.is_failure:
-            self.present.append(flags.session_present)
-            self.is_up = True
-
-    def _on_disconnect(self, *_: Any) -> None:
-        self.is_up = False
-
-    def _on_message(self, _client: mqtt.Client, _userdata: Any, message: mqtt.MQTTMessage) -> None:
-        self.got.append(
-            Got(message.topic, bytes(message.payload), message.qos, message.dup, message.retain)
-        )
-
-    def _on_publish(
-        self,
-        _client: mqtt.Client,
-        _userdata: Any,
-        mid: int,
-        _reason: ReasonCode,
-        _properties: Properties,
-    ) -> None:
-        self.acknowledged.add(mid)
-
-    def _on_subscribe(
-        self,
-        _client: mqtt.Client,
-        _userdata: Any,
-        mid: int,
-        _reasons: list[ReasonCode],
-        _properties: Properties | None,
-    ) -> None:
-        self.subacks.append(mid)
-
-    def up(self) -> Device:
-        """Connect, and wait until the broker says yes."""
-        before = len(self.present)
-        self.paho.connect(HOST, self.port, keepalive=30)
-        self.paho.loop_start()
-        until(lambda: len(self.present) > before, "no CONNACK")
-        return self
-
-    def down(self) -> None:
-        """DISCONNECT."""
-        self.paho.disconnect()
-        self.paho.loop_stop()
-
-    def subscribe(self, topic_filter: str, qos: int) -> Device:
-        mid = self.paho.subscribe(topic_filter, qos)[1]
-        assert mid is not None
-        until(lambda: mid in self.subacks, "no SUBACK")
-        return self
-
-    def publish(self, topic: str, payload: bytes, qos: int, *, retain: bool = False) -> int:
-        return self.paho.publish(topic, payload, qos, retain=retain).mid
-
-    def publish_all(self, topic: str, payloads: list[bytes], qos: Callable[[int], int]) -> None:
-        """Publish, and wait for every acknowledgement."""
-        mids = {self.publish(topic, payload, qos(i)) for i, payload in enumerate(payloads)}
-        until(lambda: mids <= self.acknowledged, "not everything is acknowledged")
-
-    def settle(self) -> None:
-        """Wait until the broker has read the PUBACK of every message in ``got``.
-
-        paho sends it after the callback, so the first request may overtake it. The second cannot.
-        """
-        for _ in range(2):
-            self.subscribe("settle", 0)
-
-    def quiet(self) -> None:
-        """Wait until nothing more arrives."""
-        before = -1
-        while len(self.got) != before:
-            before = len(self.got)
-            time.sleep(QUIET_S)
-
-    @property
-    def payloads(self) -> list[bytes]:
-        return [got.payload for got in self.got]
 
 
 @pytest.fixture(scope="module")
@@ -217,7 +88,7 @@ def test_a_device_resumes_after_disconnect(devices: Devices) -> None:
     device.down()
     devices("sensor").up().publish_all(devices.topic("a"), numbered(30), lambda i: 1 + i % 2)
     device.up()
-    until(lambda: len(device.got) >= 30, "not everything arrived")
+    wait_until(lambda: len(device.got) >= 30, "not everything arrived")
     device.quiet()
     assert device.present == [False, True]
     # paho hands a QoS 2 message over at its PUBREL, so the two qualities overtake each other there
@@ -235,7 +106,7 @@ def test_a_device_resumes_after_kill_9(broker: BrokerProcess, devices: Devices) 
     broker.kill()
     broker.start()
     device.up()
-    until(lambda: len(set(device.payloads)) >= 20, "not everything arrived")
+    wait_until(lambda: len(set(device.payloads)) >= 20, "not everything arrived")
     device.quiet()
     assert device.present == [False, True]
     assert list(dict.fromkeys(device.payloads)) == numbered(20)
@@ -248,13 +119,13 @@ def test_the_newer_connection_takes_over(devices: Devices) -> None:
     older = devices("device").up().subscribe(devices.topic("a"), 1)
     sensor = devices("sensor").up()
     sensor.publish_all(devices.topic("a"), [b"first"], lambda _: 1)
-    until(lambda: older.payloads == [b"first"], "the older one got nothing")
+    wait_until(lambda: older.payloads == [b"first"], "the older one got nothing")
     older.settle()
     older.paho.reconnect_delay_set(60, 60)  # it would fight
     newer = devices("device").up()
-    until(lambda: not older.is_up, "the older one is still connected")
+    wait_until(lambda: not older.is_up, "the older one is still connected")
     sensor.publish_all(devices.topic("a"), [b"second"], lambda _: 1)
-    until(lambda: newer.payloads == [b"second"], "the newer one got nothing")
+    wait_until(lambda: newer.payloads == [b"second"], "the newer one got nothing")
     newer.quiet()
     assert newer.present == [True]
     assert older.payloads == [b"first"]
@@ -266,14 +137,14 @@ def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devic
     device = devices("device").up().subscribe(devices.topic("a"), 2)
     sensor = devices("sensor").up()
     # after an attempt that fails it would publish anew what is in flight: see the page `devices`
-    sensor.paho.on_pre_connect = lambda *_: until(broker._answers, "no broker")
+    sensor.paho.on_pre_connect = lambda *_: wait_until(broker._answers, "no broker")
     mids = {sensor.publish(devices.topic("a"), payload, 2) for payload in numbered(150)}
-    until(lambda: len(device.got) >= 30, "nothing arrives")
+    wait_until(lambda: len(device.got) >= 30, "nothing arrives")
     broker.kill()
     mids |= {sensor.publish(devices.topic("a"), payload, 2) for payload in numbered(300)[150:]}
     broker.start()
-    until(lambda: mids <= sensor.acknowledged, "not everything is acknowledged")
-    until(lambda: len(device.got) >= 300, "not everything arrived")
+    wait_until(lambda: mids <= sensor.acknowledged, "not everything is acknowledged")
+    wait_until(lambda: len(device.got) >= 300, "not everything arrived")
     device.quiet()
     assert device.payloads == numbered(300)
     assert device.present == [False, True]
@@ -288,7 +159,7 @@ def test_a_thousand_messages_wait_in_order(broker: BrokerProcess, devices: Devic
     broker.kill()
     broker.start()
     device.up()
-    until(lambda: len(device.got) >= 1000, "not everything arrived")
+    wait_until(lambda: len(device.got) >= 1000, "not everything arrived")
     device.quiet()
     assert device.payloads == numbered(1000)
     assert not any(got.dup or got.retain for got in device.got)
@@ -299,11 +170,11 @@ def test_retained_messages_survive(broker: BrokerProcess, devices: Devices) -> N
     kept = [sensor.publish(devices.topic(name), b"x", 1, retain=True) for name in "abc"]
     kept.append(sensor.publish(devices.topic("b"), b"", 1, retain=True))
     kept.append(sensor.publish(devices.topic("c"), b"y", 2, retain=True))
-    until(lambda: set(kept) <= sensor.acknowledged, "not everything is acknowledged")
+    wait_until(lambda: set(kept) <= sensor.acknowledged, "not everything is acknowledged")
     broker.kill()
     broker.start()
     reader = devices("reader", clean=True).up().subscribe(devices.topic("#"), 2)
-    until(lambda: len(reader.got) >= 2, "not everything arrived")
+    wait_until(lambda: len(reader.got) >= 2, "not everything arrived")
     reader.quiet()
     assert sorted(reader.got) == [
         Got(devices.topic("a"), b"x", 1, dup=False, retain=True),
@@ -340,7 +211,7 @@ def test_the_will_of_a_client_that_is_killed_is_published(
         process.kill()
         process.wait()
     watcher.up()
-    until(lambda: bool(watcher.got), "no will")
+    wait_until(lambda: bool(watcher.got), "no will")
     watcher.quiet()
     assert watcher.payloads == [b"gone"]
 
@@ -415,12 +286,14 @@ def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -
         sent += 1
         time.sleep(0.01)
     over.set()
-    until(lambda: len(mids & sensor.acknowledged) == len(mids), "not everything is acknowledged")
+    wait_until(
+        lambda: len(mids & sensor.acknowledged) == len(mids), "not everything is acknowledged"
+    )
 
     def owners() -> list[int]:
         return [sum(f.device.is_up for f in fighters[i::IDS]) for i in range(IDS)]
 
-    until(lambda: owners() == [1] * IDS, "not one owner for each id")
+    wait_until(lambda: owners() == [1] * IDS, "not one owner for each id")
     expected = set(numbered(sent))
     for i in range(IDS):
         everybody = [f.device for f in fighters[i::IDS]]
@@ -428,7 +301,7 @@ def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -
         def arrived(everybody: list[Device] = everybody) -> set[bytes]:
             return {got.payload for device in everybody for got in device.got}
 
-        until(lambda: expected <= arrived(), f"id {i} lost messages")
+        wait_until(lambda: expected <= arrived(), f"id {i} lost messages")
         # if the publisher itself was cut off, it has sent some QoS 1 messages twice
         new = [
             (got.payload, number, got.qos)

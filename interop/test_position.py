@@ -16,10 +16,9 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from broker_ext.cli.demo.broker import BrokerProcess
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 pytestmark = pytest.mark.campaign
-
-PATIENCE_S = 20.0
 
 
 @pytest.fixture(params=["sqlite", "lmdb"])
@@ -65,16 +64,16 @@ class Reader:
         properties.UserProperty = list(pairs)
         options = SubscribeOptions(qos=1, retainHandling=2)
         self.paho.subscribe("sensors/#", options=options, properties=properties)
-        return self.subacks.get(timeout=PATIENCE_S)
+        return self.subacks.get(timeout=REPLY_TIMEOUT_S)
 
     def publish(self, *payloads: bytes) -> None:
         for payload in payloads:
             self.paho.publish("sensors/1", payload, qos=1)
         for _ in payloads:
-            self.acknowledged.get(timeout=PATIENCE_S)
+            self.acknowledged.get(timeout=REPLY_TIMEOUT_S)
 
     def read(self, count: int) -> list[tuple[bytes, dict[str, str]]]:
-        return [self.got.get(timeout=PATIENCE_S) for _ in range(count)]
+        return [self.got.get(timeout=REPLY_TIMEOUT_S) for _ in range(count)]
 
     def close(self) -> None:
         self.paho.disconnect()

@@ -9,9 +9,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from interop.postgresql import postgresql
-from interop.test_checked_resume import publish, running
-from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
+from interop.support.checked_resume import publish, running
+from interop.support.postgresql import postgresql
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 EXAMPLE = Path(__file__).parent / "examples" / "readings.py"
 
@@ -52,7 +52,7 @@ def test_each_reading_is_stored_once_across_kills_of_backend_broker_and_database
             send(200)
             database.crash()
             send(200)
-            assert backend.wait(PATIENCE_S) != 0
+            assert backend.wait(TIMEOUT_S) != 0
         database.start()
         with example(broker.port, database), example(broker.port, database):  # twice, by mistake
             send(200)
@@ -74,7 +74,7 @@ def test_after_a_gap_the_example_exits_or_continues_with_the_oldest_stored_readi
         broker.kill()
         broker.start()
         with example(broker.port, database) as backend:
-            assert backend.wait(PATIENCE_S) != 0
+            assert backend.wait(TIMEOUT_S) != 0
         with example(broker.port, database, "--skip-gaps"):
             wait_until(lambda: 599 in stored())
         assert 0 < stored()[0] <= 500

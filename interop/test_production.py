@@ -15,12 +15,13 @@ import pytest
 from paho.mqtt import MQTTException, publish
 
 from broker_ext.client import Commander
-from interop.postgresql import postgresql
-from interop.test_fleet import PATIENCE_S, READINGS, Program, wait_until
+from interop.support.fleet import FLEET_TIMEOUT_S
+from interop.support.postgresql import READINGS, postgresql
 from tests.broker_ext.access.deployment import printed, program
-from tests.broker_ext.cli.processes import COMMAND
-from tests.broker_ext.cli.test_manual import blocks, sh
-from tests.programs import free_port
+from tests.support.manual import blocks, sh
+from tests.support.ports import free_port
+from tests.support.processes import COMMAND, ProcessGroup
+from tests.support.waiting import wait_until
 
 INTEROP = Path(__file__).parent
 
@@ -82,7 +83,7 @@ def server(tmp_path, monkeypatch):
     sh(server.block("Install the configuration"))
     unit = server.localized((INTEROP / "deploy" / "amqtt-durable.service").read_text())
     arguments = re.search(r"(?m)^ExecStart=\S+ (.*)", unit)[1].split()
-    with closing(Program(*COMMAND, *arguments)) as broker:
+    with closing(ProcessGroup(*COMMAND, *arguments)) as broker:
         line = broker.process.stdout.readline()
         assert re.match(rb"listening on \S+ \(tcp\), \S+ \(tcp with TLS\);", line)
         yield server
@@ -95,18 +96,18 @@ def test_commands_and_replies_pass(server):
 
     login = {"MQTT_PORT": str(server.port), "MQTT_PASSWORD": password("dev-2")}
     command = sys.executable, INTEROP / "examples" / "replying_device.py"
-    with closing(Program(*command, "dev-1", **login)) as refused:
+    with closing(ProcessGroup(*command, "dev-1", **login)) as refused:
         assert refused.process.stdout.readline() == b"refused: Bad user name or password\n"
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "billing", protocol=mqtt.MQTTv5)
     client.username_pw_set("backend", password("backend"))
-    device = Program(*command, "dev-2", **login)
+    device = ProcessGroup(*command, "dev-2", **login)
     with (
         closing(device),
         Commander("billing.db", port=server.port, client=client, replies="replies/+") as commander,
     ):
         assert device.process.stdout.readline() == b"subscribed\n"
         sent = commander.send("dev-2", "open", response_topic="replies/dev-2")
-        assert commander.reply(sent, timeout=PATIENCE_S) == b"done: open"
+        assert commander.reply(sent, timeout=FLEET_TIMEOUT_S) == b"done: open"
 
 
 def test_the_backend_needs_one_of_its_client_ids(server):
@@ -126,10 +127,10 @@ def test_readings_wait_for_the_backend_and_devices_are_confined(server):
     login = {"MQTT_USER": "backend", "MQTT_PASSWORD": password("backend")}
     with postgresql() as database:
         command = sys.executable, READINGS, server.port, database.address
-        with closing(Program(*command, **login)):
-            wait_until(lambda: database.rows("SELECT * FROM progress"))
+        with closing(ProcessGroup(*command, **login)):
+            wait_until(lambda: database.rows("SELECT * FROM progress"), timeout_s=FLEET_TIMEOUT_S)
         server.publish("dev-2", "sensors/dev-1")
         server.publish("dev-1", "sensors/dev-1")
-        with closing(Program(*command, **login)):
-            wait_until(lambda: database.rows("SELECT * FROM readings"))
+        with closing(ProcessGroup(*command, **login)):
+            wait_until(lambda: database.rows("SELECT * FROM readings"), timeout_s=FLEET_TIMEOUT_S)
         assert database.rows("SELECT * FROM readings") == [("sensors/dev-1", b"dev-1")]

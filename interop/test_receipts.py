@@ -9,7 +9,6 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
@@ -24,12 +23,13 @@ from paho.mqtt.properties import Properties
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from interop.devices import Device, running
-from tests.broker_ext.cli.processes import Serving, serving
-from tests.programs import free_port
+from interop.support.fleet import FleetDevice, running
+from tests.support.ports import free_port
+from tests.support.processes import Serving, serving
+from tests.support.waiting import wait_until
 
 EXAMPLE: Final = Path(__file__).parent / "examples" / "commands.py"
-PATIENCE_S: Final = 40.0
+TIMEOUT_S: Final = 40.0
 DEVICES: Final = 100
 KILLS: Final = 5
 ROUNDS: Final = 10
@@ -38,13 +38,6 @@ LEAVING: Final = range(10)
 """These devices leave after the first round, and never return."""
 RESET: Final = 10
 """This device is offline from the second round until its session is reset."""
-
-
-def wait_until(is_done: Callable[[], object]) -> None:
-    end_s = time.monotonic() + PATIENCE_S
-    while not is_done():
-        assert time.monotonic() < end_s, "it does not happen"
-        time.sleep(0.01)
 
 
 @pytest.fixture
@@ -119,7 +112,7 @@ class Witness:
 def test_the_backend_knows_what_became_of_1000_commands_over_five_kills(
     serve: Any, tmp_path: Path
 ) -> None:
-    sent: dict[str, Device] = {}
+    sent: dict[str, FleetDevice] = {}
 
     def send_round() -> None:
         sent.update({backend.send(device.name, b"reboot"): device for device in devices})
@@ -127,36 +120,41 @@ def test_the_backend_knows_what_became_of_1000_commands_over_five_kills(
     with ExitStack() as stack, ExitStack() as process:
         port = process.enter_context(serve()).port
         backend = stack.enter_context(closing(Witness(port)))
-        devices = [Device(n, port, 5 if n in LEAVING else 3600) for n in range(DEVICES)]
+        devices = [FleetDevice(n, port, 5 if n in LEAVING else 3600) for n in range(DEVICES)]
         stack.enter_context(running(devices))
-        wait_until(lambda: all(device.is_subscribed for device in devices))
+        wait_until(lambda: all(device.is_subscribed for device in devices), timeout_s=TIMEOUT_S)
         send_round()
-        wait_until(lambda: len(backend.outcomes) == DEVICES)
+        wait_until(lambda: len(backend.outcomes) == DEVICES, timeout_s=TIMEOUT_S)
         for number in (*LEAVING, RESET):
             devices[number].is_wanted = False
-        wait_until(lambda: len(backend.of_kind("disconnected")) == len(LEAVING) + 1)
+        wait_until(
+            lambda: len(backend.of_kind("disconnected")) == len(LEAVING) + 1, timeout_s=TIMEOUT_S
+        )
         for kill in range(KILLS):
             known = len(backend.outcomes)
             send_round()
             if kill < ROUNDS - KILLS - 1:
                 send_round()
-            wait_until(lambda: len(backend.outcomes) >= known + 30 + 10 * kill)  # noqa: B023
+            wait_until(lambda: len(backend.outcomes) >= known + 30 + 10 * kill, timeout_s=TIMEOUT_S)  # noqa: B023
             if kill == 2:
                 forget = ["forget", devices[RESET].name, "--data", str(tmp_path / "data")]
                 assert CliRunner().invoke(app, forget).exit_code == 0
                 devices[RESET].is_wanted = True
             process.close()  # SIGKILL, in the middle of the commands
             process.enter_context(serve())
-        wait_until(lambda: len(backend.outcomes) == len(sent))
+        wait_until(lambda: len(backend.outcomes) == len(sent), timeout_s=TIMEOUT_S)
         for device in devices:
             device.is_wanted = False
-        wait_until(lambda: len(backend.of_kind("expired")) == len(LEAVING))
-        wait_until(lambda: not any(device.client.socket() for device in devices))
+        wait_until(lambda: len(backend.of_kind("expired")) == len(LEAVING), timeout_s=TIMEOUT_S)
+        wait_until(
+            lambda: not any(device.client.socket() for device in devices), timeout_s=TIMEOUT_S
+        )
         unheard = backend.send("nobody", b"")
-        wait_until(lambda: unheard in backend.outcomes)
+        wait_until(lambda: unheard in backend.outcomes, timeout_s=TIMEOUT_S)
         assert backend.outcomes[unheard]["reason"] == "no_subscriber"
         wait_until(
-            lambda: len(backend.of_kind("disconnected")) == len(backend.of_kind("connected"))
+            lambda: len(backend.of_kind("disconnected")) == len(backend.of_kind("connected")),
+            timeout_s=TIMEOUT_S,
         )
 
     assert len(sent) == ROUNDS * DEVICES == 1000
@@ -177,7 +175,7 @@ def test_the_backend_knows_what_became_of_1000_commands_over_five_kills(
     assert_each_connection_ends(backend.events, devices)
 
 
-def assert_each_connection_ends(events: list[dict[str, Any]], devices: list[Device]) -> None:
+def assert_each_connection_ends(events: list[dict[str, Any]], devices: list[FleetDevice]) -> None:
     by_client = defaultdict(list)
     for event in events:
         if "connection" in event:
@@ -197,30 +195,32 @@ def example(folder, port, *devices):
 
 
 def test_the_example_runs_as_printed(serve, tmp_path):
-    with serve() as broker, running([device := Device(1, broker.port)]):
-        wait_until(lambda: device.is_subscribed)
+    with serve() as broker, running([device := FleetDevice(1, broker.port)]):
+        wait_until(lambda: device.is_subscribed, timeout_s=TIMEOUT_S)
         command = example(tmp_path, broker.port, "dev-1", "dev-2")
-        printed = subprocess.check_output(command, text=True, timeout=PATIENCE_S)
+        printed = subprocess.check_output(command, text=True, timeout=TIMEOUT_S)
     assert printed == "dev-1 delivered\ndev-2 dropped (no_subscriber)\n"
 
 
 def test_the_example_goes_on_after_it_and_the_broker_are_killed(serve, tmp_path):
     with ExitStack() as stack, ExitStack() as process:
         port = process.enter_context(serve()).port
-        awake, asleep = Device(1, port, qos=2), Device(2, port, qos=2)
+        awake, asleep = FleetDevice(1, port, qos=2), FleetDevice(2, port, qos=2)
         stack.enter_context(running([awake, asleep]))
-        wait_until(lambda: awake.is_subscribed and asleep.is_subscribed)
+        wait_until(lambda: awake.is_subscribed and asleep.is_subscribed, timeout_s=TIMEOUT_S)
         asleep.is_wanted = False
-        wait_until(lambda: asleep.client.socket() is None)
+        wait_until(lambda: asleep.client.socket() is None, timeout_s=TIMEOUT_S)
         with subprocess.Popen(example(tmp_path, port, "dev-2", *["dev-1"] * 300)) as backend:
-            wait_until(lambda: len(awake.seen) >= 20)
+            wait_until(lambda: len(awake.seen) >= 20, timeout_s=TIMEOUT_S)
             backend.kill()
         process.close()
         process.enter_context(serve())
         asleep.is_wanted = True
-        printed = subprocess.check_output(example(tmp_path, port), text=True, timeout=PATIENCE_S)
+        printed = subprocess.check_output(example(tmp_path, port), text=True, timeout=TIMEOUT_S)
         first, *others = printed.splitlines()
-        wait_until(lambda: asleep.seen and len(awake.seen) >= len(others))  # PUBREL follows
+        wait_until(
+            lambda: asleep.seen and len(awake.seen) >= len(others), timeout_s=TIMEOUT_S
+        )  # PUBREL follows
     assert first == "dev-2 delivered"
     assert others == ["dev-1 delivered"] * len(awake.seen)
     assert {*awake.seen.values(), *asleep.seen.values()} == {1}

@@ -18,17 +18,17 @@ from paho.mqtt.properties import Properties
 
 from broker_ext.client import AsyncCommander, CommandConflict, Commander, JournalError, Refused
 from broker_ext.client.journal_file import FORMAT, JournalFile
-from interop.devices import Device, running
-from interop.test_commander import (
+from interop.support.commander import (
     broker,
-    impatient,
+    closing_at_once,
     outcome,
     subscribe_and_leave,
     wait_until_accepted,
 )
-from tests.broker_ext.cli.test_manual import PATIENCE_S, wait_until
-from tests.programs import free_port
+from interop.support.fleet import FleetDevice, running
 from tests.releases.record import unpack
+from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -57,7 +57,7 @@ def test_a_script_has_sent_its_command_when_it_ends(port, block):
 
 
 def test_closing_without_a_broker_warns_and_keeps_the_command(port, caplog):
-    with impatient("j.db", port=port) as commander:
+    with closing_at_once("j.db", port=port) as commander:
         sent = commander.send("nobody", "open")
     assert "closing with 1 command(s) that the broker has not acknowledged" in caplog.text
     with broker(port), Commander("j.db", port=port) as commander:
@@ -99,7 +99,7 @@ os._exit(0)
 
 
 def test_a_forked_child_sends_beside_its_parent_and_after_its_death(port):
-    with broker(port), running([device := Device(1, port, qos=2)]):
+    with broker(port), running([device := FleetDevice(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
         assert run_script(port, FORKS) == ["delivered"] * 9
         wait_until(lambda: device.seen == dict.fromkeys("01234", 1))
@@ -117,7 +117,7 @@ def test_many_may_create_a_journal_at_once_and_one_gets_the_connection_lock():
 @pytest.mark.parametrize("journal_format", [1, 2])
 def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, journal_format):
     unpack(f"commands/{journal_format}", tmp_path)
-    with broker(port), running([device := Device(1, port, qos=2)]):
+    with broker(port), running([device := FleetDevice(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
         with pytest.MonkeyPatch.context() as patch:  # subscribe as those releases did
             patch.setattr("broker_ext.client.commander.ASKS_FOR_RECEIPTS", ("tell", "nothing"))
@@ -166,9 +166,9 @@ def test_the_first_reply_on_the_response_topic_is_kept_while_the_backend_is_offl
         with running([device]):
             wait_until(lambda: sum(one.is_published() for one in published) == 3)
         with Commander("j.db", port=port, replies="replies/+") as commander:
-            assert commander.reply(sent, PATIENCE_S) == b""
+            assert commander.reply(sent, TIMEOUT_S) == b""
             lost = commander.send("nobody", "open", response_topic="replies/nobody")
-            assert commander.reply(lost, PATIENCE_S) is None
+            assert commander.reply(lost, TIMEOUT_S) is None
             assert commander.status(sent).reply == b""
 
 
@@ -179,7 +179,7 @@ def test_the_first_reply_on_the_response_topic_is_kept_while_the_backend_is_offl
 def test_an_id_cannot_name_a_different_command_even_after_its_outcome(port, field):
     command = {"device": "dev-1", "payload": "open", "id": "a"}
     with Commander("j.db", port=port, replies="other") as commander:
-        ended = commander.outcome(commander.send(**command, expiry=0.001), PATIENCE_S)
+        ended = commander.outcome(commander.send(**command, expiry=0.001), TIMEOUT_S)
         commander.send(**command, expiry=600)
         with pytest.raises(CommandConflict, match=f"'a'.* different {field.replace('_', ' ')}"):
             commander.send(**{**command, field: "other"})
@@ -243,7 +243,7 @@ def test_a_command_is_unknown_after_a_second_journal_has_taken_its_receipt(port,
 
 
 def test_a_waiting_writer_precedes_the_next_transaction_of_the_current_writer(monkeypatch):
-    monkeypatch.setattr("broker_ext.client.journal_file.QUEUE_S", PATIENCE_S)
+    monkeypatch.setattr("broker_ext.client.journal_file.QUEUE_S", TIMEOUT_S)
     order, statements = [], []
 
     def write(file):
@@ -333,13 +333,13 @@ def test_a_connect_that_timed_out_explains_one_takeover(port, monkeypatch, is_re
         monkeypatch.setattr("broker_ext.client.connection.LATE_CONNECT_S", 0)
 
     def deliver_late():
-        with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as late:
+        with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as late:
             late.sendall(connect)
             assert late.recv(1) == b"\x20"  # CONNACK
 
     with (
         socket.create_server(("127.0.0.1", port)) as outage,
-        impatient("j.db", port=port, keepalive=1) as commander,
+        closing_at_once("j.db", port=port, keepalive=1) as commander,
     ):
         with outage.accept()[0] as abandoned, abandoned.makefile("rb") as stream:
             outage.close()
@@ -367,7 +367,7 @@ async def test_waiting_for_a_reply_that_was_not_requested_is_an_error(port):
             with pytest.raises(ValueError, match="no response_topic"):
                 commander.reply(sent, 0)
             with pytest.raises(ValueError, match="no response_topic"):
-                await asyncio.wait_for(other.reply(sent), PATIENCE_S)
+                await asyncio.wait_for(other.reply(sent), TIMEOUT_S)
             commander.forget(sent)
             with pytest.raises(KeyError):
                 commander.reply(sent, 0)

@@ -15,9 +15,10 @@ import yaml
 from amqtt.broker import Broker
 from paho.mqtt import publish, subscribe
 
-from tests.broker_ext.cli.processes import run, serving
-from tests.broker_ext.cli.test_manual import PAGES, PATIENCE_S, blocks, made_by, sh, wait_until
-from tests.programs import free_port
+from tests.support.manual import PAGES, blocks, made_by, sh
+from tests.support.ports import free_port
+from tests.support.processes import run, serving
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "interop" / "deploy"
@@ -58,7 +59,7 @@ class Terminals:
     def stop(self, number):
         if self.broker is not None:
             self.broker.send_signal(number)
-            self.broker.communicate(timeout=PATIENCE_S)
+            self.broker.communicate(timeout=TIMEOUT_S)
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +80,7 @@ def test_the_first_screen_of_the_readme(terminals):
     serve = install.rpartition("&& ")[2]
     terminals.type(serve)
     terminals.type(crash)
-    assert terminals.broker.wait(PATIENCE_S) == -signal.SIGKILL
+    assert terminals.broker.wait(TIMEOUT_S) == -signal.SIGKILL
     terminals.type(serve)
     assert terminals.type(receive) == "open\n"
 

@@ -20,12 +20,12 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from interop.devices import Device, running
-from interop.test_commander import broker
-from interop.test_fleet import PATIENCE_S, Program, wait_until
-from tests.broker_ext.cli.processes import COMMAND
-from tests.broker_ext.cli.test_manual import blocks
-from tests.programs import free_port
+from interop.support.commander import broker
+from interop.support.fleet import FLEET_TIMEOUT_S, FleetDevice, running
+from tests.support.manual import blocks
+from tests.support.ports import free_port
+from tests.support.processes import COMMAND, ProcessGroup
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -52,7 +52,7 @@ def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))  # for gunicorn's control socket
 
 
-class ReplyingDevice(Device):
+class ReplyingDevice(FleetDevice):
     """Replies with the payload of each command."""
 
     def _received(self, client, userdata, message):
@@ -63,7 +63,7 @@ class ReplyingDevice(Device):
 
 
 def connect(port):
-    return closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S))
+    return closing(http.client.HTTPConnection("127.0.0.1", port, timeout=FLEET_TIMEOUT_S))
 
 
 def ask(connection, method, path, body=None):
@@ -75,7 +75,7 @@ def ask(connection, method, path, body=None):
 
 def request(port, *what):
     """Repeat a request until a worker answers."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + FLEET_TIMEOUT_S
     while time.monotonic() < deadline_s:
         with suppress(OSError, http.client.HTTPException), connect(port) as connection:
             return ask(connection, *what)
@@ -132,11 +132,13 @@ def test_each_command_arrives_once_and_every_worker_reports_it(server):
             os.kill(pid, signal.SIGKILL)
 
     with ExitStack() as stack:
-        mqtt_broker = stack.enter_context(closing(Program(*COMMAND, *serve)))
-        website = Program(sys.executable, *web, MQTT_PORT=str(mqtt_port))
+        mqtt_broker = stack.enter_context(closing(ProcessGroup(*COMMAND, *serve)))
+        website = ProcessGroup(sys.executable, *web, MQTT_PORT=str(mqtt_port))
         stack.enter_context(closing(website))
         stack.enter_context(running(devices))
-        wait_until(lambda: all(device.is_subscribed for device in devices))
+        wait_until(
+            lambda: all(device.is_subscribed for device in devices), timeout_s=FLEET_TIMEOUT_S
+        )
         pool = stack.enter_context(ThreadPoolExecutor(8))
         faults = [
             lambda: kill(request(port, "GET", "/worker")[1]),
@@ -161,7 +163,10 @@ def test_the_example_runs_as_the_manual_prints_it(monkeypatch):
     start, use = (text.replace("8000", str(port)) for text in blocks("commands", "sh")[:2])
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    with broker(mqtt_port), closing(Program("sh", "-ec", start, MQTT_PORT=str(mqtt_port))) as shell:
+    with (
+        broker(mqtt_port),
+        closing(ProcessGroup("sh", "-ec", start, MQTT_PORT=str(mqtt_port))) as shell,
+    ):
         assert shell.process.stdout.readline() == b"subscribed\n"
         path = "/commands/order-17"
         assert request(port, "GET", path)[0] == 404

@@ -9,7 +9,6 @@ import random
 import sqlite3
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from urllib.request import urlopen
@@ -17,20 +16,14 @@ from urllib.request import urlopen
 import paho.mqtt.client as mqtt
 import pytest
 
-from tests.programs import HOST, free_port
+from tests.support.ports import HOST, free_port
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
 EXAMPLE = Path(__file__).parent / "examples" / "web_readings.py"
 KILLS = int(os.environ.get("WEB_READINGS_KILLS", "2"))
-DEVICES, READINGS_PER_KILL, PATIENCE_S = 4, 160, 60
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+DEVICES, READINGS_PER_KILL, TIMEOUT_S = 4, 160, 60
 
 
 @contextmanager
@@ -74,18 +67,18 @@ def test_no_acknowledged_reading_is_missing_after_kills(tmp_path):
         devices[0].publish("sensors/first", -1, qos=1, retain=True)
         for first in range(0, total, READINGS_PER_KILL):
             with application(tmp_path, http_port):
-                wait_for(lambda: stored(tmp_path))
+                wait_until(lambda: stored(tmp_path))
                 for number in range(first, first + READINGS_PER_KILL):
                     devices[number % DEVICES].publish("sensors/reading", number, qos=1)
                 kill_at = first + chance.randrange(2, READINGS_PER_KILL)
-                wait_for(lambda kill_at=kill_at: len(acknowledged) >= kill_at)
+                wait_until(lambda kill_at=kill_at: len(acknowledged) >= kill_at)
         with application(tmp_path, http_port) as process:
             devices[0].publish("sensors/last", total, qos=1)
-            wait_for(lambda: stored(tmp_path) == set(range(-1, total + 1)))
+            wait_until(lambda: stored(tmp_path) == set(range(-1, total + 1)))
             with urlopen(f"http://{HOST}:{http_port}/counts") as response:
                 assert json.load(response)["sensors/reading"] >= total
             process.terminate()
-            process.wait(PATIENCE_S)
+            process.wait(TIMEOUT_S)
 
 
 def test_a_reading_is_stored_after_a_database_error(tmp_path):
@@ -98,9 +91,9 @@ def test_a_reading_is_stored_after_a_database_error(tmp_path):
         closing(sqlite3.connect(tmp_path / "readings.db")) as db,
     ):
         sensor.publish("sensors/first", 0, qos=1, retain=True)
-        wait_for(lambda: stored(tmp_path))
+        wait_until(lambda: stored(tmp_path))
         db.execute("ALTER TABLE readings RENAME TO hidden")
         sensor.publish("sensors/reading", 1, qos=1)
-        wait_for(lambda: "trying again" in output.read_text())
+        wait_until(lambda: "trying again" in output.read_text())
         db.execute("ALTER TABLE hidden RENAME TO readings")
-        wait_for(lambda: stored(tmp_path) == {0, 1})
+        wait_until(lambda: stored(tmp_path) == {0, 1})

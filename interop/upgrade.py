@@ -28,9 +28,9 @@ from broker_ext.cli.configuration import ANONYMOUS, PLUGIN
 from broker_ext.cli.demo.clients import Gateway, Sensor
 from broker_ext.cli.demo.facts import Run, judge
 from broker_ext.wire import Puback
-from tests.broker_ext.cli.test_manual import wait_until
-from tests.programs import free_port
-from tests.remote import Remote
+from tests.support.ports import free_port
+from tests.support.remote import Remote
+from tests.support.waiting import wait_until
 
 NEW = Path(sys.executable).with_name("amqtt-durable")
 DEVICES = 1000

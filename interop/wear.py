@@ -17,8 +17,8 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.programs import free_port
-from tests.remote import Remote
+from tests.support.ports import free_port
+from tests.support.remote import Remote
 
 PROGRAM = Path(sys.executable).with_name("amqtt-durable")
 PAYLOAD = bytes(100)

@@ -22,8 +22,8 @@ from hypothesis import HealthCheck, settings
 
 from storage.disk.store import DurableStore
 from tests import workers
-from tests.commands import commands_of
-from tests.platforms import IS_LINUX, SHARDS
+from tests.support.commands import commands_of
+from tests.support.platforms import IS_LINUX, SHARDS
 
 EXAMPLES, EXAMPLES_LONG = 50, 1000
 """For each test of Hypothesis that names no number."""
@@ -39,8 +39,8 @@ SLOW_FOLDERS = (
     "tests/broker_ext/sinks/",
 )
 """In a run of the whole project, these tests count as campaigns, so that plain ``pytest`` stays
-short. PAHO_TESTS are the exception. Naming a folder runs its tests as usual."""
-PAHO_TESTS = "interop/test_paho.py"
+short. QUICK_TESTS are the exception. Naming a folder runs its tests as usual."""
+QUICK_TESTS = ("interop/test_options_page.py", "interop/test_paho.py")
 
 # without bytecode on disk, each worker and each of hundreds of brokers compiles the source
 sys.dont_write_bytecode = False
@@ -96,7 +96,7 @@ def pytest_collection_modifyitems(config, items):
     test that also runs on SQLite, unless it is about the databases themselves."""
     if config.args_source == config.ArgsSource.TESTPATHS:
         for item in items:
-            if item.nodeid.startswith(SLOW_FOLDERS) and not item.nodeid.startswith(PAHO_TESTS):
+            if item.nodeid.startswith(SLOW_FOLDERS) and not item.nodeid.startswith(QUICK_TESTS):
                 item.add_marker(pytest.mark.campaign)
     collected = {(item.parent, item.name) for item in items}
     for item in items:

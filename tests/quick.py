@@ -38,7 +38,7 @@ def changed_files(base):
 def patterns_for(file):
     """Return glob patterns for the tests that concern one changed file."""
     if file.suffix == ".md":
-        return ["tests/test_readme.py", "tests/test_promises.py"]
+        return ["tests/test_readme.py", "tests/test_promises.py", "interop/test_options_page.py"]
     if file.match("test_*.py"):
         return [file.as_posix()]
     folder = file.parent.as_posix()

@@ -20,7 +20,7 @@ LAYOUT = "tests/test_layout.py"
             f"tests/broker_ext/wire {LAYOUT}",
         ),
         ("interop/examples/new.py", "interop/test_examples.py"),
-        ("README.md", "tests/test_promises.py tests/test_readme.py"),
+        ("README.md", "interop/test_options_page.py tests/test_promises.py tests/test_readme.py"),
         ("tests/test_deleted.py LICENSE", ""),
     ],
 )

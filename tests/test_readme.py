@@ -35,10 +35,6 @@ def blocks(language: str) -> list[Any]:
     return [pytest.param(text, id=f"{name}-{i}") for i, (name, text) in enumerate(found)]
 
 
-def test_the_page_of_options_is_up_to_date():
-    assert DOCS["options.md"] == options_page(), "run `python -m interop.website.options`"
-
-
 def test_the_page_of_options_has_every_option_of_the_plugin():
     assert OPTIONS.keys() <= set(re.findall(r"^\| `(\w+)` \|", options_page(), re.MULTILINE))
 

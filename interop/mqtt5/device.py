@@ -9,13 +9,12 @@ from __future__ import annotations
 import abc
 import asyncio
 import threading
-import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
+from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
+
 HOST: Final = "127.0.0.1"
-PATIENCE_S: Final = 20.0
-"""A busy machine may need it."""
 NEVER: Final = 0xFFFF_FFFF
 """Session Expiry Interval: never [MQTT5 3.1.2.11.2]."""
 
@@ -59,14 +58,6 @@ class Got(NamedTuple):
     expiry_s: int | None = None
 
 
-def until(condition: Callable[[], object], what: str, within_s: float = PATIENCE_S) -> None:
-    """Wait for what another process or thread does."""
-    end = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < end, f"in {within_s} s: {what}"
-        time.sleep(0.005)
-
-
 class Device(abc.ABC):
     """got: messages since it was made. ends: reason codes of the DISCONNECTs that it was sent."""
 
@@ -81,7 +72,7 @@ class Device(abc.ABC):
         """Connect; what the broker says."""
         before = len(self.answers)
         self.connect(options)
-        until(lambda: len(self.answers) > before, f"{self.client_id}: no CONNACK")
+        wait_until(lambda: len(self.answers) > before, f"{self.client_id}: no CONNACK")
         return self.answers[-1]
 
     @abc.abstractmethod
@@ -121,7 +112,9 @@ class Device(abc.ABC):
         Not in their order between QoS 1 and QoS 2: most libraries hand over a QoS 2 message at its
         PUBREL.
         """
-        until(lambda: len(self.got) >= len(payloads), f"{self.client_id}: not everything arrived")
+        wait_until(
+            lambda: len(self.got) >= len(payloads), f"{self.client_id}: not everything arrived"
+        )
         self.quiet()
         for qos in range(3):
             of_qos = [got.payload for got in self.got if got.qos == qos]
@@ -148,10 +141,10 @@ class Loop:
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine there, and wait for it."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(REPLY_TIMEOUT_S)
 
     def close(self) -> None:
         """Stop it."""
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(REPLY_TIMEOUT_S)
         self.loop.close()

@@ -8,7 +8,8 @@ from typing import Any
 
 import gmqtt
 
-from interop.mqtt5.device import HOST, PATIENCE_S, Answer, Device, Got, Loop, Options
+from interop.mqtt5.device import HOST, Answer, Device, Got, Loop, Options
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 STAY_OFFLINE = -2
 """gmqtt comes back by itself while it has failed no more often than this; -1 is for ever."""
@@ -74,7 +75,7 @@ class GmqttDevice(Device):
         async def subscribe() -> int:
             mid = self._client.subscribe(topic_filter, qos)
             answered = self._subacks[mid] = asyncio.get_running_loop().create_future()
-            return await asyncio.wait_for(answered, PATIENCE_S)
+            return await asyncio.wait_for(answered, REPLY_TIMEOUT_S)
 
         return self.loop.run(subscribe())
 

@@ -12,39 +12,19 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
-from interop.mqtt5.device import PATIENCE_S, Answer, Device, Got, Options, until
+from interop.mqtt5.device import Answer, Device, Got, Options
+from tests.support.npm import install
+from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
 MQTTJS: Final = "mqtt@5.16.0"
 SCRIPT: Final = Path(__file__).with_name("mqttjs.js")
-INSTALL_S: Final = 60.0
-
-
-class NotInstalled(Exception):
-    """There is no node, no npm, or npm cannot get the package; the text says which."""
-
-
-def install(folder: Path, package: str = MQTTJS) -> str:
-    """Install a package of npm in a folder, and return the path of node. Raises NotInstalled."""
-    node, npm = shutil.which("node"), shutil.which("npm")
-    if node is None or npm is None:
-        raise NotInstalled("node and npm are not installed")
-    command = [npm, "install", "--no-audit", "--no-fund", "--ignore-scripts", package]
-    try:
-        subprocess.run(
-            command, cwd=folder, check=True, capture_output=True, timeout=INSTALL_S, text=True
-        )
-    except subprocess.CalledProcessError as error:
-        raise NotInstalled(f"npm cannot install {package}: {error.stderr[-500:]}") from error
-    except subprocess.TimeoutExpired as error:
-        raise NotInstalled(f"npm does not install {package} in {INSTALL_S} s") from error
-    return node
 
 
 class Node:
     """A node process that runs ``mqttjs.js``. folder: gets MQTT.js, and keeps it."""
 
     def __init__(self, folder: Path) -> None:
-        node = install(folder)
+        node = install(folder, MQTTJS)
         script = shutil.copy(SCRIPT, folder)  # node looks for packages beside the script
         self._devices: list[MqttjsDevice] = []
         self._process = subprocess.Popen(
@@ -53,7 +33,7 @@ class Node:
         self._said = threading.Event()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
-        assert self._said.wait(PATIENCE_S), "node does not start"
+        assert self._said.wait(REPLY_TIMEOUT_S), "node does not start"
 
     def __enter__(self) -> Self:
         return self
@@ -149,7 +129,7 @@ class MqttjsDevice(Device):
         self._is_up = True
 
     def _reply(self, kind: str) -> dict[str, Any]:
-        reply = self._replies.get(timeout=PATIENCE_S)
+        reply = self._replies.get(timeout=REPLY_TIMEOUT_S)
         assert reply["is"] == kind
         return reply
 
@@ -184,4 +164,4 @@ class MqttjsDevice(Device):
 
     def cut(self) -> None:
         self._node.tell(do="cut", id=self._id)
-        until(lambda: not self._is_up, "the connection is still there")
+        wait_until(lambda: not self._is_up, "the connection is still there")

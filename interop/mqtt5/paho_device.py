@@ -12,7 +12,8 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from interop.mqtt5.device import HOST, PATIENCE_S, Answer, Device, Got, Options, until
+from interop.mqtt5.device import HOST, Answer, Device, Got, Options
+from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
 
 def connect_properties(options: Options) -> Properties:
@@ -124,7 +125,7 @@ class PahoDevice(Device):
         assert self._client is not None
         self._suback.clear()
         self._client.subscribe(topic_filter, qos)
-        assert self._suback.wait(PATIENCE_S), "no SUBACK"
+        assert self._suback.wait(REPLY_TIMEOUT_S), "no SUBACK"
         return self._granted[0]
 
     def publish(
@@ -140,7 +141,9 @@ class PahoDevice(Device):
         sent = [
             self._client.publish(topic, payload, qos, properties=properties) for payload in payloads
         ]
-        until(lambda: all(info.is_published() for info in sent), "not everything is acknowledged")
+        wait_until(
+            lambda: all(info.is_published() for info in sent), "not everything is acknowledged"
+        )
 
     def down(self) -> None:
         if self._client is not None:

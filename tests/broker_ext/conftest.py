@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker_ext.mqtt import Broker, Variant, running
 from tests.storage.harness import Backend, OnDisk, scratch
+from tests.support.mqtt import Broker, Variant, running
 
 WIRE_SUITES = {
     "sessions/test_acknowledgements",

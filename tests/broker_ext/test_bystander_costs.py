@@ -10,8 +10,8 @@ import pytest
 from broker_ext import wire
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import Properties, Property, Suback
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.test_costs import Steps
+from tests.support.costs import Steps
+from tests.support.mqtt import running
 
 
 class Turns(Steps):

@@ -10,7 +10,7 @@ import pytest
 from broker_ext.config.settings import read_settings
 from broker_ext.wire import Puback
 from storage.commit import policy
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 
 @pytest.fixture

@@ -7,66 +7,29 @@ time, they do not depend on the machine's load. They miss a loop inside one buil
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from pathlib import Path
 from typing import Final
 
 import pytest
 
-import broker_ext
-import storage
 from broker_ext.routing import topics
 from broker_ext.routing.retained import FIRST_LOOKS_MAX
 from broker_ext.routing.topics import LOOKS_MAX
 from broker_ext.wire import Puback, Suback, Unsuback, Unsubscribe
 from storage.api import Acquire, Batch, Subscribe
-from storage.disk.thread import StoreThread
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
 from tests.storage.harness import NOW_MS, A, Backend
+from tests.support.costs import Steps
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 pytestmark = pytest.mark.campaign
 
 FILTERS: Final = 100
 GROWTH_MAX: Final = 4.6
 """Of the steps, for four times the work."""
-PRODUCT: Final = tuple(str(Path(package.__file__).parent) for package in (broker_ext, storage))
 
 OWN: Final = b"dev/%d/#"
 SHARED: Final = b"$share/g/dev/%d/#"
-
-
-class Steps:
-    """Counts the steps inside a ``with`` block, also of the jobs that stores begin meanwhile."""
-
-    def __enter__(self):
-        self.count = 0
-        self._do = do = StoreThread._do
-
-        def traced(thread, job, done):
-            before = sys.gettrace()
-            sys.settrace(self._call)
-            try:
-                do(thread, job, done)
-            finally:
-                sys.settrace(before)
-
-        StoreThread._do = traced
-        self._before = sys.gettrace()
-        sys.settrace(self._call)
-        return self
-
-    def __exit__(self, *_):
-        sys.settrace(self._before)
-        StoreThread._do = self._do
-
-    def _call(self, frame, *_):
-        return self._line if frame.f_code.co_filename.startswith(PRODUCT) else None
-
-    def _line(self, *_):
-        self.count += 1
-        return self._line
 
 
 async def growth(work: Callable[[int], Awaitable[int]], few: int = FILTERS) -> float:
@@ -75,7 +38,7 @@ async def growth(work: Callable[[int], Awaitable[int]], few: int = FILTERS) -> f
     return await work(4 * few) / steps
 
 
-async def until(client: Client, kind: type) -> int:
+async def messages_before(client: Client, kind: type) -> int:
     """Acknowledge the messages that come before the answer, and count them."""
     had = 0
     while type(packet := await client.any()) is not kind:
@@ -86,7 +49,7 @@ async def until(client: Client, kind: type) -> int:
 
 async def subscribe(client: Client, names: list[bytes]) -> int:
     client.send_subscribe(*names)
-    return await until(client, Suback)
+    return await messages_before(client, Suback)
 
 
 @pytest.fixture
@@ -133,7 +96,7 @@ async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
         with Steps() as steps:
             await subscribe(client, names)
             client.send(Unsubscribe(1, tuple(names)))
-            await until(client, Unsuback)
+            await messages_before(client, Unsuback)
             await broker.core.committer.drain()
         await client.cut()
         return steps.count

@@ -15,9 +15,9 @@ from storage.api import Entry
 from storage.api.errors import EntryDamaged, EntryGone, StoreFull, StoreUnavailable
 from storage.commit.queues import Producer, Worker
 from storage.disk.store import DurableStore
-from tests.broker_ext.mqtt import Broker, running
-from tests.retention import run_retention
 from tests.storage.harness import Backend, OnDisk, scratch
+from tests.support.mqtt import Broker, running
+from tests.support.retention import run_retention
 
 # -------------------------------------------------------------------- a disk that cannot write
 

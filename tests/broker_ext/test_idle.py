@@ -4,9 +4,9 @@ import pytest
 
 from broker_ext.config.settings import read_settings
 from storage import open_store
-from tests.broker_ext.mqtt import running
-from tests.programs import free_port
-from tests.retention import run_retention
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.retention import run_retention
 
 
 class Synced:

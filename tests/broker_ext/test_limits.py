@@ -11,9 +11,9 @@ from broker_ext.routing.router import ROUTES_BYTES_MAX
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Properties, Puback, Publish
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 YEAR_MS = 365 * 24 * 3600 * 1000
 

@@ -15,8 +15,8 @@ from storage.engine.check import check
 from storage.maintenance.repair import repair
 from storage.rows.kv import Space
 from storage.topics.filters import unshared
-from tests.broker_ext.mqtt import Broker, running, will
 from tests.storage.engine.raw import KINDS, Files
+from tests.support.mqtt import Broker, running, will
 
 NESTED = [
     b"$share/a/$share/b",

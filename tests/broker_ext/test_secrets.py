@@ -8,7 +8,7 @@ import pytest
 
 from broker_ext.wire import Publish, Pubrec
 from storage.api.errors import EntryDamaged, StoreFull, StoreUnavailable
-from tests.broker_ext.mqtt import Broker, running, will
+from tests.support.mqtt import Broker, running, will
 
 SECRET = b"hunter2-the-secret"
 

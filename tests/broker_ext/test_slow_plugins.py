@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from broker_ext.wire import Connack, Disconnect, Pubcomp, Publish, Pubrec, Pubrel
-from tests.broker_ext.mqtt import Hooks, will
+from tests.support.mqtt import Hooks, will
 
 
 @pytest.fixture

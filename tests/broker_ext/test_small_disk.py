@@ -17,11 +17,11 @@ from broker_ext.wire import Puback, Pubrec
 from storage.api import Entry
 from storage.commit.queues import Producer, Worker
 from storage.disk.space import DiskSpace
-from tests.broker_ext.mqtt import running, will
-from tests.platforms import require_linux
-from tests.programs import free_port
-from tests.remote import Remote
-from tests.storage.engine.test_crash_and_disk import ALONE
+from tests.support.mqtt import running, will
+from tests.support.platforms import require_linux
+from tests.support.ports import free_port
+from tests.support.processes import IN_MOUNT_NAMESPACE
+from tests.support.remote import Remote
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -159,7 +159,7 @@ async def on_24_mb(folder, **options):
     data, port = folder / "data", free_port()
     data.mkdir()
     mount = f"mount -t tmpfs -o size=24m,mode=700 tmpfs {data} && exec "
-    if await asyncio.to_thread(subprocess.call, [*ALONE, f"{mount} true"]):
+    if await asyncio.to_thread(subprocess.call, [*IN_MOUNT_NAMESPACE, f"{mount} true"]):
         pytest.skip("no file system can be mounted here")
     config = {
         "listeners": {"default": {"bind": f"127.0.0.1:{port}"}},
@@ -168,7 +168,7 @@ async def on_24_mb(folder, **options):
     (folder / "broker.yaml").write_text(json.dumps(config))
     serve = f"{Path(sys.executable).with_name('amqtt-durable')} serve --admin off --config"
     process = await asyncio.create_subprocess_exec(
-        *ALONE, f"{mount} {serve} {folder}/broker.yaml", stdout=subprocess.PIPE
+        *IN_MOUNT_NAMESPACE, f"{mount} {serve} {folder}/broker.yaml", stdout=subprocess.PIPE
     )
     try:
         assert b"listening" in await process.stdout.readline()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker_ext.wire import Disconnect, Puback, Pubrec, Reason
-from tests.broker_ext.mqtt import Broker
+from tests.support.mqtt import Broker
 
 
 @pytest.mark.parametrize("qos", [1, 2])

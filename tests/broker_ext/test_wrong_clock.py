@@ -14,8 +14,8 @@ from storage.maintenance.files import database_file, open_database
 from storage.maintenance.repair import repair
 from storage.rows.kv import Space
 from storage.system.timeline import Shift, Timeline
-from tests.broker_ext.mqtt import running
 from tests.storage.harness import OnDisk
+from tests.support.mqtt import running
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

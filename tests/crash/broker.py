@@ -10,7 +10,8 @@ from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.programs import HOST, forking
+from tests.support.ports import HOST
+from tests.support.processes import forking
 
 UP_S: Final = 30.0
 

@@ -38,9 +38,9 @@ from tests.crash.clients import (
     World,
 )
 from tests.crash.points import POINTS, points_of
-from tests.programs import free_port
 from tests.simulation.facts import Down, Ended, Retained, Stored
 from tests.simulation.judge.evidence import key_of
+from tests.support.ports import free_port
 
 Kind = Literal["lmdb", "sqlite"]
 LIVE_S = (0.15, 0.9)

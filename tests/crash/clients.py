@@ -37,10 +37,10 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.crash.broker import HOST
 from tests.simulation.facts import Closed, Down, Got, Sent, Up
 from tests.simulation.judge.evidence import key_of
 from tests.simulation.recording import Recording
+from tests.support.ports import HOST
 
 ANSWER_S: Final = 20.0
 """How long an answer may take on a busy machine before it counts as missing."""

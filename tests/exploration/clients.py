@@ -33,8 +33,8 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.broker_ext.hooks import SilentHooks
 from tests.exploration.choices import Option
+from tests.support.hooks import SilentHooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import yaml
 
-from interop.mqtt5.mqttjs_device import install
 from tests.gateway.uplink import HOST
-from tests.programs import free_port
+from tests.support.npm import install
+from tests.support.ports import free_port
 
 MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
 NATS = shutil.which("nats-server", path=Path(sys.executable).parent) or shutil.which("nats-server")

@@ -154,14 +154,14 @@ class Logger(Device):
         return [Pubrec(packet.packet_id)]
 
 
-async def until(condition, progress=lambda: None, patience_s=60):
+async def until_or_stalled(condition, progress=lambda: None, timeout_s=60):
     """Wait for a condition. Returns False if ``progress`` stands still for too long."""
     loop = asyncio.get_running_loop()
     seen, since_s = progress(), loop.time()
     while not condition():
         if (now := progress()) != seen:
             seen, since_s = now, loop.time()
-        elif loop.time() - since_s > patience_s:
+        elif loop.time() - since_s > timeout_s:
             return False
         await asyncio.sleep(0.02)
     return True

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from storage.system.tasks import Tasks
 from tests.gateway.brokers import Durable, Mosquitto
-from tests.gateway.devices import Logger, Meter, until
+from tests.gateway.devices import Logger, Meter, until_or_stalled
 from tests.gateway.uplink import HOST, Uplink
-from tests.programs import free_port
+from tests.support.ports import free_port
 
 REMOTE_WINDOW = 1000
 
@@ -59,10 +59,14 @@ async def rate(kind, load, folder):
         tasks.spawn(meter.run())
         tasks.spawn(logger.run())
         meter.allow(load.messages)
-        await until(lambda: meter.acknowledged == load.messages, lambda: meter.acknowledged)
-        await until(lambda: logger.is_subscribed)
+        await until_or_stalled(
+            lambda: meter.acknowledged == load.messages, lambda: meter.acknowledged
+        )
+        await until_or_stalled(lambda: logger.is_subscribed)
         await uplink.restore()
-        if not await until(lambda: len(logger.distinct) == load.messages, logger.numbers.__len__):
+        if not await until_or_stalled(
+            lambda: len(logger.distinct) == load.messages, logger.numbers.__len__
+        ):
             raise RuntimeError(f"{kind}: {len(logger.distinct)} of {load.messages} arrived")
     first_s, last_s = logger.times_s
     return load.messages / (last_s - first_s)

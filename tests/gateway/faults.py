@@ -14,10 +14,10 @@ from typing import NamedTuple
 from storage.system.tasks import Tasks
 from tests.gateway import odd, states
 from tests.gateway.brokers import Aedes, Durable, Mosquitto, Nats, RabbitMq
-from tests.gateway.devices import Logger, Meter, until
+from tests.gateway.devices import Logger, Meter, until_or_stalled
 from tests.gateway.uplink import HOST, Uplink
 from tests.gateway.witness import Witness
-from tests.programs import free_port
+from tests.support.ports import free_port
 
 DAY_S = 86_400
 SKEWS_S = (-3 * DAY_S, 0, 9 * 365 * DAY_S)
@@ -130,7 +130,7 @@ def _catalogue(gateway, remote):
 
 
 async def _idle(uplink):
-    await until(lambda: False, lambda: uplink.carried_bytes, patience_s=5)
+    await until_or_stalled(lambda: False, lambda: uplink.carried_bytes, timeout_s=5)
 
 
 async def _fill(catalogue, count):
@@ -138,7 +138,9 @@ async def _fill(catalogue, count):
     if not count:
         return {}
     catalogue.meter.allow(count)
-    await until(lambda: catalogue.is_complete(count), lambda: len(catalogue.logger.distinct))
+    await until_or_stalled(
+        lambda: catalogue.is_complete(count), lambda: len(catalogue.logger.distinct)
+    )
     return await states.retained(catalogue.logger.port, b"catalogue/", [b"#"])
 
 
@@ -162,7 +164,7 @@ async def _subscribed(streams, gateway, remote, tasks):
         probe.allow(probe.acknowledged + 1)
         return echo.numbers and all(stream.logger.is_subscribed for stream in streams)
 
-    if not await until(has_crossed):
+    if not await until_or_stalled(has_crossed):
         raise RuntimeError("the bridge does not connect")
     probe.allow(0)
 
@@ -204,7 +206,7 @@ async def _last_outage(values, uplink, change):
     """Change the values while the uplink is down, so that nothing but the bridge mends them."""
     uplink.cut()
     count = change()
-    await until(lambda: all(meter.acknowledged == count for meter in values.meters))
+    await until_or_stalled(lambda: all(meter.acknowledged == count for meter in values.meters))
     await uplink.restore()
     if uplink.bytes_per_s:  # a download may take minutes
         await _idle(uplink)
@@ -260,12 +262,14 @@ async def run(scenario, folder, say=print):
         for number, fault in enumerate(faults):
             allow((number + 1) * part)
             due = len(streams) * count * part * (number + chance.uniform(0.1, 0.7))
-            if not await until(lambda due=due: arrived() >= due, progress):
+            if not await until_or_stalled(lambda due=due: arrived() >= due, progress):
                 break
             say(f"{fault} after {arrived()} messages")
             await _cause(fault, chance, brokers, change_values)
         allow(1)
-        await until(lambda: all(stream.is_complete(count) for stream in streams), progress)
+        await until_or_stalled(
+            lambda: all(stream.is_complete(count) for stream in streams), progress
+        )
         findings = await _settled(partial(_odd_findings, odd_streams, gateway, uplink.witness))
         findings += await _last_outage(values, uplink, change_values)
         findings += await _catalogue_findings(catalogue, scenario.values, kept, uplink)

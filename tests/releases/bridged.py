@@ -4,7 +4,7 @@ import asyncio
 
 from broker_ext.wire import Puback
 from tests.gateway.states import retained
-from tests.releases.deployment import until
+from tests.support.waiting import until
 
 BEFORE = {b"%d/%s" % (qos, name): b"old" for qos in (0, 1) for name in (b"set", b"deleted")}
 PENDING = {topic: b"new" if topic.endswith(b"set") else b"" for topic in BEFORE}

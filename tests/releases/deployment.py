@@ -10,19 +10,13 @@ import aiohttp
 from aiohttp import web
 
 from broker_ext.admin.client import address
-from tests.broker_ext.cli import processes
-from tests.programs import free_port
-from tests.remote import Remote
+from tests.support import processes
+from tests.support.ports import free_port
+from tests.support.remote import Remote
+from tests.support.waiting import until
 
 CENTURY_S = 100 * 365 * 86_400
 """Nothing in a fixture may expire."""
-
-
-async def until(condition):
-    """Wait until a coroutine function returns something true."""
-    async with asyncio.timeout(processes.START_S):
-        while not await condition():  # noqa: ASYNC110 - another process signals nothing
-            await asyncio.sleep(0.05)
 
 
 class Deployment(Remote):

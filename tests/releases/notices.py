@@ -2,7 +2,8 @@
 
 from broker_ext.wire import Property
 from storage.maintenance.files import sidecar_file
-from tests.releases.deployment import CENTURY_S, until
+from tests.releases.deployment import CENTURY_S
+from tests.support.waiting import until
 
 KEPT = {"version": 5, "expiry": CENTURY_S}
 REPORTS = {

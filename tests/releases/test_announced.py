@@ -5,7 +5,7 @@ import json
 import pytest
 
 from broker_ext.wire import Publish
-from tests.releases.test_stores import Fixture
+from tests.releases.recorded import Fixture
 
 NAMES = ["announced/15-sqlite-sealed", "announced/15-lmdb-plain"]
 

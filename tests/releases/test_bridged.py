@@ -4,7 +4,7 @@ import pytest
 
 from tests.releases.bridged import BEFORE, CROSSED, bridges_to, retain, until_retained
 from tests.releases.deployment import Deployment
-from tests.releases.test_stores import Fixture
+from tests.releases.recorded import Fixture
 
 
 @pytest.mark.campaign

@@ -7,7 +7,7 @@ from storage.api.errors import StoreCorrupt
 from storage.upgrade.convert import open_old
 from storage.upgrade.trees import open_trees
 from tests.releases.compacted import DEVICES, LARGE
-from tests.releases.test_stores import Fixture
+from tests.releases.recorded import Fixture
 
 NAMES = ["compacted/13-sqlite-topics", "compacted/13-lmdb-plain"]
 

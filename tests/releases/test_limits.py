@@ -11,9 +11,9 @@ from storage import open_store
 from storage.api.errors import StoreCorrupt
 from storage.maintenance.files import open_database
 from storage.rows.kv import Space
-from tests.clock import ManualClock
-from tests.releases.test_stores import Fixture
-from tests.retention import run_retention
+from tests.releases.recorded import Fixture
+from tests.support.clock import ManualClock
+from tests.support.retention import run_retention
 
 LIMITS = ("max_held_messages", "max_held_bytes", "max_dead_letters", "max_dead_bytes")
 

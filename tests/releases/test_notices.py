@@ -2,7 +2,7 @@
 
 from storage.api import SESSION_DELETED
 from tests.releases.notices import KEPT, REPORTS, acknowledge_a_message, report_of
-from tests.releases.test_stores import Fixture
+from tests.releases.recorded import Fixture
 
 NAME = "notices/15-sqlite-plain"
 

@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.wire import Publish
 from storage.upgrade.trees import open_trees
-from tests.releases.test_stores import Fixture
+from tests.releases.recorded import Fixture
 
 NAMES = [
     "reported/14-sqlite-sealed",

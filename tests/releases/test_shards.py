@@ -11,7 +11,8 @@ from storage.api.errors import StoreLocked
 from storage.maintenance.files import locked
 from tests.broker_ext.cluster.nodes import ROOT
 from tests.broker_ext.shards.stores import homed
-from tests.releases.deployment import Deployment, until
+from tests.releases.deployment import Deployment
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
 

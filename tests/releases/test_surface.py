@@ -10,9 +10,9 @@ from storage.commit.committer import Committer
 from storage.errors import CopyUnfit, Ousted, StoreOfOtherVersion, StoreTooNew
 from storage.outbox import Failure, Schedule, State
 from storage.roles import Producer, Worker
-from tests.clock import ManualClock
 from tests.releases import inside, surface
 from tests.releases.deployment import Deployment
+from tests.support.clock import ManualClock
 
 RELEASED = set(surface.LIST.read_text().splitlines())
 DECLARED = {line for line in RELEASED if line.startswith(("import", "python", "option", "command"))}

@@ -2,8 +2,9 @@
 
 from broker_ext.wire import Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import will
-from tests.releases.deployment import CENTURY_S, until
+from tests.releases.deployment import CENTURY_S
+from tests.support.mqtt import will
+from tests.support.waiting import until
 
 LONG_TOPIC = b"cmd/" + b"x" * 600
 FIRMWARE = bytes(range(256)) * 8

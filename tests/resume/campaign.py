@@ -32,12 +32,13 @@ from broker_ext.wire import (
     SubscribeFilter,
     encode,
 )
-from tests.resume.deployment import HOST, Deployment
+from tests.resume.deployment import Deployment
 from tests.simulation.facts import Closed, Down, Got, Restored, Sent, Up
 from tests.simulation.recording import Recording
 from tests.storage.engine.raw import Kind
+from tests.support.ports import HOST
+from tests.support.waiting import REPLY_TIMEOUT_S
 
-PATIENCE_S: Final = 20.0
 TOPICS: Final = tuple(b"t/%d" % n for n in range(5))
 MARKER: Final = b"end"
 ROUND_S: Final = 0.5
@@ -102,7 +103,7 @@ class Link:
     async def connected(self, client_id: bytes, *, clean: bool) -> bool:
         """CONNECT; whether Session Present is set. Raises GoneError."""
         self.send(Connect(4, client_id, clean, 0, None, None, None))
-        packet = await self.next(PATIENCE_S)
+        packet = await self.next(REPLY_TIMEOUT_S)
         if type(packet) is not Connack or packet.reason:
             raise GoneError
         return packet.session_present
@@ -216,7 +217,7 @@ class Publisher:
             qos = self.rng.choice((1, 2))
             link.send(Publish(qos << 1, topic, packet_id, b"%d" % self.published))
         while in_flight:
-            packet = await link.next(PATIENCE_S)
+            packet = await link.next(REPLY_TIMEOUT_S)
             if type(packet) is Pubrec:
                 link.send(Pubrel(packet.packet_id))
             elif type(packet) in (Puback, Pubcomp):
@@ -261,7 +262,7 @@ class Campaign:
             for _ in range(rounds):
                 await self._round()
             self.wild = False
-            await asyncio.wait_for(tasks[-1], PATIENCE_S)
+            await asyncio.wait_for(tasks[-1], REPLY_TIMEOUT_S)
             await self._last(devices)
         finally:
             for task in tasks:
@@ -317,7 +318,7 @@ class Campaign:
             retain_for=0.0,
             max_inflight=100,
         )
-        end = asyncio.get_running_loop().time() + PATIENCE_S
+        end = asyncio.get_running_loop().time() + REPLY_TIMEOUT_S
         while not all(device.finished.is_set() for device in devices):
             if asyncio.get_running_loop().time() >= end:
                 self.missing = [d.name for d in devices if not d.finished.is_set()]
@@ -325,7 +326,7 @@ class Campaign:
             link = await Link.open(self)
             await link.connected(b"marker", clean=True)
             link.send(Publish(2, MARKER, 1, b"marker%d" % next(_NUMBERS)))
-            await link.next(PATIENCE_S)
+            await link.next(REPLY_TIMEOUT_S)
             link.leave()
             await asyncio.sleep(ROUND_S / 4)
         await self._end("stopped")

@@ -12,8 +12,6 @@ import shutil
 import signal
 import socket
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
@@ -24,19 +22,12 @@ from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from tests.programs import AMQTT, HOST, Program, free_port
 from tests.storage.engine.raw import Files, Kind
+from tests.support.ports import HOST, free_port
+from tests.support.processes import AMQTT, Program
+from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
-PATIENCE_S: Final = 20.0
 WITNESS: Final = Path(__file__).with_name("witness.py")
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for something that another process or thread does."""
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(0.005)
 
 
 class Deployment:
@@ -96,7 +87,7 @@ class Deployment:
         with self.log_file.open("ab") as log:
             fd = log.fileno()
             self._process = Program(AMQTT, "-c", str(config), out=fd, err=fd, folder=self.folder)
-        until(self._listens, "the broker does not listen")
+        wait_until(self._listens, "the broker does not listen")
         return self
 
     def _listens(self) -> bool:
@@ -117,7 +108,7 @@ class Deployment:
     def _end(self, number: signal.Signals) -> Self:
         if self._process is not None:
             self._process.send_signal(number)
-            self._process.wait(PATIENCE_S)
+            self._process.wait(REPLY_TIMEOUT_S)
             self._process = None
         return self
 
@@ -180,7 +171,7 @@ class Deployment:
 
     def counted(self, **expected: Any) -> None:
         """Wait until the counters are as expected."""
-        until(
+        wait_until(
             lambda: expected.items() <= self.metrics.items(),
             f"{self.metrics} is not {expected}",
         )
@@ -204,7 +195,7 @@ class Deployment:
         for payload in payloads:
             sensor.paho.publish(topic, payload, qos)
             # one by one: each is a commit, and a block, of its own
-            until(lambda: not sensor.paho._out_messages, "no acknowledgement")
+            wait_until(lambda: not sensor.paho._out_messages, "no acknowledgement")
         sensor.down()
 
 
@@ -267,7 +258,7 @@ class Device:
         self.got.clear()
         self.paho.connect(HOST, self.port, keepalive=60)
         self.paho.loop_start()
-        assert self._answered.wait(PATIENCE_S), "no CONNACK"
+        assert self._answered.wait(REPLY_TIMEOUT_S), "no CONNACK"
         self._is_up = True
         return self
 
@@ -281,7 +272,7 @@ class Device:
 
     def cut_off(self) -> Device:
         """Wait until the broker has closed the connection."""
-        assert self._gone.wait(PATIENCE_S), "the broker does not close the connection"
+        assert self._gone.wait(REPLY_TIMEOUT_S), "the broker does not close the connection"
         self._is_up = False
         self.paho.loop_stop()
         return self
@@ -289,12 +280,12 @@ class Device:
     def subscribe(self, *filters: str, qos: int = 1) -> Device:
         self._granted.clear()
         self.paho.subscribe([(name, qos) for name in filters])
-        assert self._granted.wait(PATIENCE_S), "no SUBACK"
+        assert self._granted.wait(REPLY_TIMEOUT_S), "no SUBACK"
         return self
 
     def payloads(self, count: int) -> list[str]:
         """What was got since it connected: ``count`` messages, and not one more."""
-        until(lambda: len(self.got) >= count, f"{self.client_id}: {len(self.got)} of {count}")
+        wait_until(lambda: len(self.got) >= count, f"{self.client_id}: {len(self.got)} of {count}")
         self.settled()
         return [got.payload for got in self.got]
 

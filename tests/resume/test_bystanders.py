@@ -8,11 +8,11 @@ from broker_ext.retention import history_limit
 from broker_ext.retention.compaction import Admission
 from broker_ext.wire import Puback
 from storage.api.errors import EntryDamaged
-from tests.broker_ext.mqtt import running
-from tests.resume.test_caps import backend, prune, publish, resumes  # noqa: F401
-from tests.retention import run_retention
+from tests.resume.steps import backend, prune, publish, resumes  # noqa: F401
 from tests.storage.engine.raw import KINDS, Files
 from tests.storage.harness import everything, message
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
 
 # ruff: noqa: F811 - the fixture is imported
 

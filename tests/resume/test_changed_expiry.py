@@ -5,8 +5,8 @@ import pytest
 from broker_ext.admin.sessions import sessions
 from broker_ext.wire import Disconnect, Properties, Property
 from storage.api.expiry import NEVER_S, ChangeExpiry
-from tests.broker_ext.mqtt import running
 from tests.storage.harness import BACKENDS, scratch
+from tests.support.mqtt import running
 
 
 @pytest.fixture(params=["sqlite", "lmdb"])

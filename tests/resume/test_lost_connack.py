@@ -22,9 +22,9 @@ from broker_ext.wire import (
     SubscribeFilter,
 )
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.shards.stores import command
 from tests.storage.harness import BACKENDS, scratch
+from tests.support.mqtt import running
 
 
 @pytest.fixture(params=["memory", "sqlite"])

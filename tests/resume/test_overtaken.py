@@ -24,8 +24,8 @@ from broker_ext.sessions import claiming, subscriber
 from broker_ext.wire import Puback, Publish
 from storage.api import Acquire, Acquired, Prune
 from storage.api.errors import EntryDamaged, StoreUnavailable
-from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import BACKENDS, Backend, scratch
+from tests.support.mqtt import Broker, Client, running
 
 BACKLOG = 1200
 """More than two chunks of a replay, and than what a session may claim."""
@@ -294,7 +294,7 @@ async def test_a_refusal_that_comes_after_a_takeover_is_not_the_newer_one_s(
 
 
 async def test_a_will_is_published_when_the_resume_is_refused(backend: Backend) -> None:
-    from tests.broker_ext.mqtt import will  # noqa: PLC0415 - one test's only
+    from tests.support.mqtt import will  # noqa: PLC0415 - one test's only
 
     async with behind(backend, 10) as broker:
         watcher = await broker.subscriber(b"w", b"wills")

@@ -40,9 +40,9 @@ from broker_ext.wire import (
 )
 from storage.api import Entry, Snapshot
 from storage.topics.filters import matches
-from tests.broker_ext.mqtt import Broker, Client, Variant, running
-from tests.retention import run_retention
 from tests.storage.harness import BACKENDS, Backend, Memory, scratch
+from tests.support.mqtt import Broker, Client, Variant, running
+from tests.support.retention import run_retention
 
 TOPICS: Final = (b"a", b"b", b"c")
 FILTERS: Final = (b"a", b"b", b"#", b"+", b"a/#", b"c")

@@ -23,8 +23,8 @@ from storage.api.errors import (
     ResumeHistoryUnavailable,
     StoreUnavailable,
 )
-from tests.broker_ext.mqtt import Broker, running
 from tests.storage.harness import BACKENDS, Backend, scratch
+from tests.support.mqtt import Broker, running
 
 KEPT: dict[str, Any] = {"history_filters": ("a/#",), "retain_for_s": 1e6}
 

@@ -9,10 +9,10 @@ import pytest
 from broker_ext.admin.sessions import sessions
 from broker_ext.wire import Property
 from storage.api.errors import ResumeHistoryUnavailable
-from tests.broker_ext.mqtt import Broker, running
-from tests.retention import run_retention
 from tests.storage import faults
 from tests.storage.harness import BACKENDS, Backend, scratch
+from tests.support.mqtt import Broker, running
+from tests.support.retention import run_retention
 
 
 @pytest.fixture(params=BACKENDS)

@@ -10,7 +10,7 @@ import pytest
 
 from storage.rows.kv import U64, Space
 from storage.rows.meta import read_counters
-from tests.resume.deployment import until
+from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,7 +54,7 @@ def test_a_session_that_lost_history_is_told(deployment: Deployments) -> None:
         s.publish("a", *numbered(1, 50))
         s.counted(resets={"max_messages": 1})
         assert s.logged("'dev'", "reset client=", "reason='max_messages'", "history after 0") == 1
-        until(s.resets, "the plugin is not told")
+        wait_until(s.resets, "the plugin is not told")
         (told,) = s.resets()
         assert (told["client_id"], told["reason"], told["position"]) == ("dev", "max_messages", 0)
         assert device.up().present is False
@@ -76,7 +76,7 @@ def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) ->
         device.paho.manual_ack_set(on=True)
         device.up().subscribe("a")
         s.publish("a", "m1")
-        until(lambda: device.got, "not delivered")
+        wait_until(lambda: device.got, "not delivered")
         device.down()
         s.counted(resets={"max_age": 1})
         assert device.up().present is False
@@ -106,7 +106,7 @@ def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Dep
         resumed["reader"] = reader.down()
         s.publish("busy/1", *numbered(1, 49))
         s.counted(resets={"max_messages": len(refused)})
-        until(lambda: {r["client_id"] for r in s.resets()} == set(refused), "not told of each")
+        wait_until(lambda: {r["client_id"] for r in s.resets()} == set(refused), "not told of each")
         resumed["late"] = s.sleeper("late", "busy/#", "+/1")
         resumed["grown"].up().subscribe("busy/#", "+/1").down()
         s.publish("quiet/1", "after")
@@ -174,7 +174,7 @@ def test_another_generation_is_reset_where_so_configured(
         s.counted(rebound=0, resumed=0, resets={"generation-changed": 1})
         assert s.logged("'dev'", "reset client=", "is of generation") == 1
         told = {"client_id": "dev", "reason": "generation-changed", "position": 0, "floor": 0}
-        until(lambda: s.resets() == [told], "the plugin is not told")
+        wait_until(lambda: s.resets() == [told], "the plugin is not told")
         assert device.payloads(0) == []
 
 
@@ -238,7 +238,7 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
         s.counted(resets={"position-ahead": 1})
         assert s.logged("'ahead'", "reset client=") == 1
         told = {"client_id": "ahead", "reason": "position-ahead", "position": 20, "floor": 0}
-        until(lambda: told in s.resets(), "the plugin is not told")
+        wait_until(lambda: told in s.resets(), "the plugin is not told")
         assert behind.up().present is (choice == "resume")  # of the old generation, not ahead
         # its offsets are used again, and it hears of each from now on
         ahead.subscribe("a")
@@ -268,7 +268,7 @@ def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments
             assert device.payloads(0) == []
         s.counted(resets={"history-unavailable": 2})
         assert s.logged("reset client=", "history after", "lost through 2") == 2
-        until(lambda: {r["client_id"] for r in s.resets()} == {"hit", "wild"}, "not told")
+        wait_until(lambda: {r["client_id"] for r in s.resets()} == {"hit", "wild"}, "not told")
         assert spared.up().present is True
         assert spared.payloads(5) == numbered(1, 5)
         # the topic goes on
@@ -283,7 +283,7 @@ def test_a_damaged_delivery_in_flight_resets(deployment: Deployments) -> None:
         device.paho.manual_ack_set(on=True)
         device.up().subscribe("a")
         s.publish("a", "m1")
-        until(lambda: device.got, "not delivered")
+        wait_until(lambda: device.got, "not delivered")
         device.down()
         s.stop()
         s.files.flip_block(1, -1)
@@ -335,7 +335,7 @@ def test_skip_drops_a_delivery_in_flight_that_is_gone(deployment: Deployments) -
         device.paho.manual_ack_set(on=True)
         device.up().subscribe("a")
         s.publish("a", "m1")
-        until(lambda: device.got, "not delivered")
+        wait_until(lambda: device.got, "not delivered")
         device.down()
         device.paho.manual_ack_set(on=False)
         s.publish("a", *numbered(2, 50))
@@ -343,7 +343,7 @@ def test_skip_drops_a_delivery_in_flight_that_is_gone(deployment: Deployments) -
         s.restart()
         assert device.up().present is True
         assert device.payloads(10) == numbered(41, 50)
-        until(lambda: s.metrics["gaps"] >= 1, "the gap is not counted")
+        wait_until(lambda: s.metrics["gaps"] >= 1, "the gap is not counted")
         assert s.logged("'dev'", "skipped client=") >= 1
 
 

@@ -17,8 +17,9 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer, NoBroker
 from broker_ext.shards.directory import shard_directory
 from tests.broker_ext.cluster import network
-from tests.broker_ext.cluster.hosts import SERVE, until
+from tests.broker_ext.cluster.hosts import SERVE
 from tests.shards import disks, processes
+from tests.support.waiting import until
 
 BACKUP = "backup"
 
@@ -57,7 +58,9 @@ class Deployment:
 
     async def processes_of(self, host, index):
         directory = shard_directory(host.data, index).resolve()
-        return await until(lambda: processes.with_file_in(directory, self.children(host)))
+        return await until(
+            lambda: processes.with_file_in(directory, self.children(host)), timeout_s=60
+        )
 
     async def kill_shard(self, host, index):
         await kill(await self.processes_of(host, index))
@@ -147,7 +150,9 @@ class OneMachine(Deployment):
         self.hosts[0].start()
 
     async def nats(self):
-        return await until(lambda: processes.named("nats-server", self.children(self.hosts[0])))
+        return await until(
+            lambda: processes.named("nats-server", self.children(self.hosts[0])), timeout_s=60
+        )
 
     @asynccontextmanager
     async def crash_restored(self):
@@ -217,7 +222,7 @@ class ThreeHosts(Deployment):
                 name = (await asyncio.to_thread(call, data, "cluster"))["owner"]
                 return next((host for host in self.hosts if host.name == name), None)
 
-        return await until(look)
+        return await until(look, timeout_s=60)
 
     @asynccontextmanager
     async def owner_killed(self):
@@ -252,7 +257,9 @@ class ThreeHosts(Deployment):
         yield host.name
         acknowledged = self.traffic.acknowledged_by_shard
         before = acknowledged()
-        await until(lambda: all(now > before[shard] for shard, now in acknowledged().items()))
+        await until(
+            lambda: all(now > before[shard] for shard, now in acknowledged().items()), timeout_s=60
+        )
         await host.stop(SIGKILL, "nats")
         host.start("nats")
 
@@ -308,4 +315,4 @@ async def kill(pids):
 
 
 async def ended(pids):
-    await until(lambda: not any(map(processes.is_running, pids)))
+    await until(lambda: not any(map(processes.is_running, pids)), timeout_s=60)

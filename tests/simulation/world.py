@@ -24,8 +24,8 @@ from tests.simulation.script import COMMANDER, WATCHER
 
 MEMORY = Path("/dev/shm")  # noqa: S108 - only for speed
 FLOW_S = 120.0
-"""How much longer than PATIENCE_S messages may keep coming: small limits make a backlog slow."""
-PATIENCE_S = 60.0
+"""How much longer than TIMEOUT_S messages may keep coming: small limits make a backlog slow."""
+TIMEOUT_S = 60.0
 """What has not happened so long after the last fault will never happen."""
 LIMITS_S = 2.5
 """Time for the limits to act, before anybody returns."""
@@ -150,7 +150,7 @@ class World:
             getattr(actor, step.verb)(**step.arguments)
 
     def _wait_for(self, what, condition):
-        has_come = self.loop.run(PATIENCE_S, condition)
+        has_come = self.loop.run(TIMEOUT_S, condition)
         if not has_come:
             self.fail("no-progress", f"waited in vain for {what}")
         return has_come
@@ -187,12 +187,12 @@ class World:
 
     def _serve(self, clients, quiet_s):
         """Keep clients online until no message has come for so long."""
-        end_s, fewest = self.loop.time() + PATIENCE_S, inf
+        end_s, fewest = self.loop.time() + TIMEOUT_S, inf
         busy_s = 0.0
-        while self.loop.time() < min(max(end_s, busy_s + PATIENCE_S), end_s + FLOW_S):
+        while self.loop.time() < min(max(end_s, busy_s + TIMEOUT_S), end_s + FLOW_S):
             if (unfinished := sum(client.unfinished for client in clients)) < fewest:
                 # a rate limit lets a burst in slowly
-                end_s, fewest = self.loop.time() + PATIENCE_S, unfinished
+                end_s, fewest = self.loop.time() + TIMEOUT_S, unfinished
             for client in clients:
                 client.behave()
             self.loop.run(0.5)

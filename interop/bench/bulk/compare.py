@@ -27,7 +27,7 @@ SLOW_S: Final = 8.0
 TOGETHER_S: Final = 600.0
 ROUND_S: Final = 300.0
 """In ``together`` all bursts begin at the same moment, once in this time."""
-PATIENCE_S: Final = 600.0
+TIMEOUT_S: Final = 600.0
 """A message counts as lost if its shape takes so much longer than planned."""
 SAMPLE_S: Final = 0.02
 TINY_SCALE: Final = 0.02
@@ -41,7 +41,7 @@ _TITLES: Final = {
 
 
 async def _play(scene: Scene) -> None:
-    async with asyncio.timeout(scene.slow_s + PATIENCE_S):
+    async with asyncio.timeout(scene.slow_s + TIMEOUT_S):
         await SHAPES[scene.topic](scene)
         await scene.leave()
 
@@ -73,7 +73,7 @@ async def _all_together(scale: float, seconds: float, port: int) -> None:
 
     with ExitStack() as stack:
         processes = [
-            stack.enter_context(Process(partial(work, shape), timeout_s=seconds + PATIENCE_S))
+            stack.enter_context(Process(partial(work, shape), timeout_s=seconds + TIMEOUT_S))
             for shape in SHAPES
         ]
         for process in processes:

@@ -17,7 +17,7 @@ from broker_ext.wire import PACKET_ID, PUBCOMP_HEAD, PUBREC_HEAD, PUBREL_HEAD
 from interop.bench.brokers import Broker, fresh, kind_of_store, of_checkout
 from interop.bench.client import HOST, Link, make_sessions
 from interop.bench.everyday.traffic import publish_randomly
-from interop.bench.fleet.load import PATIENCE_S, PAYLOAD_BYTES, Client, Fleet
+from interop.bench.fleet.load import PAYLOAD_BYTES, TIMEOUT_S, Client, Fleet
 from interop.bench.packets import BadStream, Shape
 from interop.bench.processes import Process
 from interop.bench.scenarios import Figures
@@ -161,7 +161,7 @@ def measure(broker: Broker, devices: int, seconds: float, *, has_background: boo
     with ExitStack() as stack:
         if has_background:
             work = partial(_background, broker.port, devices)
-            background = stack.enter_context(Process(work, timeout_s=PATIENCE_S))
+            background = stack.enter_context(Process(work, timeout_s=TIMEOUT_S))
             background.wait_ready()
             background.start()
         for name, shape in _SHAPES.items():

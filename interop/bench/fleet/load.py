@@ -20,7 +20,7 @@ from interop.bench.client import HOST, USER, Lost, subscribe_packet
 from interop.bench.packets import PACKET_IDS
 
 PAYLOAD_BYTES: Final = 64
-PATIENCE_S: Final = 90.0
+TIMEOUT_S: Final = 90.0
 KEEP_ALIVE_S: Final = 3600
 CONNECTING_MAX: Final = 80
 """Below the listen backlog of the brokers."""
@@ -181,7 +181,7 @@ class Fleet:
 
     def dial(self, client_id: str = "") -> socket.socket:
         """Open a connection, without its TLS handshake."""
-        connection = socket.create_connection((HOST, self.port_of(client_id)), timeout=PATIENCE_S)
+        connection = socket.create_connection((HOST, self.port_of(client_id)), timeout=TIMEOUT_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self.tls is not None:
             connection = self.tls.wrap_socket(
@@ -217,11 +217,11 @@ class Fleet:
             key.data.read()
 
     def until(self, is_done: Callable[[], bool]) -> None:
-        """Handle packets until a condition holds. Raises Lost after PATIENCE_S without delivery."""
-        end_s, delivered = time.monotonic() + PATIENCE_S, self.delivered
+        """Handle packets until a condition holds. Raises Lost after TIMEOUT_S without delivery."""
+        end_s, delivered = time.monotonic() + TIMEOUT_S, self.delivered
         while not is_done():
             if self.delivered != delivered:
-                end_s, delivered = time.monotonic() + PATIENCE_S, self.delivered
+                end_s, delivered = time.monotonic() + TIMEOUT_S, self.delivered
             elif time.monotonic() > end_s:
                 raise Lost(f"{len(self.undelivered)} messages, {self.answers_due} answers missing")
             self.poll(0.05)

@@ -20,14 +20,20 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
+from pwdlib.hashers.argon2 import Argon2Hasher
 
-from tests.broker_ext.mqtt import Client, open_connection
-from tests.broker_ext.plugin.amqtt_broker import DURABLE, PATIENCE_S, Running
+from broker_ext.wire import Puback
+from tests.support.amqtt_broker import DURABLE, Running
+from tests.support.mqtt import Client, open_connection
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 TCP = {"bind": "127.0.0.1:0"}
 TLS = TCP | {"ssl": True, "certfile": "server.crt", "keyfile": "server.key", "cafile": "ca.crt"}
 MTLS = {"require_certificate": True, "user_from": "cn"}
 DAY = dt.timedelta(days=1)
+ARGON2 = Argon2Hasher(time_cost=1, memory_cost=8, parallelism=1).hash("pw")
+FILES = {"password_file": "passwd", "acl_file": "acl"}
+FILE_AUTH = {"amqtt.plugins.authentication.FileAuthPlugin": {"password_file": "passwd"}}
 
 
 def write(name, text):
@@ -123,7 +129,7 @@ class Deployment(Running):
 
     async def event(self, kind, count=1):
         """Wait until there are so many events of a kind. Returns the last one."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while len(found := self.core.events.after(kind=kind)) < count:
                 await self.core.events.next()
         return found[-1]
@@ -167,7 +173,7 @@ async def server(name, *arguments, port):
     """Run another server; it listens when the block begins."""
     process = await asyncio.create_subprocess_exec(program(name), *arguments)
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while not await _listens(port):
                 assert process.returncode is None
                 await asyncio.sleep(0.02)
@@ -184,3 +190,8 @@ async def _listens(port):
     except ConnectionError:
         return False
     return True
+
+
+async def may_publish(client, topic):
+    client.publish(topic)
+    return (await client.next(Puback)).reason != 0x87

@@ -4,7 +4,6 @@ import asyncio
 import functools
 import inspect
 import sys
-from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,29 +17,11 @@ from amqtt.plugins.base import BasePlugin
 
 from broker_ext.plugin.broker_methods import CONTEXT_METHODS, DISABLED, KEPT, REPLACED, TEARDOWN
 from broker_ext.wire import Connect, Reason, encode
-from tests.broker_ext.access.deployment import TCP, Deployment, dial, users, write
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, DURABLE
+from tests.broker_ext.access.deployment import dial, write
+from tests.broker_ext.access.host_program import OPEN, hosting, make
+from tests.support.amqtt_broker import ANONYMOUS
 
-OPEN = {"allow_anonymous": True}
 PASSWORDS = {"password_file": "passwd"}
-
-
-def make(kind=Broker, access=OPEN, plugins=None, listener=TCP):
-    write("passwd", users("alice", "bob"))
-    ours = {DURABLE: {"data": "data", "durability": "os", "access": access}}
-    return kind({"listeners": {"default": listener}, "plugins": (plugins or {}) | ours})
-
-
-@asynccontextmanager
-async def hosting(broker):
-    host = Deployment(broker)
-    await broker.start()
-    try:
-        yield host
-    finally:
-        for client in host.clients:
-            client.abort()
-        await broker.shutdown()
 
 
 def methods(kind):
@@ -195,7 +176,7 @@ async def test_an_override_of_authenticate_is_called(kind, access, plugins, expe
 
 
 async def test_an_enhanced_authentication_cannot_pass_by_an_override():
-    broker = make(NotBob, plugins={"tests.broker_ext.plugin.test_mqtt5.Riddle": {}})
+    broker = make(NotBob, plugins={"tests.broker_ext.plugin.auth_plugins.Riddle": {}})
     with pytest.raises(BrokerError, match="not called for an enhanced authentication"):
         await broker.start()
 

@@ -23,20 +23,11 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
+from tests.broker_ext.access.tls import refusal
 
 
 def with_tls(listener=TLS, /, **options):
     return deployed({"default": listener}, {"listeners": {"default": MTLS | options}})
-
-
-async def refusal(broker, tls):
-    """Why a client with this TLS does not get in."""
-    before = len(broker.core.events.after(kind="handshake_failed"))
-    with pytest.raises((OSError, AssertionError)):
-        await broker.login(b"refused", tls=tls)
-    event = await broker.event("handshake_failed", before + 1)
-    assert event.address.startswith("127.0.0.1:")
-    return event.about["reason"]
 
 
 @pytest.mark.parametrize(

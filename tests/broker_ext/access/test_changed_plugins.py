@@ -11,7 +11,7 @@ from argon2 import PasswordHasher
 
 from broker_ext.wire import Reason
 from tests.broker_ext.access.deployment import write
-from tests.broker_ext.access.test_broker_methods import hosting, make
+from tests.broker_ext.access.host_program import hosting, make
 
 FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
 TABOO = {"amqtt.plugins.topic_checking.TopicTabooPlugin": {}}

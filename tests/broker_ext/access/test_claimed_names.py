@@ -10,8 +10,8 @@ from cryptography import x509
 
 from broker_ext.cli.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
-from tests.broker_ext.access.test_tokens import FROM_FILE, pem
-from tests.broker_ext.mqtt import will
+from tests.broker_ext.access.tokens import FROM_FILE, pem
+from tests.support.mqtt import will
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

@@ -20,9 +20,9 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.broker_ext.cli.processes import COMMAND
-from tests.broker_ext.plugin.amqtt_broker import DURABLE, configuration
-from tests.programs import free_port
+from tests.support.amqtt_broker import DURABLE, configuration
+from tests.support.ports import free_port
+from tests.support.processes import COMMAND
 
 OURS = f"plugins:\n  {DURABLE}:\n    "
 CERTIFICATE = "certfile: server.crt, keyfile: server.key"

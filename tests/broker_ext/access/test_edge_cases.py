@@ -6,10 +6,9 @@ from broker_ext.cli.configuration import CannotServe, serving_config
 from broker_ext.mosquitto.conf import read_conf
 from broker_ext.mosquitto.translate import translate
 from broker_ext.wire import Properties, Property, Publish
-from tests.broker_ext.access.deployment import deployed, users, write
-from tests.broker_ext.access.test_users import FILE_AUTH, FILES, may_publish
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.plugin.amqtt_broker import DURABLE
+from tests.broker_ext.access.deployment import FILE_AUTH, FILES, deployed, may_publish, users, write
+from tests.support.amqtt_broker import DURABLE
+from tests.support.mqtt import will
 
 OPEN = {"acl_file": "acl", "allow_anonymous": True}
 

@@ -4,7 +4,7 @@ from broker_ext.access import rate_limits
 from broker_ext.access.rate_limits import FailedLogins
 from broker_ext.wire import Connect
 from tests.broker_ext.access.deployment import deployed, users, write
-from tests.clock import ManualClock
+from tests.support.clock import ManualClock
 
 WRONG_PASSWORD, RATE_EXCEEDED = 0x86, 0x9F
 NAT = "192.0.2.1"

@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
-from pwdlib.hashers.argon2 import Argon2Hasher
 
 from broker_ext.access.acl import CACHED_MAX, read_acl
 from broker_ext.access.hashes import Hashes
 from broker_ext.access.passwords import PasswordFile, read_users
 from broker_ext.config import text_files
-from tests.broker_ext.access.deployment import users, write
+from tests.broker_ext.access.deployment import ARGON2, users, write
 
 SAVED_AS = {
     "bom": lambda text: "\ufeff" + text,
@@ -25,7 +24,6 @@ SAVED_AS = {
     "tabs": lambda text: text.replace(" ", "\t "),
     "no last newline": str.rstrip,
 }
-ARGON2 = Argon2Hasher(time_cost=1, memory_cost=8, parallelism=1).hash("pw")
 
 
 @pytest.mark.parametrize("saved", SAVED_AS.values(), ids=list(SAVED_AS))

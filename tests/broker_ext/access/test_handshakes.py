@@ -18,52 +18,21 @@ from tests.broker_ext.access.deployment import (
     TLS,
     Authority,
     client_context,
-    deployed,
     program,
     read,
     write,
 )
-from tests.broker_ext.access.test_certificates import refusal
+from tests.broker_ext.access.tls import by_openssl, lenient, listening, openssl, refusal
 
 READER = {f"{__name__}.CertificateReader": {}}
 SPIFFE = {"amqtt.contrib.cert.UserAuthCertPlugin": {"uri_domain": "fleet"}}
 SYS = {"amqtt.plugins.sys.broker.BrokerSysPlugin": {"sys_interval": 0}}
 WITHOUT_CA = {name: value for name, value in TLS.items() if name != "cafile"}
-EC = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"
 
 
 class CertificateReader(BaseAuthPlugin):
     async def authenticate(self, *, session):
         return bool(session.ssl_object.getpeercert())
-
-
-def listening(listener=TLS, plugins=None, **options):
-    access = {"listeners": {"default": options or {"allow_anonymous": True}}}
-    return deployed({"default": listener}, access, plugins)
-
-
-def openssl(words):
-    subprocess.run([program("openssl"), *words.split()], check=True, capture_output=True)
-
-
-def by_openssl(name, issuer=None, *, extensions="", key=EC, digest="sha256"):
-    """Make a certificate with the commands of mosquitto-tls(7): no key usage, and no SAN."""
-    subject = "localhost" if name == "server" else name
-    new = f"req -new {key} -nodes -keyout {name}.key -subj /CN={subject}"
-    if issuer is None:
-        openssl(f"{new} -x509 -extensions v3_ca -out {name}.crt")
-        return
-    openssl(f"{new} -out {name}.csr")
-    signing = f"-CA {issuer}.crt -CAkey {issuer}.key -CAcreateserial -{digest}"
-    if extensions:
-        signing += f" -extfile {write('extensions', extensions)}"
-    openssl(f"x509 -req -in {name}.csr {signing} -out {name}.crt")
-
-
-def lenient(name=None):
-    context = client_context(name)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context
 
 
 @pytest.fixture

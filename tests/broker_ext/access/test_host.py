@@ -19,10 +19,9 @@ from broker_ext import DurableSessionPlugin
 from broker_ext.plugin.broker_methods import DISABLED
 from broker_ext.plugin.context import OFFLINE_SHOWN_MAX
 from broker_ext.plugin.requires import PATCHES
-from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
-from tests.broker_ext.access.test_files import ARGON2
-from tests.broker_ext.plugin.amqtt_broker import configuration
-from tests.broker_ext.plugin.test_passwords import until
+from tests.broker_ext.access.deployment import ARGON2, MTLS, TCP, TLS, deployed, users, write
+from tests.support.amqtt_broker import configuration
+from tests.support.waiting import until
 
 OPEN = {"allow_anonymous": True}
 

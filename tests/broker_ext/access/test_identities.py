@@ -10,7 +10,7 @@ from broker_ext.cli import app
 from broker_ext.config.access import access_settings
 from broker_ext.wire import Disconnect
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
-from tests.broker_ext.access.test_tokens import FROM_FILE, pem, token
+from tests.broker_ext.access.tokens import FROM_FILE, pem, token
 
 
 @pytest.mark.parametrize("credential", ["token", "password", "certificate"])

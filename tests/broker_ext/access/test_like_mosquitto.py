@@ -17,7 +17,7 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.programs import free_port
+from tests.support.ports import free_port
 
 NAMES = ["a", "b", "a b", "a/b", "+", "%c"]
 CLIENTS = [

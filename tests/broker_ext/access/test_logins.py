@@ -20,9 +20,9 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.broker_ext.access.test_tokens import FROM_FILE, pem, token
-from tests.broker_ext.plugin.amqtt_broker import DURABLE
-from tests.broker_ext.plugin.test_mqtt5 import method
+from tests.broker_ext.access.tokens import FROM_FILE, pem, token
+from tests.broker_ext.plugin.auth_plugins import method
+from tests.support.amqtt_broker import DURABLE
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

@@ -24,10 +24,10 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.broker_ext.cli.processes import COMMAND, serving
-from tests.broker_ext.cli.test_manual import blocks
-from tests.broker_ext.mqtt import will
-from tests.programs import free_port
+from tests.support.manual import blocks
+from tests.support.mqtt import will
+from tests.support.ports import free_port
+from tests.support.processes import COMMAND, serving
 
 ACL = blocks("acl", "text")[0]
 

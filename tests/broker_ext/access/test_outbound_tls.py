@@ -7,8 +7,8 @@ import pytest
 from aiohttp import web
 
 from tests.broker_ext.access.deployment import deployed
-from tests.broker_ext.access.test_handshakes import by_openssl, lenient, listening
-from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S
+from tests.broker_ext.access.tls import by_openssl, lenient, listening
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 TRUST = {"ca_file": "ca.crt"}
 
@@ -59,6 +59,6 @@ async def test_a_webhook_is_called():
         hook = {"type": "webhook", "filters": ["t"], "url": url, "tls": TRUST}
         async with gateway(sinks={"hook": hook}) as local:
             await (await local.login(None)).deliver(b"t", b"reading")
-            assert b"reading" in await asyncio.wait_for(bodies.get(), PATIENCE_S)
+            assert b"reading" in await asyncio.wait_for(bodies.get(), REPLY_TIMEOUT_S)
     finally:
         await runner.cleanup()

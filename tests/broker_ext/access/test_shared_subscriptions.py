@@ -11,8 +11,8 @@ from broker_ext.plugin.topic_checks import TopicChecks
 from broker_ext.plugin.views import SessionView
 from broker_ext.sessions.groups.member import GroupRecord
 from tests.broker_ext.access.deployment import TCP, deployed, users, write
-from tests.broker_ext.plugin.amqtt_broker import DURABLE
-from tests.broker_ext.sinks.steps import until
+from tests.support.amqtt_broker import DURABLE
+from tests.support.waiting import until
 
 JOBS = b"$share/workers/jobs/#"
 WORKER = "user worker\ntopic readwrite jobs/#\n"

@@ -3,13 +3,21 @@
 import pytest
 
 from broker_ext.wire import Disconnect, Puback
-from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS
+from tests.broker_ext.access.deployment import (
+    FILE_AUTH,
+    FILES,
+    MTLS,
+    TCP,
+    TLS,
+    deployed,
+    may_publish,
+    users,
+    write,
+)
+from tests.support.amqtt_broker import ANONYMOUS
+from tests.support.mqtt import will
 
-FILES = {"password_file": "passwd", "acl_file": "acl"}
 ACL = "pattern d/%u/#\nuser backend\ntopic #\n"
-FILE_AUTH = {"amqtt.plugins.authentication.FileAuthPlugin": {"password_file": "passwd"}}
 WAYS = {
     "options": {"access": FILES},
     "FileAuthPlugin": {"access": {"acl_file": "acl"}, "plugins": FILE_AUTH},
@@ -27,11 +35,6 @@ each_way = pytest.mark.parametrize("way", WAYS.values(), ids=list(WAYS))
 def _files(_in_its_folder):
     write("passwd", users("1", "2", "backend"))
     write("acl", ACL)
-
-
-async def may_publish(client, topic):
-    client.publish(topic)
-    return (await client.next(Puback)).reason != 0x87
 
 
 @pytest.mark.parametrize("subscription", [b"d/#", b"$share/group/d/#"])

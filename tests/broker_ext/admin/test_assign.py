@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.broker_ext.admin.test_control import command, controlled
-from tests.broker_ext.admin.test_listener import admin_listener_of
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.admin.http_api import admin_listener_of
 from tests.broker_ext.sinks.steps import publish
 from tests.storage.harness import BACKENDS
+from tests.support.mqtt import running
 
 OWNERS = {b"a": b"", b"b": b"bob", b"c": b""}
 

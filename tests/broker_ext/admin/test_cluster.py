@@ -6,31 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, ServerState, changes
-from tests.broker_ext.admin.test_listener import admin_listener_of
-from tests.broker_ext.mqtt import Broker
-
-OWNER = NodeState("site-1", "owner", 0, "10.0.0.1:7000", "")
-STANDBY = NodeState("site-2", "standby", 7, "10.0.0.2:7000", "")
-
-
-class FakeCluster:
-    """broker_ext.metrics.nodes.Cluster: the owner, as long as nobody changes it."""
-
-    def __init__(self, *nodes: NodeState) -> None:
-        self.name = "site-1"
-        self.known = list(nodes or (OWNER, STANDBY))
-        self.moved = ""
-        self.trouble = ""
-
-    def nodes(self) -> list[NodeState]:
-        return self.known
-
-    async def servers(self) -> list[ServerState]:
-        return [ServerState("nats-0", "leader"), ServerState("nats-2", "away")]
-
-    async def move(self, node: str, *, apply_limits: bool = False) -> None:
-        self.moved, self.applies_limits = node, apply_limits
+from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, changes
+from tests.broker_ext.admin.fake_cluster import OWNER, STANDBY, FakeCluster
+from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.support.mqtt import Broker
 
 
 @pytest.mark.parametrize(

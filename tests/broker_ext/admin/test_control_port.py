@@ -8,7 +8,7 @@ import pytest
 from broker_ext.admin.client import TOKEN_NAME
 from broker_ext.admin.control_port import find_port
 from broker_ext.admin.errors import NoBroker
-from tests.broker_ext.admin.test_control import ask, controlled
+from tests.broker_ext.admin.control_socket import ask, controlled
 
 
 @pytest.fixture(autouse=True)

@@ -5,9 +5,9 @@ import json
 import aiohttp
 import pytest
 
-from tests.broker_ext.admin.test_control import ask, command, controlled
-from tests.broker_ext.admin.test_listener import admin_listener_of
-from tests.broker_ext.admin.test_page import dead_letter
+from tests.broker_ext.admin.control_socket import ask, command, controlled
+from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.admin.steps import dead_letter
 
 
 @pytest.mark.unix_socket

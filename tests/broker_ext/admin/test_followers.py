@@ -10,10 +10,10 @@ from broker_ext.admin.metrics import exposition
 from broker_ext.admin.problems import problems
 from broker_ext.cli.session_views import print_problems
 from broker_ext.retention import urgent_sessions
-from tests.broker_ext.admin.test_page import opened
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sessions.test_feed import after, ask, last, place, publisher, reader, verdict
-from tests.retention import run_retention
+from tests.broker_ext.admin.dashboard import opened
+from tests.broker_ext.sessions.followers import after, ask, last, place, reader, verdict
+from tests.support.mqtt import publisher, running
+from tests.support.retention import run_retention
 
 KEPT = {"history_filters": ("k/#",), "retain_for_s": 1000.0}
 

@@ -7,73 +7,20 @@ import json
 import logging
 import socket
 import stat
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
-from broker_ext.access.hashes import Hashes
-from broker_ext.access.passwords import PasswordFile
 from broker_ext.admin.catalog import OPERATIONS
-from broker_ext.admin.health import Health
-from broker_ext.admin.listener import AdminListener, check_admin_listener
-from broker_ext.admin.operations import Operations
+from broker_ext.admin.listener import check_admin_listener
 from broker_ext.admin.updates import SHOWN, CachedAnswer
-from broker_ext.admin.users import UserFiles
 from broker_ext.config.settings import AdminSettings, read_settings
-from tests.broker_ext.access.deployment import users, write
-from tests.broker_ext.admin.test_control import TABLE
-from tests.broker_ext.mqtt import Broker
-
-PATIENCE_S = 20
-
-
-class Operator:
-    """Asks a site. token: what it presents, "" = none."""
-
-    def __init__(self, listener: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
-        self.listener = listener
-        self.session = session
-        self.token = token
-
-    async def ask(
-        self, method: str, path: str, *, token: str = "", given: Any = None, **headers: str
-    ) -> tuple[int, Any]:
-        if token:
-            headers["Authorization"] = f"Bearer {token}"
-        async with self.session.request(
-            method, self.listener.url + path, json=given, headers=headers
-        ) as answer:
-            return answer.status, await answer.json()
-
-    async def call(self, name: str, *, token: str = "", **arguments: Any) -> tuple[int, Any]:
-        return await self.ask("POST", f"/api/{name}", token=token, given=arguments)
-
-
-def user_files(folder):
-    """A password file with alice and bob, which no listener asks."""
-    file = write(folder / "passwd", users("alice", "bob"))
-    return UserFiles([PasswordFile(file, Hashes())])
-
-
-@asynccontextmanager
-async def admin_listener_of(
-    broker: Broker, folder: Path, reserved=(), **options: Any
-) -> AsyncIterator[Operator]:
-    operations = Operations(broker.core, OPERATIONS | TABLE, users=user_files(folder))
-    settings = AdminSettings(**{"bind": "127.0.0.1:0", **options})
-    listener = AdminListener(
-        operations, Health(broker.core, folder, lambda: True), settings, folder, reserved
-    )
-    listener.start()
-    try:
-        async with aiohttp.ClientSession() as session:
-            yield Operator(listener, session, (folder / "admin.token").read_text().strip())
-    finally:
-        await listener.stop()
+from tests.broker_ext.admin.control_socket import TABLE
+from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.support.mqtt import Broker
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 async def test_on_loopback_everybody_may_read_and_the_token_may_write(
@@ -296,7 +243,7 @@ async def test_who_stops_watching_leaves_no_line_in_the_log(
     monkeypatch.setattr("broker_ext.admin.routes.WATCHERS_MAX", 1)
     async with admin_listener_of(broker, tmp_path) as operator:
         for _ in range(3):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
                 while (
                     answer := await operator.session.get(operator.listener.url + "/updates")
                 ).status != 200:
@@ -330,7 +277,7 @@ async def test_what_takes_long_is_asked_less_often(broker: Broker) -> None:
     latest = CachedAnswer(broker.clock, ask)
     answers = []
     for _ in range(5):
-        answers.append(await latest.get(PATIENCE_S))
+        answers.append(await latest.get(REPLY_TIMEOUT_S))
         broker.clock.advance(ms=10_000)
     assert answers == [1, 1, 2, 2, 3]
     assert [then - asked[0] for then in asked] == [0, 21_000, 42_000]
@@ -346,7 +293,7 @@ async def test_nobody_waits_for_what_takes_too_long(broker: Broker) -> None:
     latest = CachedAnswer(broker.clock, ask)
     assert await latest.get(0) is None
     gate.set()
-    assert await latest.get(PATIENCE_S) == "there"
+    assert await latest.get(REPLY_TIMEOUT_S) == "there"
 
 
 # ----------------------------------------------------------------------------- its start

@@ -13,15 +13,15 @@ from broker_ext.admin.sessions import session, sessions
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.wire import Publish
 from broker_ext.wire.properties import Property
-from tests.broker_ext.admin.test_control import command, controlled
-from tests.broker_ext.admin.test_metrics import samples
-from tests.broker_ext.admin.test_page import opened
-from tests.broker_ext.admin.test_tracing import outcomes, traced
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sessions.test_denials import HOUR_MS, Acl
-from tests.broker_ext.sinks.steps import publish, sink, until
-from tests.retention import run_retention
+from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.admin.dashboard import opened
+from tests.broker_ext.admin.steps import outcomes, samples, traced
+from tests.broker_ext.sessions.acl import HOUR_MS, Acl
+from tests.broker_ext.sinks.steps import publish, sink
 from tests.storage.harness import BACKENDS
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
+from tests.support.waiting import until
 
 
 @pytest.fixture(params=BACKENDS)

@@ -11,19 +11,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
 from broker_ext.metrics.counters import Metrics, SinkFigures
-from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_listener import admin_listener_of
-from tests.broker_ext.mqtt import Broker
-
-
-async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
-    """Name and labels -> value."""
-    text, _ = await exposition(broker.core, "", await broker.core.retention.urgent())
-    return {
-        (one.name.removeprefix("amqtt_durable_"), *one.labels.values()): one.value
-        for family in text_string_to_metric_families(text.decode())
-        for one in family.samples
-    }
+from tests.broker_ext.admin.fake_cluster import FakeCluster
+from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.admin.steps import samples
+from tests.support.mqtt import Broker
 
 
 def test_every_count_is_told() -> None:

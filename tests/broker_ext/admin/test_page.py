@@ -3,97 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final
 from urllib.parse import quote
 
-from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webdriver import WebDriver
-from selenium.webdriver.support.wait import WebDriverWait
 
-from storage.api import Entry, Prune
-from storage.api.outbox import Failure
-from storage.commit.queues import Producer, Worker
-from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_listener import Operator, admin_listener_of
-from tests.broker_ext.mqtt import Broker, running
-
-PATIENCE_S: Final = 30
-EVIL: Final = "<img src=x onerror='document.title=1'><script>document.title=1</script>"
-
-
-class Page:
-    """What somebody does with the page. Each step waits until it can be done."""
-
-    def __init__(self, driver: WebDriver) -> None:
-        self.driver = driver
-
-    def until(self, condition: Callable[[], Any]) -> Any:
-        return WebDriverWait(self.driver, PATIENCE_S, 0.02, [StaleElementReferenceException]).until(
-            lambda _: condition()
-        )
-
-    def shows(self, text: str, within: str = "body") -> None:
-        """Wait for a text."""
-        self.until(lambda: text in self.text(within))
-
-    def text(self, within: str) -> str:
-        script = "return document.querySelector(arguments[0])?.innerText ?? ''"
-        return str(self.driver.execute_script(script, within))
-
-    def rows(self, within: str) -> list[list[str]]:
-        """The cells of each row of a table, as soon as it has some."""
-        script = """
-            const rows = document.querySelectorAll(arguments[0] + " tbody tr");
-            return [...rows].map((row) => [...row.children].map((cell) => cell.innerText));
-        """
-        found: list[list[str]] = self.until(lambda: self.driver.execute_script(script, within))
-        return found
-
-    def click(self, words: str) -> None:
-        """Click on a link or a button."""
-
-        def found() -> Any:
-            there = self.driver.find_elements(By.CSS_SELECTOR, "a, button")
-            return next((one for one in there if one.text == words), None)
-
-        self.until(found).click()
-
-    def type(self, name: str, text: str) -> None:
-        field = self.until(lambda: self.driver.find_element(By.NAME, name))
-        self.until(field.is_displayed)
-        field.clear()
-        field.send_keys(text + Keys.ENTER)
-
-
-@asynccontextmanager
-async def opened(
-    broker: Broker, folder: Path, driver: WebDriver, path: str = "/"
-) -> AsyncIterator[tuple[Page, Operator]]:
-    """The page, where nothing may have gone wrong at the end."""
-    page = Page(driver)
-    async with admin_listener_of(broker, folder) as operator:
-        driver.get_log("browser")
-        await asyncio.to_thread(driver.get, operator.listener.url + path)
-        yield page, operator
-        told = [line["message"] for line in driver.get_log("browser")]
-        told = [message for message in told if "the server responded with" not in message]
-        assert told == []
-        await asyncio.to_thread(driver.get, "about:blank")
-
-
-async def dead_letter(broker: Broker, topic: bytes) -> None:
-    """Have a receiver reject a message."""
-    committer = broker.core.committer
-    await Producer(committer, b"erp").enqueue(Entry(0, topic, b"1", 1))
-    worker = Worker(committer, b"erp")
-    (message,) = (await worker.claim()).messages
-    await worker.failed(message, Failure.REJECTED)
+from storage.api import Prune
+from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.fake_cluster import FakeCluster
+from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.admin.steps import dead_letter
+from tests.support.mqtt import Broker, running
 
 
 async def test_it_says_who_waits_and_where_a_message_is(

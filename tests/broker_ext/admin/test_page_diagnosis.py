@@ -7,10 +7,10 @@ import socket
 
 from selenium.webdriver.common.by import By
 
-from tests.broker_ext.admin.test_page import EVIL, opened
-from tests.broker_ext.admin.test_problems import refused
+from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.steps import refused
 from tests.broker_ext.bridges.steps import bridged
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 
 async def test_a_locked_out_device_is_named_and_does_not_read_resumes(broker, tmp_path, chromium):

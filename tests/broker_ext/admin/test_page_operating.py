@@ -10,9 +10,9 @@ from selenium.webdriver.common.by import By
 from broker_ext.admin.overview import events
 from broker_ext.admin.routes import PAGE
 from broker_ext.metrics.problems import ProblemKind
-from tests.broker_ext.admin.test_page import opened
-from tests.broker_ext.mqtt import running
-from tests.retention import run_retention
+from tests.broker_ext.admin.dashboard import opened
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
 
 SESSIONS = "section:has(#sessions)"
 

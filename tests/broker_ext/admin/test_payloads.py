@@ -8,7 +8,7 @@ from aiohttp.test_utils import RawTestServer
 
 from broker_ext.admin import messages
 from tests.broker_ext.access.deployment import deployed
-from tests.broker_ext.admin.test_listener import admin_listener_of
+from tests.broker_ext.admin.http_api import admin_listener_of
 
 
 async def test_a_payload_needs_the_token_and_is_cut(broker, tmp_path, monkeypatch):

@@ -13,17 +13,13 @@ from broker_ext.admin.sessions import session, sessions
 from broker_ext.config.rate_limit import PublishRate
 from broker_ext.metrics.problems import CLIENTS_MAX, HANG_UPS_MIN, RECENT_MS, TAKEOVERS_MIN
 from broker_ext.wire import Puback
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.admin.steps import refused
+from tests.support.mqtt import running
 
 
 async def listed(broker):
     report = await problems(broker.core)
     return [(one["client_id"], one["kind"], one["times"]) for one in report["problems"]]
-
-
-async def refused(broker, client_id, **options):
-    client = await broker.dial()
-    assert (await client.connect(client_id, **options)).reason != 0
 
 
 async def sample(broker, after_s):

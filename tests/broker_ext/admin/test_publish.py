@@ -11,7 +11,7 @@ import pytest
 from broker_ext.admin.client import PAYLOAD_BYTES_MAX
 from broker_ext.admin.operations import OPERATIONS, Caller, Operations
 from broker_ext.wire import Property
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 
 async def publish(broker, *, may_write=True, **arguments):

@@ -29,8 +29,8 @@ from storage.api import Acquire, Acquired, Advance, Detach, Entry, Subscribe, Su
 from storage.api.outbox import DeadLetter, Failure
 from storage.commit.committer import Committer
 from storage.system.clock import SystemClock
-from tests.broker_ext.admin.test_page import Page
-from tests.broker_ext.cli.processes import START_S, run, serving
+from tests.broker_ext.admin.dashboard import Page
+from tests.support.processes import START_S, run, serving
 
 HEALTHY: Final = 9_997
 TOGETHER: Final = 2_500

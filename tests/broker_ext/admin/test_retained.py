@@ -10,7 +10,7 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.overview import retained, retained_delete
 from broker_ext.routing import topics
 from storage.api.errors import StoreUnavailable
-from tests.broker_ext.mqtt import Broker
+from tests.support.mqtt import Broker
 
 
 async def listed(broker: Broker, topic_filter: str, limit: int = 100) -> list[str]:

@@ -5,32 +5,10 @@ import pytest
 
 from broker_ext.admin.catalog import OPERATIONS
 from tests.broker_ext.admin.all_shards.fleet import FakeShard, states_of
-from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_control import controlled, post
-from tests.broker_ext.admin.test_listener import admin_listener_of
-from tests.broker_ext.admin.test_page import dead_letter
-
-ARGUMENTS = {
-    "session": {"client_id": "online"},
-    "trace": {"topic": "a"},
-    "cluster_move": {"node": "site-1"},
-    "shard_give_up": {"shard": 1},
-    "kick": {"client_id": "online"},
-    "publish": {"topic": "a", "payload": "1", "user_properties": [["k", "v"]]},
-    "message_show": {"offset": 1},
-    "retained_show": {"topic": "r"},
-    "retained_delete": {"topic": "r"},
-    "assign": {"user": "alice", "client_id": "offline"},
-    "forget": {"client_id": "offline"},
-    "user_add": {"user": "carol"},
-    "user_change": {"user": "alice"},
-    "user_delete": {"user": "bob"},
-    "outbox_dead_letters": {"queue": "erp"},
-    "outbox_show": {"message_id": 1, "payload": True},
-    "outbox_reissue": {"message_id": 1, "actor": "me"},
-    "outbox_drop": {"message_id": 2, "actor": "me"},
-    "outbox_purge": {"done_kept_ms": 0, "dead_kept_ms": 0},
-}
+from tests.broker_ext.admin.control_socket import controlled, post
+from tests.broker_ext.admin.fake_cluster import FakeCluster
+from tests.broker_ext.admin.http_api import ARGUMENTS, admin_listener_of
+from tests.broker_ext.admin.steps import dead_letter
 
 
 async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_path):

@@ -14,10 +14,11 @@ from broker_ext.admin.sessions import session, sessions
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
 from storage.api import Prune
-from tests.broker_ext.mqtt import PATIENCE_S, Broker, running
-from tests.retention import run_retention
 from tests.storage import faults
 from tests.storage.model.memory import MemoryStore
+from tests.support.mqtt import Broker, running
+from tests.support.retention import run_retention
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 async def told(broker: Broker, client_id: str) -> dict[str, Any]:
@@ -169,7 +170,7 @@ async def test_they_are_told_while_the_store_cannot_write(broker: Broker) -> Non
     gate = broker.store.hang_submit()
     publisher.publish(b"a", b"2")
     await publisher.quiet()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(REPLY_TIMEOUT_S):
         assert (await sessions(broker.core))["sessions"][0]["waits"] == 1
     gate.release()
     await broker.core.committer.drain()

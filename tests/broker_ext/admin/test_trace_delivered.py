@@ -3,8 +3,8 @@
 from broker_ext.access.acl import read_acl
 from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property
-from tests.broker_ext.admin.test_tracing import outcomes, traced
-from tests.retention import run_retention
+from tests.broker_ext.admin.steps import outcomes, traced
+from tests.support.retention import run_retention
 
 BRIEF = Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)])
 

@@ -10,17 +10,9 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.trace import trace
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
-from tests.broker_ext.mqtt import Broker, running
-from tests.retention import run_retention
-
-
-async def traced(broker: Broker, topic: str = "", **where: int) -> dict[str, Any]:
-    await broker.core.committer.drain()
-    return await trace(broker.core, topic=topic, **where)
-
-
-def outcomes(told: dict[str, Any]) -> dict[str, str]:
-    return {row["client_id"]: row["outcome"] for row in told["subscribers"]}
+from tests.broker_ext.admin.steps import outcomes, traced
+from tests.support.mqtt import Broker, running
+from tests.support.retention import run_retention
 
 
 async def test_each_subscriber_is_told_apart(durable_broker: Broker) -> None:

@@ -13,10 +13,10 @@ from broker_ext.admin.operations import Caller, Operations
 from broker_ext.admin.users import UserFiles
 from broker_ext.wire import Disconnect, Reason
 from tests.broker_ext.access.deployment import DURABLE, TCP, deployed, read, users, write
-from tests.broker_ext.admin.test_control import ask
+from tests.broker_ext.admin.control_socket import ask
 from tests.broker_ext.shards.served import client_id_on, served
-from tests.programs import HOST, free_port
-from tests.remote import Remote
+from tests.support.ports import HOST, free_port
+from tests.support.remote import Remote
 
 ACCESS = {"password_file": "passwd"}
 CHOSEN = "open sesame"

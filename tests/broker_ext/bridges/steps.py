@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.wire import Connack, Connect, Decoder, Properties, Suback, Subscribe
 from storage.api.outbox import SESSIONS
-from tests.broker_ext.mqtt import PATIENCE_S, Client, running
-from tests.broker_ext.sinks.steps import until
-from tests.programs import free_port
+from tests.support.mqtt import Client, running
+from tests.support.ports import free_port
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 SESSION = BRIDGE_PREFIX + b"up"
 OUT = {"pattern": "out/#", "qos": 2}
@@ -121,7 +121,7 @@ class Scripted:
 
     async def dialled(self):
         """The next connection, with its CONNECT in ``hello``."""
-        end = await asyncio.wait_for(self._accepted.get(), PATIENCE_S)
+        end = await asyncio.wait_for(self._accepted.get(), REPLY_TIMEOUT_S)
         end.hello = await end.next(Connect)
         end.version = end.hello.version
         end._packets.extend(end._decoder.accept())

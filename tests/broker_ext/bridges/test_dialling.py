@@ -22,8 +22,8 @@ from tests.broker_ext.bridges.steps import (
     options,
     publish,
 )
-from tests.broker_ext.sinks.steps import until
-from tests.programs import free_port
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 CLIENT_TLS = {"ca_file": "ca.crt", "cert_file": "edge.crt", "key_file": "edge.key"}
 

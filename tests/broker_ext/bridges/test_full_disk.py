@@ -7,7 +7,7 @@ import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback, Subscribe
 from tests.broker_ext.bridges.steps import IN, OUT, bridge, connected, gateway, pass_time, publish
-from tests.broker_ext.sinks.steps import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

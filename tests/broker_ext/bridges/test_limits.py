@@ -17,7 +17,7 @@ from tests.broker_ext.bridges.steps import (
     pass_time,
     publish,
 )
-from tests.broker_ext.sinks.steps import until
+from tests.support.waiting import until
 
 
 async def test_no_message_is_written_before_the_rate_limit_allows_it(remote):

@@ -12,10 +12,10 @@ from broker_ext.admin.trace import trace
 from broker_ext.wire import Connack
 from tests.broker_ext.access.deployment import deployed
 from tests.broker_ext.admin.conftest import chromium
-from tests.broker_ext.admin.test_page import opened
+from tests.broker_ext.admin.dashboard import opened
 from tests.broker_ext.bridges.steps import bridge, connected, gateway, options, publish
-from tests.broker_ext.cli.processes import run
-from tests.broker_ext.sinks.steps import until
+from tests.support.processes import run
+from tests.support.waiting import until
 
 __all__ = ["chromium"]
 

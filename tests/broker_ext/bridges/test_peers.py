@@ -34,8 +34,8 @@ from tests.broker_ext.bridges.steps import (
     pass_time,
     publish,
 )
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sinks.steps import until
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -26,10 +26,10 @@ from tests.broker_ext.bridges.steps import (
     pass_time,
     publish,
 )
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sinks.steps import until
-from tests.programs import free_port
-from tests.retention import run_retention
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.retention import run_retention
+from tests.support.waiting import until
 
 
 @pytest.mark.promise("P1", "P11")

@@ -23,11 +23,11 @@ from tests.broker_ext.bridges.steps import (
     pass_time,
     publish,
 )
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sinks.steps import until
 from tests.gateway.uplink import Uplink
-from tests.programs import free_port
 from tests.storage.harness import OnDisk
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 class Site:

@@ -14,9 +14,9 @@ from tests.broker_ext.bridges.steps import (
     in_time,
     publish,
 )
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.remote import scripted
-from tests.broker_ext.sinks.steps import until
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.promise("P17")
 

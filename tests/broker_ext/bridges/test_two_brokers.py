@@ -16,8 +16,8 @@ from tests.broker_ext.bridges.steps import (
     losses,
     publish,
 )
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sinks.steps import until
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 BOTH = {"pattern": "#", "direction": "both", "qos": 2, "remote_prefix": "site/"}
 VERSIONS = pytest.mark.parametrize("version", [3, 4, 5])

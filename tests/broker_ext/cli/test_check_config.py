@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from broker_ext.cli.configuration import PLUGIN
-from tests.broker_ext.cli.processes import COMMAND, run, serving
-from tests.broker_ext.cli.test_serving import FILE_AUTH
+from tests.support.amqtt_broker import FILE_AUTH_PLUGIN
+from tests.support.processes import COMMAND, run, serving
 
 HOOK: dict[str, Any] = {"type": "webhook", "filters": ["a"], "url": "https://example.org"}
 AMQTT = ("-m", "amqtt.scripts.broker_script")
@@ -37,7 +37,10 @@ def test_a_sound_configuration_is_told_beside_the_broker_that_runs(tmp_path: Pat
             {"plugins": {PLUGIN: {"seal_key_file": "none"}}},
             "none cannot be used: No such file or directory",
         ),
-        ({"plugins": {FILE_AUTH: {"password_file": "none"}}}, "none: No such file or directory"),
+        (
+            {"plugins": {FILE_AUTH_PLUGIN: {"password_file": "none"}}},
+            "none: No such file or directory",
+        ),
         (
             {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "secret_file": "none"}}}}},
             "sinks.hook: secret_file none: No such file or directory",
@@ -76,7 +79,7 @@ def test_what_would_keep_the_broker_from_starting_is_told_in_one_line(
 def test_a_password_without_a_hash_is_not_logged(tmp_path: Path) -> None:
     (tmp_path / "passwd").write_text("alice open-sesame\n")
     config = tmp_path / "broker.yaml"
-    config.write_text(f"plugins: {{{FILE_AUTH}: {{password_file: {tmp_path}/passwd}}}}")
+    config.write_text(f"plugins: {{{FILE_AUTH_PLUGIN}: {{password_file: {tmp_path}/passwd}}}}")
     ended = run("serve", "--config", str(config), "--bind", "127.0.0.1:0", "--check-config")
     assert "Malformed line in password file: it must be user:hash" in ended.err
     assert "open-sesame" not in ended.err

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker_ext.cli.processes import COMMAND, executed, run
+from tests.support.processes import COMMAND, executed, run
 
 pytestmark = pytest.mark.campaign
 

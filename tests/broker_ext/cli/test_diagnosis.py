@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from broker_ext.cli.tables import Table
 from broker_ext.wire import Connect, Subscribe, SubscribeFilter, encode
-from tests.broker_ext.cli.processes import run, serving
-from tests.broker_ext.cli.test_manual import blocks, sh
+from tests.support.manual import blocks, sh
+from tests.support.processes import run, serving
 
 DEVICE = "f81d4fae-7dec-11d0-a765-00a0c91e6bf6"
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker_ext.cli.processes import run, serving
 from tests.resume.deployment import Device
+from tests.support.processes import run, serving
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])

@@ -9,9 +9,9 @@ from aiohttp import test_utils, web
 from broker_ext.cli.configuration import ANONYMOUS, serving_config
 from broker_ext.wire import Reason
 from tests.broker_ext.access.deployment import printed, started
-from tests.broker_ext.cli.processes import run, serving
-from tests.broker_ext.cli.test_manual import blocks
-from tests.remote import Remote
+from tests.support.manual import blocks
+from tests.support.processes import run, serving
+from tests.support.remote import Remote
 
 HTTP = "amqtt.contrib.http.TopicAuthHttpPlugin"
 

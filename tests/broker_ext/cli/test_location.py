@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from broker_ext.cli.configuration import PLUGIN, serving_config
-from tests.broker_ext.cli.processes import COMMAND, serving
+from tests.support.processes import COMMAND, serving
 
 
 @pytest.fixture(autouse=True)

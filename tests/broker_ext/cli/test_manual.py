@@ -2,60 +2,27 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import paho.mqtt.client as mqtt
 import pytest
 import yaml
 
-import broker_ext
 from broker_ext.cli.demo.broker import BrokerProcess
 from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.sinks.webhook import sign
-from tests.broker_ext.cli.processes import serving
+from tests.support.manual import blocks, made_by, sh
+from tests.support.processes import serving
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.campaign
 
-PAGES: Final = Path(broker_ext.__file__).parent / "docs"
-PATIENCE_S: Final = 30.0
 ANYWHERE: Final = ("--bind", "127.0.0.1:0")
-
-
-def blocks(page: str, language: str) -> list[str]:
-    text = (PAGES / f"{page}.md").read_text()
-    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
-
-
-def made_by(page: str, name: str) -> Any:
-    """What a program of a page defines."""
-    text = next(text for text in blocks(page, "python") if name in text)
-    defined: dict[str, Any] = {}
-    exec(compile(text, f"{page}.md", "exec"), defined)  # noqa: S102 - it is ours
-    return defined[name]
-
-
-def sh(text: str, typed: str = "") -> None:
-    """Run a block as a person does who has the package's commands."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    done = subprocess.run(
-        ["sh", "-ec", text],
-        input=typed,
-        env={**os.environ, "PATH": path},
-        capture_output=True,
-        text=True,
-        timeout=90,
-        check=False,
-        start_new_session=True,  # without a terminal a password is read from stdin
-    )
-    assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}"
 
 
 @pytest.fixture(autouse=True)
@@ -120,13 +87,6 @@ async def test_an_authentication_method() -> None:
     assert await exchange.proceed(b"please") is None
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    until_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < until_s
-        time.sleep(0.05)
-
-
 def test_programs_that_follow_the_history(folder: Path) -> None:
     for module, program in (("dashboard", "Dashboard"), ("mail", "Mail")):
         text = next(text for text in blocks("receiving", "python") if f"class {program}(" in text)
@@ -140,7 +100,7 @@ def test_programs_that_follow_the_history(folder: Path) -> None:
         publisher = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "publisher")
         publisher.connect("127.0.0.1", broker.port)
         publisher.loop_start()
-        publisher.publish("sensors/1", b"two", qos=1).wait_for_publish(PATIENCE_S)
+        publisher.publish("sensors/1", b"two", qos=1).wait_for_publish(TIMEOUT_S)
         publisher.disconnect()
         publisher.loop_stop()
         printed = {"sensors/1 two", "mail: on fire"}

@@ -4,11 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -16,61 +11,11 @@ import pytest
 import yaml
 
 from broker_ext.cli.outbox import LETTERS, QUEUES
-from tests.broker_ext.cli.processes import START_S, run, serving
+from tests.broker_ext.cli.webhook import publish, receiving
+from tests.support.processes import run, serving
+from tests.support.waiting import wait_until
 
-CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a"
 SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
-
-
-class Hook(BaseHTTPRequestHandler):
-    """Rejects what has ``poison`` in it, as long as the server is strict."""
-
-    def do_POST(self) -> None:
-        body = self.rfile.read(int(self.headers["content-length"]))
-        strict = self.server.strict  # type: ignore[attr-defined]
-        self.server.bodies.append(body)  # type: ignore[attr-defined]
-        if strict and b"poison" in body:
-            self.send_response(422)
-            self.end_headers()
-            self.wfile.write(b"this is bad\nsee the manual")
-        else:
-            self.send_response(204)
-            self.end_headers()
-
-    def log_message(self, *_: Any) -> None:
-        pass
-
-
-@contextmanager
-def receiving() -> Iterator[Any]:
-    server: Any = ThreadingHTTPServer(("127.0.0.1", 0), Hook)
-    server.strict, server.bodies = True, []
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        yield server
-    finally:
-        server.shutdown()
-        thread.join()
-        server.server_close()
-
-
-def until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + START_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
-
-
-def publish(broker: Any, *payloads: bytes) -> None:
-    """Each at QoS 1, acknowledged."""
-    with broker.connect() as client:
-        client.sendall(CONNECT)
-        assert client.recv(4) == b"\x20\x02\x00\x00"
-        for number, payload in enumerate(payloads, 1):
-            body = b"\x00\x08alerts/a" + number.to_bytes(2, "big") + payload
-            client.sendall(bytes([0x32, len(body)]) + body)
-            assert client.recv(4) == b"\x40\x02" + number.to_bytes(2, "big")
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
@@ -102,7 +47,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
 
         with serving(*served) as broker:
             publish(broker, b"1", b"poison-1", b"poison-2", b"2")
-            until(lambda: counts()["dead"] == 2)
+            wait_until(lambda: counts()["dead"] == 2)
             told = counts()
             assert (told["queue"], told["done"]) == ("alerts", 2)
             assert told["destination"] == "http://" + url[7:].partition("/")[0]
@@ -115,7 +60,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
                 0,
                 True,
             )
-            until(lambda: counts()["done"] == 3)
+            wait_until(lambda: counts()["done"] == 3)
             again = run("outbox", "reissue", str(first["id"]), *at)
             assert (again.code, again.err) == (
                 1,
@@ -139,7 +84,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
         assert [one["message_id"] for one in records] == [first["id"], second["id"]]
         assert all(one["actor"] for one in records)
         with serving(*served) as broker:
-            until(lambda: counts()["done"] == 4)
+            wait_until(lambda: counts()["done"] == 4)
         assert len(server.bodies) == 6
     assert counts(*keys)["waiting"] == 0
     assert (

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.broker_ext.cli.processes import run, serving
+from tests.support.processes import run, serving
 
 
 @pytest.mark.campaign

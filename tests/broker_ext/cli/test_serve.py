@@ -20,12 +20,12 @@ from websockets.typing import Subprotocol
 
 from broker_ext.admin.client import call
 from broker_ext.wire import Publish, encode
-from tests.broker_ext.cli.processes import START_S, Serving, executed, run, serving
-from tests.broker_ext.plugin.conftest import make_certificate
-from tests.resume.deployment import until
+from tests.support.certificates import make_certificate
+from tests.support.mqtt import CONNACK
+from tests.support.processes import START_S, Serving, executed, run, serving
+from tests.support.waiting import wait_until
 
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a"
-CONNACK = b"\x20\x02\x00\x00"
 IPV6 = socket.has_ipv6
 
 
@@ -266,8 +266,8 @@ def test_clients_that_take_all_file_descriptors_are_told_of_once_and_cost_nothin
         # some are kept for whoever has to find out what is going on
         assert run("figures", "--data", str(data)).code == 0
         strangers.close()
-        until(lambda: call(data, "figures")["connections"] == 0, "they are still there")
-        until(lambda: is_served(broker), "nobody is accepted")
+        wait_until(lambda: call(data, "figures")["connections"] == 0, "they are still there")
+        wait_until(lambda: is_served(broker), "nobody is accepted")
         assert run("figures", "--data", str(data)).code == 0
         assert broker.signal(signal.SIGTERM) == 0
         reader.join()

@@ -24,8 +24,7 @@ from broker_ext.cli.running import LogWriter, set_up_logging
 from broker_ext.config.validation import BindAddress, parse_bind
 from broker_ext.metrics.events import Events
 from storage.system.clock import SystemClock
-
-FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
+from tests.support.amqtt_broker import FILE_AUTH_PLUGIN
 
 
 @pytest.mark.parametrize(
@@ -138,15 +137,15 @@ def test_the_address_of_the_page_overrides_the_one_in_the_file() -> None:
 @pytest.mark.parametrize(
     "plugins",
     [
-        pytest.param({f"{FILE_AUTH}": {"password_file": "x"}}, id="mapping"),
-        pytest.param([FILE_AUTH], id="list of names"),
-        pytest.param([{FILE_AUTH: {"password_file": "x"}}], id="list of mappings"),
-        pytest.param({FILE_AUTH: None}, id="without settings"),
+        pytest.param({f"{FILE_AUTH_PLUGIN}": {"password_file": "x"}}, id="mapping"),
+        pytest.param([FILE_AUTH_PLUGIN], id="list of names"),
+        pytest.param([{FILE_AUTH_PLUGIN: {"password_file": "x"}}], id="list of mappings"),
+        pytest.param({FILE_AUTH_PLUGIN: None}, id="without settings"),
     ],
 )
 def test_a_file_with_authentication_gets_our_plugin_and_may_listen_anywhere(plugins: Any) -> None:
     config = serving_config({"plugins": plugins}, bind=BindAddress("", 1883))
-    assert list(config["plugins"]) == [FILE_AUTH, PLUGIN]
+    assert list(config["plugins"]) == [FILE_AUTH_PLUGIN, PLUGIN]
     assert [str(bind) for _, bind in bound(config["listeners"])] == [":1883"]
 
 

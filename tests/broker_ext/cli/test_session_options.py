@@ -11,8 +11,8 @@ import pytest
 
 from broker_ext.admin.client import call
 from broker_ext.wire import Connack, Connect, Decoder, Publish, encode
-from tests.broker_ext.cli.processes import Serving, run, serving
 from tests.storage.maintenance.devices import device, publish
+from tests.support.processes import Serving, run, serving
 
 
 def broker(tmp_path: Path, store: str, options: str) -> AbstractContextManager[Serving]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker_ext.cli.processes import START_S, serving
+from tests.support.processes import START_S, serving
 
 
 def news(systemd: socket.socket) -> str:

@@ -12,7 +12,7 @@ import pytest
 
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer
-from tests.broker_ext.cli.processes import COMMAND, run, serving
+from tests.support.processes import COMMAND, run, serving
 
 CONNECT = b"\x10\x19\x00\x04MQTT\x04\x00\x00\x3c\x00\x0dthermometer-1"
 CONNACK = b"\x20\x02\x00\x00"

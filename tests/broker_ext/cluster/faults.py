@@ -27,7 +27,8 @@ import uvloop
 
 from tests.broker_ext.cluster import network
 from tests.broker_ext.cluster.fleet import Fleet, Probe, Wire
-from tests.broker_ext.cluster.hosts import generated, start, until
+from tests.broker_ext.cluster.hosts import generated, start
+from tests.support.waiting import until
 
 STEADY_S = 2
 ELECTED = re.compile(r"\] (\S+ \S+) \[INF\] JetStream cluster new (?:stream|metadata) leader")
@@ -84,7 +85,7 @@ class Campaign:
             tasks = [group.create_task(one) for one in work]
             faults = islice(cycle(FAULTS), self.options.faults)
             results = [await self.fault(*fault) for fault in faults]
-            await until(self.settled, 120)
+            await until(self.settled, timeout_s=120)
             if self.options.large_mb:
                 await self.large_message()
             owed = set(fleet.acknowledged)
@@ -116,7 +117,7 @@ class Campaign:
         return self.chance.choice([one for one in self.hosts if one is not host])
 
     async def fault(self, who, how):
-        owner, leader = await until(self.settled, 120)
+        owner, leader = await until(self.settled, timeout_s=120)
         host = leader if "NATS" in who else owner
         if "standby" in who or "follower" in who:
             host = self.other(host)
@@ -164,7 +165,7 @@ class Campaign:
             since = max(self.probes[host].serves_since(begun) for host in hosts)
             return since + STEADY_S < time.time() and since
 
-        return await until(steady, 120)
+        return await until(steady, timeout_s=120)
 
     def elections(self):
         """By the servers' own logs."""
@@ -173,15 +174,15 @@ class Campaign:
                 yield datetime.strptime(stamp, "%Y/%m/%d %H:%M:%S.%f").astimezone().timestamp()
 
     async def large_message(self):
-        await until(lambda: 1 in self.fleet.subscribed)
-        owner, _ = await until(self.settled)
+        await until(lambda: 1 in self.fleet.subscribed, timeout_s=60)
+        owner, _ = await until(self.settled, timeout_s=60)
         message = "d/1", self.chance.randbytes(self.options.large_mb * 1_000_000)
         begun, sent = time.time(), network.sent_bytes()
         with closing(await Wire.open(owner, "")) as wire:
             await wire.publish(*message)
         self.fleet.acknowledged.append(message)
         stored = time.time() - begun
-        await until(lambda: message in self.fleet.received, 120)
+        await until(lambda: message in self.fleet.received, timeout_s=120)
         await self.served(self.hosts, time.time())
         gap = max(probe.longest_gap(begun) for probe in self.probes.values())
         say(f"the hosts have sent {(network.sent_bytes() - sent) / 1e6:.0f} MB")

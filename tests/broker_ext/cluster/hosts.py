@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import shutil
 import signal
 import ssl
@@ -24,22 +23,11 @@ from broker_ext.cli import app
 from storage.log.jetstream import connect
 from storage.log.replica import STARTING
 from storage.system.unix_sockets import address
+from tests.support.waiting import until
 
 BIN = Path(sys.executable).parent
 SERVE = (BIN / "amqtt-durable", "serve", "--config", "broker.yaml", "--admin", "off")
 NATS = (shutil.which("nats-server", path=BIN) or "nats-server", "-c", "nats.conf")
-
-
-async def until(look, within_s=60):
-    """Poll a function or a coroutine function until it returns something true."""
-    async with asyncio.timeout(within_s):
-        while True:
-            found = look()
-            if inspect.isawaitable(found):
-                found = await found
-            if found:
-                return found
-            await asyncio.sleep(0.1)
 
 
 def loopback_names():
@@ -89,7 +77,7 @@ class Host:
         self.processes[what].send_signal(number)
 
     async def exit_code(self, what="node"):
-        await until(lambda: self.processes[what].poll() is not None)
+        await until(lambda: self.processes[what].poll() is not None, timeout_s=60)
         return self.processes[what].returncode
 
     async def stop(self, number=signal.SIGTERM, what="node"):
@@ -100,14 +88,14 @@ class Host:
         return (self.folder / f"{what}.log").read_text()
 
     async def logs(self, text):
-        await until(lambda: text in self.log())
+        await until(lambda: text in self.log(), timeout_s=60)
 
     async def ask(self, operation="cluster", **arguments):
         async def attempt():
             with suppress(NoBroker, NoAnswer):
                 return await asyncio.to_thread(call, self.data, operation, **arguments)
 
-        return await until(attempt)
+        return await until(attempt, timeout_s=60)
 
     async def failing(self, data=None):
         """Why the node is not ready, "" = it is. data: the directory of one of its shards."""
@@ -127,7 +115,7 @@ class Host:
             assert self.processes["node"].poll() is None, self.log()
             return not await self.failing()
 
-        await until(is_ready)
+        await until(is_ready, timeout_s=60)
 
     async def sees_started(self, other):
         """Wait until this node knows that another node has started, with all of its shards.
@@ -141,13 +129,13 @@ class Host:
             troubles = [node["trouble"] for node in nodes if node["node"] == other.name]
             return len(troubles) == len(own) and STARTING not in troubles
 
-        await until(has_heard)
+        await until(has_heard, timeout_s=60)
 
     async def owns(self):
         async def is_owner():
             return (await self.ask())["owner"] == self.name
 
-        await until(is_owner)
+        await until(is_owner, timeout_s=60)
         await self.ready()
 
     async def connect_to_log(self, **changes):

@@ -21,7 +21,7 @@ from storage.disk.store import DurableStore
 from storage.log.jetstream import JetStream
 from storage.system import clock
 from tests.crash import points
-from tests.programs import HOST
+from tests.support.ports import HOST
 
 STEPS = ("log.before", "log.taken", "log.committed")
 

@@ -19,8 +19,8 @@ from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space
 from storage.system.clock import SystemClock
 from tests.broker_ext.cluster.node import STEPS
-from tests.crash.broker import HOST, Fate
-from tests.programs import free_port
+from tests.crash.broker import Fate
+from tests.support.ports import HOST, free_port
 
 PAUSED: Final = "owner paused"
 NAMES: Final = ("site-1", "site-2")

@@ -10,7 +10,7 @@ from storage.encryption.keys import add_key
 from storage.maintenance.backup import Manifest, Summary
 from storage.rows.meta import FORMAT, Identity
 from tests.broker_ext.cluster.hosts import start
-from tests.broker_ext.cluster.test_failover import PAYLOADS, fails_with, queue_messages
+from tests.broker_ext.cluster.steps import PAYLOADS, fails_with, queue_messages
 from tests.broker_ext.shards.stores import command
 
 STOPPED = LogEnd(None, "the node is stopped")

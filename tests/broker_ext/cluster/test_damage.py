@@ -16,10 +16,10 @@ from broker_ext.cli.demo.cluster import NatsServers
 from storage.api.errors import ReplicaMismatch, StoreUnavailable
 from storage.log import jetstream
 from storage.log.jetstream import JetStream, connect
-from tests.programs import free_port
-from tests.storage.engine.test_crash_and_disk import ALONE
 from tests.storage.harness import message
 from tests.storage.log.shared import SharedLog, Site, equal
+from tests.support.ports import free_port
+from tests.support.processes import IN_MOUNT_NAMESPACE
 
 pytestmark = pytest.mark.campaign
 
@@ -154,12 +154,12 @@ async def test_an_owner_whose_disk_is_full_when_the_log_has_a_record_takes_it_la
     small = tmp_path / "small"
     small.mkdir()
     mount = f"mount -t tmpfs -o size=40m tmpfs {small} && exec"
-    if await asyncio.to_thread(subprocess.call, [*ALONE, f"{mount} true"]):
+    if await asyncio.to_thread(subprocess.call, [*IN_MOUNT_NAMESPACE, f"{mount} true"]):
         pytest.skip("no file system can be mounted here")
     program = f"{sys.executable} -m tests.broker_ext.cluster.full {','.join(servers.servers)}"
     done = await asyncio.to_thread(
         subprocess.run,
-        [*ALONE, f"{mount} {program} {sites.cell} {small}"],
+        [*IN_MOUNT_NAMESPACE, f"{mount} {program} {sites.cell} {small}"],
         capture_output=True,
         check=False,
         timeout=40,

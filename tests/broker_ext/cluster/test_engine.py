@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 from base64 import b32encode, urlsafe_b64encode
 from binascii import crc_hqx
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,12 +15,12 @@ from nats.aio.client import Client
 from nats.js.errors import APIError
 from nats.js.manager import JetStreamManager
 
-from broker_ext.cli.demo.cluster import NatsServers
 from storage.api.errors import StoreUnusable
 from storage.log import jetstream, servers
-from storage.log.jetstream import JetStream, connect
-from tests.broker_ext.plugin.conftest import make_certificate
-from tests.programs import free_port
+from storage.log.jetstream import connect
+from tests.broker_ext.cluster.nats_server import logs, server
+from tests.support.certificates import make_certificate
+from tests.support.ports import free_port
 
 SEED, OPERATOR, ACCOUNT, USER = (kind << 3 for kind in (18, 14, 0, 20))
 """First byte of an nkey."""
@@ -62,32 +59,6 @@ class Nkey:
         text = b".".join(urlsafe_b64encode(json.dumps(p).encode()).rstrip(b"=") for p in parts)
         signature = urlsafe_b64encode(self._key.sign(text)).rstrip(b"=")
         return (text + b"." + signature).decode()
-
-
-@asynccontextmanager
-async def server(folder: Path, config: str, sync: str = "always") -> AsyncIterator[int]:
-    """A NATS server until the block ends; its port."""
-    port = free_port()
-    store = f'jetstream {{ store_dir: "{folder}/js", sync_interval: {sync} }}'
-    file = folder / "nats.conf"
-    file.write_text(f"server_name: nats-0\nlisten: 127.0.0.1:{port}\n{store}\n{config}")
-    program = NatsServers(folder, [])._program
-    process = subprocess.Popen([program, "-c", str(file), "-l", str(folder / "log")])  # noqa: ASYNC220
-    try:
-        yield port
-    finally:
-        process.kill()
-        process.wait()
-
-
-async def logs(log: JetStream) -> None:
-    """A record goes there and back."""
-    try:
-        end = (await log.ends()).last
-        assert await asyncio.to_thread(log.append, end, b"record")
-        assert await log.read_on(end) == [b"record"]
-    finally:
-        await log.close()
 
 
 @pytest.mark.timeout(20)

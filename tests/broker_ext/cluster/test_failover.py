@@ -15,36 +15,15 @@ from amqtt.broker import Broker
 from amqtt.errors import BrokerError
 
 from broker_ext import DurableSessionPlugin
-from tests.broker_ext.access import test_tokens as tokens
+from tests.broker_ext.access import tokens
 from tests.broker_ext.cluster import network
 from tests.broker_ext.cluster.fleet import Wire
-from tests.broker_ext.cluster.hosts import BIN, start, until
+from tests.broker_ext.cluster.hosts import BIN, start
+from tests.broker_ext.cluster.steps import PAYLOADS, fails_with, queue_messages, resumes
 from tests.broker_ext.sinks.receiver import answering
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
-
-PAYLOADS = [b"%d" % number for number in range(20)]
-
-
-async def queue_messages(host):
-    """Leave a backlog for an offline device."""
-    with closing(await Wire.open(host, "offline")) as wire:
-        await wire.subscribe("t")
-    with closing(await Wire.open(host, "")) as wire:
-        for payload in PAYLOADS:
-            await wire.publish("t", payload)
-
-
-async def resumes(host):
-    with closing(await Wire.open(host, "offline")) as wire:
-        return wire.session_present and await wire.payloads(len(PAYLOADS)) == PAYLOADS
-
-
-async def fails_with(host, words):
-    async def look():
-        return words in await host.failing()
-
-    await until(look)
 
 
 @pytest.fixture
@@ -89,7 +68,7 @@ async def test_a_standby_of_amqtt_reloads_and_takes_over_with_the_last_good_file
             return (await b.ask("events", kind=outcome))["events"]
 
         b.send(SIGHUP)
-        return (await until(events))[0]["about"]
+        return (await until(events, timeout_s=60))[0]["about"]
 
     await reload("reloaded")
     token.unlink()
@@ -132,7 +111,7 @@ async def test_a_standby_that_nats_rejects_is_not_ready_and_recovers(trio):
 
     rename_user("CN=amqtt-durable", "CN=another")
     await fails_with(b, "authorization violation")
-    await until(knows_no_owner)
+    await until(knows_no_owner, timeout_s=60)
     await a.stop(SIGKILL)
     rename_user("CN=another", "CN=amqtt-durable")
     await b.owns()
@@ -175,7 +154,7 @@ async def test_a_stricter_limit_deletes_only_when_the_operator_asks(trio, is_own
     async def is_pruned():
         return (await c.ask("history"))["messages"] <= 5
 
-    await until(is_pruned)
+    await until(is_pruned, timeout_s=60)
 
 
 async def test_forwarded_clients_of_a_frozen_owner_are_disconnected(trio):
@@ -311,7 +290,7 @@ async def test_a_node_that_the_log_has_left_behind_fetches_a_snapshot(trio):
     async def is_trimmed():
         return (await log.ends()).first >= last
 
-    await until(is_trimmed)
+    await until(is_trimmed, timeout_s=60)
     await log.close()
     await start(b)
     assert (b.data / "replaced-replica" / "history.mdb").exists()
@@ -339,7 +318,7 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
         async def look():
             return (await b.ask())["owner"] == host.name and not await b.failing()
 
-        await until(look)
+        await until(look, timeout_s=60)
         await a.ready()
 
     try:
@@ -352,14 +331,14 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
         taken = a.log().count("owns the sessions")
         while a.log().count("owns the sessions") == taken:  # the host blocks its loop
             time.sleep(0.1)  # noqa: ASYNC251
-        await until(broker.transitions.is_starting)
+        await until(broker.transitions.is_starting, timeout_s=60)
         await until_owner_is(a)
         assert await resumes(b)
     finally:
         await broker.shutdown()
     with pytest.raises(ConnectionRefusedError):
         await Wire.open(b, "")
-    await until(lambda: asyncio.all_tasks() == tasks, 5)
+    await until(lambda: asyncio.all_tasks() == tasks, timeout_s=5)
 
 
 @pytest.mark.promise("P19")

@@ -4,7 +4,7 @@ import asyncio
 
 from broker_ext import Position
 from tests.broker_ext.access.deployment import deployed
-from tests.broker_ext.cluster.test_options import take_over
+from tests.broker_ext.cluster.steps import take_over
 
 
 def test_a_shorter_denial_grace_is_not_applied():

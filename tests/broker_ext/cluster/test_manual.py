@@ -5,8 +5,8 @@ import shlex
 
 import pytest
 
-from tests.broker_ext.cli.test_manual import blocks, sh
 from tests.broker_ext.cluster.hosts import BIN
+from tests.support.manual import blocks, sh
 
 pytestmark = pytest.mark.campaign
 

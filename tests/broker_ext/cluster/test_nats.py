@@ -9,7 +9,7 @@ import pytest
 
 from storage.api.errors import StoreUnusable
 from storage.log import servers
-from tests.broker_ext.cluster.hosts import until
+from tests.support.waiting import until
 
 
 def alone(host):
@@ -75,7 +75,7 @@ async def test_a_connection_dropped_with_unsent_bytes_leaves_no_task(idle):
     await client.publish("cell.0.beat", b"unsent")
     await client.abort()
     await log.close()
-    await until(lambda: asyncio.all_tasks() == tasks, 5)
+    await until(lambda: asyncio.all_tasks() == tasks, timeout_s=5)
 
 
 async def test_with_a_ca_file_no_byte_goes_to_a_server_without_tls(idle):
@@ -99,7 +99,7 @@ async def test_handshake_first_is_named_and_can_be_used(idle, caplog):
     alone(host)
     await (await host.connect_to_log(handshake_first=True)).close()
     connecting = asyncio.ensure_future(host.connect_to_log())
-    await until(lambda: "set `cluster.handshake_first`" in caplog.text)
+    await until(lambda: "set `cluster.handshake_first`" in caplog.text, timeout_s=60)
     connecting.cancel()
     await asyncio.wait([connecting])
 
@@ -110,7 +110,7 @@ async def test_the_certificate_of_a_node_does_not_open_a_route(idle):
     other.edit_nats("route.key", "node.key")
     host.start("nats")
     other.start("nats")
-    await until(lambda: host.log("nats").count("TLS route handshake error") >= 4)
+    await until(lambda: host.log("nats").count("TLS route handshake error") >= 4, timeout_s=60)
     assert "Route connection created" not in host.log("nats")
 
 
@@ -160,7 +160,7 @@ async def test_two_logs_share_a_small_server(idle):
 async def test_one_address_is_enough_and_a_silent_follower_stops_nothing(trio):
     log = await trio[0].connect_to_log(servers=[f"tls://{trio[0].name}"])
     try:
-        await until(lambda: len(log.links.clients()) == 3)
+        await until(lambda: len(log.links.clients()) == 3, timeout_s=60)
         await append(log, b"1")
         elected = "Self is new JetStream cluster metadata leader"
         followers = [one.name for one in await log.members() if one.state != "leader"]
@@ -170,8 +170,8 @@ async def test_one_address_is_enough_and_a_silent_follower_stops_nothing(trio):
         await log.listen(heard.append)
         await log.heartbeat(b"beat")
         for _ in range(30):  # a follower may not have the record yet
-            assert await until(lambda: log.read_on(0)) == [b"1"]
+            assert await until(lambda: log.read_on(0), timeout_s=60) == [b"1"]
         await append(log, b"2")
-        await until(lambda: b"beat" in heard)
+        await until(lambda: b"beat" in heard, timeout_s=60)
     finally:
         await log.close()

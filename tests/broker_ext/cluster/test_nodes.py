@@ -19,10 +19,10 @@ import pytest
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer, NoBroker, OperationRefused
 from storage.encryption.keys import add_key
-from tests.broker_ext.cluster.hosts import until
 from tests.broker_ext.cluster.nodes import NAMES, Nodes
-from tests.broker_ext.mqtt import Broker, Client, open_connection
 from tests.crash.broker import Fate
+from tests.support.mqtt import Broker, Client, open_connection
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
 
@@ -75,7 +75,7 @@ async def shows(nodes: Nodes, node: str, path: str, *texts: str) -> None:
             body = await answer.text()
         return answer.status == 200 and all(text in body for text in texts)
 
-    await until(is_shown)
+    await until(is_shown, timeout_s=60)
 
 
 def is_settled(found: dict[str, Any]) -> bool:
@@ -167,7 +167,7 @@ async def test_on_a_stuck_log_qos0_flows_health_fails_and_a_node_stops(tmp_path:
         await nodes.listens()
         await look(nodes, nodes._owner, lambda it: len(it["nodes"]) == len(NAMES))
         log = tmp_path / f"{nodes._owner}.log"
-        await until(lambda: "owns the sessions" in log.read_text())
+        await until(lambda: "owns the sessions" in log.read_text(), timeout_s=60)
         for number in range(2):
             nodes.engine.kill(number)
         while "the log takes no records" not in log.read_text():  # noqa: ASYNC110 - another process

@@ -11,10 +11,10 @@ import broker_ext
 from broker_ext.cli import app
 from broker_ext.cluster import address
 from broker_ext.cluster.node import check
-from broker_ext.cluster.node_options import inherit, options_of
 from broker_ext.config.settings import read_settings
 from storage.log.jetstream import Subjects
-from tests.broker_ext.cluster.hosts import until
+from tests.broker_ext.cluster.steps import take_over
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ async def test_a_first_server_that_does_not_resolve_stops_nothing(trio):
     servers = ["tls://gone.test", f"tls://{trio[1].name}", f"tls://{trio[2].name}"]
     assert address.hosts("", servers) == ("127.0.0.1", "127.0.0.1")
     log = await trio[0].connect_to_log(servers=servers)
-    await until(lambda: len(log.links.clients()) == 2)
+    await until(lambda: len(log.links.clients()) == 2, timeout_s=60)
     await log.close()
 
 
@@ -77,11 +77,6 @@ def test_cluster_init_overwrites_no_keys_and_keeps_them_private(idle):
     names = [host.name for host in idle]
     assert CliRunner().invoke(app, ["cluster-init", str(key.parents[1]), *names]).exit_code
     assert (key.read_bytes(), key.stat().st_mode & 0o077) == (before, 0)
-
-
-def take_over(node, options, before, **others):
-    nodes = {name: options_of(read_settings(o)) for name, o in (others | {node: options}).items()}
-    return inherit(read_settings(options), node, before, nodes, 1000)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from broker_ext.cli.demo.cluster import CONFIG, NatsServers
 from storage.api.errors import StoreUnavailable
 from storage.log.heartbeats import Heartbeat, read_heartbeat
 from storage.log.jetstream import JetStream, connect
-from tests.programs import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.campaign
 

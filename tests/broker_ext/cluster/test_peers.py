@@ -13,8 +13,8 @@ from broker_ext.cluster import tunnel
 from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.cluster.peers import PeerListener, Purpose, dial
 from storage.log.heartbeats import VERSION, Heartbeat, Profile
-from tests.broker_ext.cluster.hosts import until
-from tests.programs import HOST, free_port
+from tests.support.ports import HOST, free_port
+from tests.support.waiting import until
 
 
 class Pair:
@@ -59,7 +59,7 @@ class Pair:
 async def pair(tmp_path):
     found = Pair(tmp_path)
     await found.front.listen("default", HOST, found.port)
-    await until(lambda: not found.front.trouble)
+    await until(lambda: not found.front.trouble, timeout_s=60)
     yield found
     for writer in found.writers:
         writer.close()
@@ -102,7 +102,7 @@ async def test_every_byte_arrives_before_the_end_in_both_directions(pair):
         other.close()
 
     await asyncio.gather(*[carry(await pair.client()) for _ in range(30)])
-    await until(lambda: not (pair.tunnel.streams or pair.front._tunnel.streams), 10)
+    await until(lambda: not (pair.tunnel.streams or pair.front._tunnel.streams), timeout_s=10)
     assert not pair.lost
 
 
@@ -127,12 +127,14 @@ async def test_clients_stay_without_heartbeats_and_go_when_the_owner_changes(pai
     pair.heartbeat = replace(heartbeat, mark=b"next", address=(HOST, free_port()))
     with suppress(ConnectionError):
         assert await reader.read() == b""
-    await until(lambda: "cannot be forwarded to node owner at" in pair.front.trouble)
-    assert await until(lambda: pair.lost) == [("default", *writer.get_extra_info("sockname"))]
+    await until(lambda: "cannot be forwarded to node owner at" in pair.front.trouble, timeout_s=60)
+    assert await until(lambda: pair.lost, timeout_s=60) == [
+        ("default", *writer.get_extra_info("sockname"))
+    ]
 
 
 async def test_a_silent_tunnel_ends(pair, monkeypatch):
     await pair.client()
     monkeypatch.setattr(pair.front._tunnel, "send", lambda *_: None)
     monkeypatch.setattr(tunnel, "PING_S", 0.01)
-    await until(lambda: pair.lost, 10)
+    await until(lambda: pair.lost, timeout_s=10)

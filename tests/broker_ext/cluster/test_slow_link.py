@@ -9,9 +9,9 @@ import pytest
 from storage.api.errors import StoreUnavailable
 from storage.log.jetstream import DIRECT_S, Subjects, connect
 from storage.log.requests import read_directly
-from tests.broker_ext.cluster.test_engine import server
+from tests.broker_ext.cluster.nats_server import server
 from tests.gateway.uplink import HOST, Uplink
-from tests.programs import free_port
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(60)]
 

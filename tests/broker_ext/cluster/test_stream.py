@@ -13,7 +13,7 @@ from storage.api.errors import StoreUnusable
 from storage.log.jetstream import connect
 from storage.log.replica import ReplicatedStore
 from storage.system.clock import SystemClock
-from tests.broker_ext.cluster.test_engine import logs, server
+from tests.broker_ext.cluster.nats_server import logs, server
 
 SUITABLE = {"name": "CELL-0", "subjects": ["cell.0.log"], "storage": "file", "allow_direct": True}
 

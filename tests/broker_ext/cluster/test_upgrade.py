@@ -1,9 +1,5 @@
 """A cluster of an earlier release, run from its own commit, is upgraded with its configuration."""
 
-import os
-import shutil
-import subprocess
-import sys
 from contextlib import closing
 from signal import SIGKILL
 
@@ -13,38 +9,20 @@ from broker_ext.cli.demo.cluster import NatsServers
 from storage.encryption.keys import add_key
 from storage.maintenance.inspect import inspect
 from tests.broker_ext.cluster.fleet import Wire
-from tests.broker_ext.cluster.hosts import SERVE, start, until
-from tests.broker_ext.cluster.nodes import ROOT
-from tests.broker_ext.cluster.test_failover import fails_with, queue_messages, resumes
-from tests.programs import free_port
+from tests.broker_ext.cluster.hosts import start
+from tests.broker_ext.cluster.releases import RELEASES, released
+from tests.broker_ext.cluster.steps import fails_with, queue_messages, resumes
+from tests.support.ports import free_port
+from tests.support.waiting import until
+
+__all__ = ["released"]
 
 pytestmark = pytest.mark.campaign
-
-RELEASES = {
-    "0.1.0": "e2a4495",
-    "0.2.0": "ea253c7",
-    "0.3.0": "fc2c9a22",
-    "0.4.0": "9a024b9a",
-    "0.5.0": "80af9657",
-}
 
 
 @pytest.fixture(params=RELEASES)
 def version(request):
     return request.param
-
-
-@pytest.fixture
-def released(version, tmp_path):
-    """The command that serves with the released code."""
-    commit = RELEASES[version]
-    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
-        pytest.skip(f"it needs commit {commit} of the git history")
-    archive = subprocess.check_output([*git, "archive", commit, "broker_ext", "storage"])
-    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive, check=True)
-    main = "from broker_ext.cli import main; main()"
-    return ("env", f"PYTHONPATH={tmp_path}", sys.executable, "-c", main, *SERVE[1:])
 
 
 @pytest.fixture(params=["sqlite", "encrypted lmdb"])
@@ -72,7 +50,7 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old):
         async def has_caught_up():
             return not any(node["behind"] for node in (await a.ask())["nodes"])
 
-        await until(has_caught_up)
+        await until(has_caught_up, timeout_s=60)
         await b.stop(SIGKILL)  # while a session is connected, which goes on in the log
         await queue_messages(a)
         await c.stop(SIGKILL)

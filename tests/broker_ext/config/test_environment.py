@@ -15,9 +15,9 @@ from amqtt.errors import PluginError
 from broker_ext import wire
 from broker_ext.config.yaml_file import our_options, read_config
 from tests.broker_ext.access.deployment import printed
-from tests.broker_ext.cli.processes import COMMAND
-from tests.broker_ext.cli.test_manual import wait_until
-from tests.programs import free_port
+from tests.support.ports import free_port
+from tests.support.processes import COMMAND
+from tests.support.waiting import wait_until
 
 HEAD = "plugins:\n  broker_ext.DurableSessionPlugin:\n"
 ON = f"{HEAD}    expand_env: true\n"

@@ -11,7 +11,7 @@ from amqtt.broker import Broker
 from amqtt.errors import PluginError
 
 from broker_ext.config.settings import OPTIONS, read_settings
-from tests.broker_ext.plugin.amqtt_broker import configuration, running
+from tests.support.amqtt_broker import configuration, running
 
 TYPES: Final = {name: str(one.type).removesuffix(" | None") for name, one in OPTIONS.items()}
 WORDS: Final = {name: re.findall(r"\w+", text)[1:] for name, text in TYPES.items() if "Lit" in text}

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.broker_ext.plugin.amqtt_broker import Recorder
 from tests.broker_ext.plugin.conftest import certificate
+from tests.support.amqtt_broker import Recorder
 
 __all__ = ["certificate"]
 

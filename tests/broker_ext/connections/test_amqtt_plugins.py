@@ -11,11 +11,9 @@ from aiohttp import test_utils, web
 from broker_ext.plugin import topic_checks
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, running
+from tests.support.amqtt_broker import ACL_PLUGIN, ANONYMOUS, SYS_PLUGIN, running
+from tests.support.mqtt import will
 
-ACL = "amqtt.plugins.topic_checking.TopicAccessControlListPlugin"
-SYS = "amqtt.plugins.sys.broker.BrokerSysPlugin"
 SECRET = "s" * 32
 JWT = {
     "amqtt.contrib.jwt.UserAuthJwtPlugin": {"secret_key": SECRET, "user_claim": "user"},
@@ -41,7 +39,7 @@ async def answer_to(client, topic, payload=b""):
 
 async def test_the_acl_plugin_decides_for_each_user_and_action(tmp_path):
     rules = {"publish_acl": {"alice": ["a/#"]}, "acl": {"bob": ["a/#"]}}
-    async with running(tmp_path, plugins={**ANONYMOUS, ACL: rules}) as broker:
+    async with running(tmp_path, plugins={**ANONYMOUS, ACL_PLUGIN: rules}) as broker:
         alice = await broker.connect(b"a", user=b"alice", version=5, clean=True)
         bob = await broker.connect(b"b", user=b"bob", version=5)
         assert await bob.subscribe(b"a/1", b"b", b"$share/g/b") == b"\x01\x87\x87"
@@ -53,8 +51,10 @@ async def test_the_acl_plugin_decides_for_each_user_and_action(tmp_path):
 
 async def test_a_host_program_may_change_the_lists_of_the_acl_plugin(tmp_path, monkeypatch):
     monkeypatch.setattr(topic_checks, "ANSWERS_S", 0.01)
-    async with running(tmp_path, plugins={**ANONYMOUS, ACL: {"publish_acl": {"u": []}}}) as broker:
-        allowed = plugin_of(broker, ACL).config.publish_acl["u"]
+    async with running(
+        tmp_path, plugins={**ANONYMOUS, ACL_PLUGIN: {"publish_acl": {"u": []}}}
+    ) as broker:
+        allowed = plugin_of(broker, ACL_PLUGIN).config.publish_acl["u"]
         client = await broker.connect(b"c", user=b"u", version=5)
         assert await answer_to(client, b"a") == 0x87
         allowed.append("a")
@@ -65,7 +65,7 @@ async def test_a_host_program_may_change_the_lists_of_the_acl_plugin(tmp_path, m
 
 
 async def test_sys_counts_stored_sessions_and_traffic(tmp_path):
-    plugins = {**ANONYMOUS, SYS: {"sys_interval": 3600}}
+    plugins = {**ANONYMOUS, SYS_PLUGIN: {"sys_interval": 3600}}
     async with running(tmp_path, plugins=plugins) as broker:
         for name in (b"1", b"2", b"3", b"forgotten", b"r"):
             await (await broker.subscriber(name, b"$share/g/a")).disconnect()
@@ -75,7 +75,7 @@ async def test_sys_counts_stored_sessions_and_traffic(tmp_path):
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"b", bytes(200), b"")
         await reader.publishes(2)
-        plugin_of(broker, SYS).broadcast_dollar_sys_topics()
+        plugin_of(broker, SYS_PLUGIN).broadcast_dollar_sys_topics()
         packets = [await reader.next(Publish), *await reader.until_ping()]
     values = {one.topic.decode().removeprefix("$SYS/broker/"): one.payload for one in packets}
     expected = {

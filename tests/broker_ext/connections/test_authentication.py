@@ -9,7 +9,7 @@ import pytest
 from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.wire import Auth, Connack, Disconnect, Properties
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import Broker, Client, running
+from tests.support.mqtt import Broker, Client, running
 
 METHOD = b"riddle"
 

@@ -7,7 +7,7 @@ from broker_ext.connections.reading import LONG_READ_BYTES, SHORT_READ_BYTES
 from broker_ext.connections.spool import FREE_BYTES
 from broker_ext.wire import Pingresp, Puback
 from storage.commit.fair_queue import FairQueue
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 BUDGET = 400_000
 

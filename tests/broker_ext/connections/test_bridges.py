@@ -3,7 +3,7 @@
 import pytest
 
 from broker_ext.wire import Connack, Connect, Decoder, Puback, encode
-from tests.broker_ext.mqtt import running, will
+from tests.support.mqtt import running, will
 
 
 async def bridge_of(broker, version):

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from broker_ext.plugin.context import refuse_messages
-from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
+from tests.support.amqtt_broker import running
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 @pytest.mark.parametrize("state", ["stopped", "standby"])
@@ -33,7 +34,7 @@ async def test_sessions_that_amqtt_would_not_keep_leave_the_context(tmp_path):
             client = await broker.subscriber(name, name, user=b"u", clean=name == b"clean")
             await client.disconnect()
         broker.context.get_session("expired").last_disconnect_time -= 4000
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while len(broker.context.subscriptions) > 1:  # noqa: ASYNC110 - no event for it
                 await asyncio.sleep(0.05)
         assert [one.client_id for one in broker.context.sessions] == ["kept"]

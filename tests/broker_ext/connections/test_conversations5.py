@@ -10,7 +10,7 @@ import pytest
 
 from broker_ext.wire import ConnectWill, Disconnect, Properties, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import Broker, Client
+from tests.support.mqtt import Broker, Client
 
 clean_or_stored = pytest.mark.parametrize("clean", [True, False], ids=["clean", "stored"])
 

@@ -5,10 +5,9 @@ import asyncio
 import pytest
 
 from broker_ext.wire import Publish, encode
-from tests.broker_ext import mqtt
-from tests.broker_ext.connections.test_amqtt_plugins import ACL, SYS
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, running
-from tests.broker_ext.test_costs import Steps
+from tests.support import mqtt
+from tests.support.amqtt_broker import ACL_PLUGIN, ANONYMOUS, SYS_PLUGIN, running
+from tests.support.costs import Steps
 
 pytestmark = pytest.mark.usefixtures("no_listeners")
 
@@ -73,7 +72,10 @@ async def test_a_disconnect_does_not_depend_on_the_other_clients_of_its_filter(t
 
 @pytest.mark.parametrize(
     "plugin",
-    [{ACL: {"publish_acl": {"anonymous": ["f/#"]}, "acl": {"anonymous": ["f/#"]}}}, {SYS: {}}],
+    [
+        {ACL_PLUGIN: {"publish_acl": {"anonymous": ["f/#"]}, "acl": {"anonymous": ["f/#"]}}},
+        {SYS_PLUGIN: {}},
+    ],
     ids=["acl", "sys"],
 )
 async def test_amqtts_acl_and_sys_plugins_add_little_to_a_message(tmp_path, plugin):

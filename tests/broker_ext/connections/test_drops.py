@@ -3,7 +3,7 @@
 import pytest
 
 from broker_ext.wire import Puback, Pubrec
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 
 @pytest.mark.parametrize("topic", [b"forbidden", b"$reserved"])

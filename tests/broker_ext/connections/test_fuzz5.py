@@ -36,10 +36,10 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.broker_ext.hooks import SilentHooks
 from tests.broker_ext.wire import strategies
-from tests.clock import ManualClock
 from tests.storage.harness import Memory
+from tests.support.clock import ManualClock
+from tests.support.hooks import SilentHooks
 
 TURNS = 12
 """Turns of the loop after which whatever was sent is answered."""

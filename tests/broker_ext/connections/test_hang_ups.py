@@ -8,7 +8,7 @@ from broker_ext.connections import unauthenticated
 from broker_ext.connections.state import ConnectionState
 from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.wire import Connack, Disconnect, Publish, Subscribe, SubscribeFilter, Unsubscribe
-from tests.broker_ext.mqtt import running, will
+from tests.support.mqtt import running, will
 
 VALUE = Publish(0, b"t/value", 0, b"21.5")
 WILL = will(b"t/will", qos=0)

@@ -10,7 +10,7 @@ import pytest
 
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
-from tests.broker_ext.mqtt import Broker, running
+from tests.support.mqtt import Broker, running
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from broker_ext.wire import (
 )
 from broker_ext.wire.properties import Property
 from storage.api.errors import EntryDamaged
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
 from tests.storage import faults
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 
 def properties(*pairs: tuple[int, int | bytes | tuple[bytes, bytes]]) -> Properties:

@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel
 from storage.api.errors import StoreFull, StoreUnavailable
-from tests.broker_ext.mqtt import Broker, Client, running
+from tests.support.mqtt import Broker, Client, running
 
 NO_MATCHING, QUOTA = 0x10, 0x97
 

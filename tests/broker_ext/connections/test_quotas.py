@@ -11,8 +11,8 @@ import pytest
 from broker_ext.connections.subscribe import PATTERNS_MAX
 from broker_ext.wire import ConnectWill, Properties, Puback, Pubrec, has_control_character
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import Broker, running, will
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, running, will
 
 LONG = b"a" * 65
 DEEP = b"a/a/a/a/a"

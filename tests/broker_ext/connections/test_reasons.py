@@ -20,7 +20,7 @@ from broker_ext.wire import (
 )
 from broker_ext.wire.properties import Property
 from storage.api.errors import StoreFull, StoreUnavailable
-from tests.broker_ext.mqtt import Broker, Client, running, will
+from tests.support.mqtt import Broker, Client, running, will
 
 
 def properties(*pairs: tuple[int, Any]) -> Properties:

@@ -13,7 +13,8 @@ from broker_ext.connections.spool_file import SpoolFile
 from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, encode
 from storage.disk.space import DiskSpace
-from tests.broker_ext.mqtt import PATIENCE_S, running, will
+from tests.support.mqtt import running, will
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 BUDGET = 100_000
 PICTURE = random.Random(1).randbytes(700_000)  # noqa: S311 - test data
@@ -151,7 +152,7 @@ async def test_a_hanging_write_pauses_only_its_upload(spooling, monkeypatch):
 
     def hanging(file, pieces):
         has_begun.set()
-        may_continue.wait(PATIENCE_S)
+        may_continue.wait(REPLY_TIMEOUT_S)
         append(file, pieces)
 
     monkeypatch.setattr(SpoolFile, "append", hanging)

@@ -23,7 +23,7 @@ from broker_ext.wire import (
     Pubrel,
     Suback,
 )
-from tests.broker_ext.mqtt import running, will
+from tests.support.mqtt import running, will
 
 RATE = 50
 BURST = 2 * RATE + 1

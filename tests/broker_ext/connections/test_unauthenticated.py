@@ -24,7 +24,7 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import PROPERTIES_MAX, Property
-from tests.broker_ext.mqtt import Broker, Client, running, will
+from tests.support.mqtt import Broker, Client, running, will
 
 CHUNK_BYTES = 256 << 10
 """What asyncio reads of a socket at once."""

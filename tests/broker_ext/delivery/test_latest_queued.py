@@ -5,7 +5,7 @@ import pytest
 from broker_ext.config.filters import FilterRule
 from broker_ext.wire import Properties, Puback, Publish
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 LATEST = (FilterRule(b"dash/#", keep_latest=True),)
 ONE_AT_A_TIME = Properties(((Property.RECEIVE_MAXIMUM, 1),))

@@ -14,10 +14,11 @@ from tests.broker_ext.events.backend import (
     send,
     settled,
 )
-from tests.broker_ext.mqtt import Variant, running
 from tests.broker_ext.sinks.receiver import answering
-from tests.broker_ext.sinks.steps import done, until
-from tests.broker_ext.sinks.test_sinks import bodies, hook
+from tests.broker_ext.sinks.steps import done
+from tests.broker_ext.sinks.webhooks import bodies, hook
+from tests.support.mqtt import Variant, running
+from tests.support.waiting import until
 
 COMMANDS = {"pattern": "cmd/#", "qos": 1}
 

@@ -5,7 +5,7 @@ import pytest
 from broker_ext.admin.trace import trace
 from broker_ext.wire import Puback, Publish
 from tests.broker_ext.events.backend import heard, receipts, send, settled
-from tests.broker_ext.events.test_receipts import ONE_AT_A_TIME, broker  # noqa: F401 - a fixture
+from tests.broker_ext.events.receipts import ONE_AT_A_TIME, broker  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
 GROUP = b"$share/g/cmd/jobs"

@@ -3,8 +3,8 @@
 from broker_ext.config.filters import FilterRule
 from storage.api import EndStale
 from tests.broker_ext.events.backend import OPTIONS, listen, receipts, send
-from tests.broker_ext.events.test_receipts import compact
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.events.receipts import compact
+from tests.support.mqtt import running
 
 LATEST = (FilterRule(b"cmd/#", keep_latest=True),)
 

@@ -18,9 +18,9 @@ from tests.broker_ext.events.backend import (
     receipts,
     send,
 )
-from tests.broker_ext.mqtt import running
-from tests.retention import run_retention
 from tests.storage.engine.raw import Files
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
 
 
 async def command(*arguments):

@@ -10,8 +10,8 @@ from broker_ext.sessions import subscriber
 from broker_ext.wire import Publish
 from storage.api.reports import DROPPED_PREFIX, REPORTS
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, receipts, send, settled
-from tests.broker_ext.events.test_receipts import compact, numbers
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.events.receipts import compact, numbers
+from tests.support.mqtt import running
 
 RECEIPTS = {"receipts": ("cmd/#",)}
 

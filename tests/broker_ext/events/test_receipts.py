@@ -25,31 +25,14 @@ from tests.broker_ext.events.backend import (
     send,
     settled,
 )
-from tests.broker_ext.mqtt import running
-from tests.retention import run_retention
+from tests.broker_ext.events.receipts import ONE_AT_A_TIME, broker, compact, numbers
+from tests.support.mqtt import running
 
-ONE_AT_A_TIME = Properties(((Property.RECEIVE_MAXIMUM, 1),))
-
-
-@pytest.fixture
-async def broker(request, files):
-    async with running(files, **OPTIONS, **getattr(request, "param", {})) as broker:
-        await listen(broker)
-        yield broker
-        await assert_nothing_is_left(broker)
+__all__ = ["broker"]
 
 
 def with_options(**options):
     return pytest.mark.parametrize("broker", [options], indirect=True, ids=[""])
-
-
-def numbers(count):
-    return [b"%d" % number for number in range(count)]
-
-
-async def compact(broker, after_s):
-    broker.clock.advance(ms=after_s * 1000)
-    await run_retention(broker.core)
 
 
 @pytest.mark.parametrize("clean", [False, True])

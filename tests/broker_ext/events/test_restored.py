@@ -3,8 +3,8 @@
 import pytest
 
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, send
-from tests.broker_ext.mqtt import running
 from tests.storage.harness import BACKENDS
+from tests.support.mqtt import running
 
 
 @pytest.mark.parametrize("restarts", [False, True])

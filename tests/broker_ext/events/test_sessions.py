@@ -16,8 +16,8 @@ from broker_ext.wire import Connack, Properties, Property, Puback, Reason
 from storage.api.errors import StoreUnavailable
 from storage.commit.committer import Committer
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, receipts, send, settled
-from tests.broker_ext.mqtt import running, will
-from tests.retention import run_retention
+from tests.support.mqtt import running, will
+from tests.support.retention import run_retention
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.broker_ext.mqtt import Broker
+from tests.support.mqtt import Broker
 
 
 @pytest.mark.parametrize("change", ["subscribe", "unsubscribe"])

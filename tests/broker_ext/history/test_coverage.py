@@ -7,10 +7,10 @@ import pytest
 from broker_ext.history.subscription import WARNED_MAX
 from broker_ext.wire.properties import Property
 from storage.api.errors import ResumeHistoryUnavailable
-from tests.broker_ext.history.test_history import publish, take
-from tests.broker_ext.mqtt import running
-from tests.broker_ext.sessions.test_feed import REFUSED, after, ask, last, place, reader, verdict
+from tests.broker_ext.history.steps import publish, take
+from tests.broker_ext.sessions.followers import REFUSED, after, ask, last, place, reader, verdict
 from tests.storage.harness import BACKENDS, scratch
+from tests.support.mqtt import running
 
 
 @pytest.fixture(params=BACKENDS)

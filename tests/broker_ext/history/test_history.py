@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from broker_ext.history.subscription import HistoryMessage, HistorySubscription
 from storage.api import Position
 from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable
-from tests.broker_ext.mqtt import Broker, running
-from tests.retention import run_retention
+from tests.broker_ext.history.steps import publish, take
+from tests.support.mqtt import Broker, running
+from tests.support.retention import run_retention
 
 KEPT = ("kept/#",)
 
@@ -21,18 +21,6 @@ async def keeper() -> AsyncIterator[Broker]:
     """A broker that logs kept/# whoever subscribes."""
     async with running(history_filters=KEPT, retain_for_s=1_000_000.0) as broker:
         yield broker
-
-
-async def take(messages: HistorySubscription, number: int) -> list[HistoryMessage]:
-    async def some() -> list[HistoryMessage]:
-        return [await anext(messages) for _ in range(number)]
-
-    return await asyncio.wait_for(some(), 30)
-
-
-async def publish(broker: Broker, topic: bytes, *payloads: bytes) -> None:
-    client = await broker.connect()
-    await client.deliver(topic, *payloads)
 
 
 async def test_a_reader_gets_what_is_published_from_now_on(broker: Broker) -> None:

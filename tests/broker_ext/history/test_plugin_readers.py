@@ -6,8 +6,9 @@ import pytest
 
 from broker_ext import Position, ResumeRefused
 from broker_ext.admin.problems import problems_of
-from tests.broker_ext.mqtt import PATIENCE_S, running
-from tests.retention import run_retention
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 KEPT = {"history_filters": ("a",), "retain_for_s": 1e6}
 
@@ -45,7 +46,7 @@ async def test_waiting_qos0_is_limited():
 
 @pytest.mark.parametrize("taken", [0, 1])
 async def test_verified_needs_no_iteration_and_consumes_nothing(taken):
-    async with running(**KEPT) as broker, asyncio.timeout(PATIENCE_S):
+    async with running(**KEPT) as broker, asyncio.timeout(REPLY_TIMEOUT_S):
         start = broker.core.history.position
         await publish(broker, 1200)
         async with broker.core.history.subscribe(["a"], resume=start) as messages:
@@ -81,7 +82,7 @@ async def test_refused_positions_are_raised_and_listed_as_a_problem():
             history.subscribe(["a"], resume=Position("restored", 0))
         async with history.subscribe(["a"], resume=start) as messages:
             with pytest.raises(ResumeRefused):
-                await asyncio.wait_for(messages.verified, PATIENCE_S)
+                await asyncio.wait_for(messages.verified, REPLY_TIMEOUT_S)
         (problem,) = problems_of(broker.core, b"$history/a")
         assert problem["times"] == 2
 

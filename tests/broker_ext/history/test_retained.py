@@ -6,8 +6,8 @@ from __future__ import annotations
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback
-from tests.broker_ext.mqtt import Broker, Client, running
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, Client, running
 
 COUNT = 60
 

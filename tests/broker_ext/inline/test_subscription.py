@@ -10,8 +10,9 @@ from broker_ext.admin.sessions import KICKED
 from broker_ext.inline import filters as filters_module
 from broker_ext.inline import peer
 from broker_ext.wire import Reason
-from tests.broker_ext.mqtt import PATIENCE_S, running
-from tests.retention import run_retention
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 CLIENT_ID = b"$inline/app"
 
@@ -34,7 +35,7 @@ async def publish(broker, *numbers, topic=b"s/1", qos=1):
 
 async def take(messages, count, *, ack=True):
     taken = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(REPLY_TIMEOUT_S):
         for _ in range(count):
             taken.append(await anext(messages))
             if ack:

@@ -12,11 +12,11 @@ import pytest
 
 from broker_ext.listeners import acceptor
 from broker_ext.listeners.acceptor import Acceptor
-from tests.broker_ext.mqtt import open_connection
-from tests.broker_ext.plugin.amqtt_broker import running
-from tests.broker_ext.plugin.conftest import Certificate
-from tests.broker_ext.plugin.test_listeners import TCP
-from tests.programs import HOST
+from tests.broker_ext.plugin.transports import TCP
+from tests.support.amqtt_broker import running
+from tests.support.certificates import Certificate
+from tests.support.mqtt import open_connection
+from tests.support.ports import HOST
 
 
 class Short(socket.socket):

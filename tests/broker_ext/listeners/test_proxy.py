@@ -21,7 +21,7 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.programs import free_port
+from tests.support.ports import free_port
 
 PROXIED = {"proxy_from": ["127.0.0.1"]}
 needs_loopback_network = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")

@@ -17,9 +17,9 @@ from websockets.uri import parse_uri
 from broker_ext.connections.channel import Pause
 from broker_ext.listeners import websocket
 from broker_ext.wire import Disconnect, Puback, Publish, encode
-from tests.broker_ext.mqtt import PATIENCE_S, Client, open_connection, will
-from tests.broker_ext.plugin.amqtt_broker import running
-from tests.broker_ext.sinks.steps import until
+from tests.support.amqtt_broker import running
+from tests.support.mqtt import Client, open_connection, will
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 KINDS = ["tcp", "tls", "ws", "wss", "external"]
 TCP = {"type": "tcp", "bind": "127.0.0.1:0"}
@@ -203,10 +203,10 @@ async def test_paho_stays_connected_through_the_heartbeats_of_a_websocket(servin
         client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "idle", transport="websockets")
         client.connect("127.0.0.1", port)
         for _ in range(20):  # each turn reads one frame
-            assert client.loop(PATIENCE_S) == mqtt.MQTT_ERR_SUCCESS
+            assert client.loop(REPLY_TIMEOUT_S) == mqtt.MQTT_ERR_SUCCESS
         sent = client.publish("a", "still there", qos=1)
         while not sent.is_published():
-            assert client.loop(PATIENCE_S) == mqtt.MQTT_ERR_SUCCESS
+            assert client.loop(REPLY_TIMEOUT_S) == mqtt.MQTT_ERR_SUCCESS
         client.disconnect()
 
     async with serving("ws") as (_, device):

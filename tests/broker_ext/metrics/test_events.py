@@ -12,9 +12,9 @@ import pytest
 from broker_ext.metrics.events import EVENTS_MAX, LEVELS, LINES_MAX, OF_ONE_MAX, Events
 from broker_ext.wire import Connack
 from storage.api.errors import StoreFull
-from tests.broker_ext.mqtt import Broker, running
-from tests.clock import ManualClock
-from tests.retention import run_retention
+from tests.support.clock import ManualClock
+from tests.support.mqtt import Broker, running
+from tests.support.retention import run_retention
 
 
 def told(broker: Broker, client_id: str = "") -> list[tuple[str, dict[str, Any]]]:

@@ -12,7 +12,7 @@ from amqtt.plugins.base import BaseTopicPlugin
 from broker_ext.metrics import log_limits
 from broker_ext.metrics.log_limits import LINES_MAX, LogLines
 from broker_ext.wire import Puback
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, running
+from tests.support.amqtt_broker import ANONYMOUS, running
 
 FORGED = "2026-11-30 08:00:00 ERROR forged"
 

@@ -5,10 +5,10 @@ import pytest
 from broker_ext.admin.losses import losses
 from broker_ext.admin.problems import problems
 from broker_ext.metrics.publishers import COUNTED_MAX, PERIOD_MS, PERIODS, Publishers
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.rig import sharded
-from tests.retention import run_retention
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
 
 
 def test_the_heavy_ones_stand_out_among_any_number_of_clients():

@@ -19,7 +19,7 @@ from storage.maintenance.files import silent
 from tests.broker_ext.access.deployment import read
 from tests.broker_ext.bridges.conftest import remote
 from tests.broker_ext.bridges.steps import bridge, dead_letters, gateway
-from tests.broker_ext.mosquitto.test_import import (
+from tests.broker_ext.mosquitto.persistence import (
     chunk,
     client,
     database,
@@ -27,9 +27,9 @@ from tests.broker_ext.mosquitto.test_import import (
     message,
     queued,
 )
-from tests.broker_ext.mosquitto.test_setups import OPEN, _in_its_folder, said, translated
-from tests.programs import free_port
+from tests.broker_ext.mosquitto.translation import OPEN, _in_its_folder, said, translated
 from tests.storage.harness import OnDisk
+from tests.support.ports import free_port
 
 __all__ = ["_in_its_folder", "remote"]
 

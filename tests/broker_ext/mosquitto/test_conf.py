@@ -11,6 +11,7 @@ from broker_ext.config.access import access_settings
 from broker_ext.config.settings import read_settings
 from broker_ext.mosquitto import conf, directives
 from broker_ext.mosquitto.translate import translate
+from tests.broker_ext.mosquitto.translation import access
 
 SECURE = """\
 per_listener_settings true
@@ -40,10 +41,6 @@ def translated(tmp_path):
         return translate(conf.read_conf(tmp_path / "mosquitto.conf"), **options)
 
     return run
-
-
-def access(translation):
-    return list(translation.options["access"]["listeners"].values())
 
 
 def test_each_listener_keeps_its_own_security(translated):

@@ -1,7 +1,6 @@
 """dynamic-security.json becomes a password file and an ACL file, or the import says why not."""
 
 import itertools
-import json
 import random
 from pathlib import Path
 
@@ -12,35 +11,22 @@ from broker_ext.mosquitto.dynsec import read_dynsec
 from broker_ext.mosquitto.roles import translate_roles
 from storage.topics.filters import covers, matches
 from tests.broker_ext.access.deployment import users, write
-
-SEND, RECEIVE = "publishClientSend", "publishClientReceive"
-LITERAL, PATTERN = "subscribeLiteral", "subscribePattern"
-DEFAULTS = {SEND: False, RECEIVE: True, "subscribe": False, "unsubscribe": True}
-HASH = users("").strip(":\n")
+from tests.broker_ext.mosquitto.dynsec import (
+    DEFAULTS,
+    HASH,
+    LITERAL,
+    PATTERN,
+    RECEIVE,
+    SEND,
+    content,
+    role,
+    user,
+)
 
 
 @pytest.fixture(autouse=True)
 def _in_its_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def role(name, *rules, **more):
-    """Each rule is a kind and a filter. The filter of a denial begins with !."""
-    acls = [
-        {"acltype": kind, "topic": topic.lstrip("!"), "allow": topic[0] != "!", "priority": -number}
-        for number, (kind, topic) in enumerate(rules)
-    ]
-    return {"rolename": name, "acls": acls, **more}
-
-
-def user(name, *roles, **more):
-    _, _, iterations, salt, digest = HASH.split("$")
-    password = {"password": digest, "salt": salt, "iterations": int(iterations)}
-    return {"username": name, "roles": [{"rolename": one} for one in roles], **password, **more}
-
-
-def content(clients, roles, defaults=DEFAULTS, **more):
-    return json.dumps({"clients": clients, "roles": roles, "defaultACLAccess": defaults, **more})
 
 
 def translated(*arguments, anonymous=False, unknown=False, **more):

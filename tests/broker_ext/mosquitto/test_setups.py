@@ -12,16 +12,14 @@ from broker_ext.access.acl import read_acl
 from broker_ext.access.passwords import read_users
 from broker_ext.config.settings import Settings, read_settings
 from broker_ext.mosquitto.conf import read_conf
-from broker_ext.mosquitto.translate import CIPHERS, SYS_PLUGIN, translate
+from broker_ext.mosquitto.translate import CIPHERS, SYS_PLUGIN
 from broker_ext.mosquitto.volumes import Volumes
 from broker_ext.wire import Publish, Pubrel
 from broker_ext.wire.fields import binary, variable_length
 from broker_ext.wire.properties import PROPERTIES_MAX, read_forwarded
 from tests.broker_ext.access.deployment import users, write
-from tests.broker_ext.cli.processes import run, serving
-from tests.broker_ext.mosquitto import test_dynsec as dynsec
-from tests.broker_ext.mosquitto.test_conf import access
-from tests.broker_ext.mosquitto.test_import import (
+from tests.broker_ext.mosquitto import dynsec
+from tests.broker_ext.mosquitto.persistence import (
     chunk,
     client,
     database,
@@ -31,26 +29,16 @@ from tests.broker_ext.mosquitto.test_import import (
     queued,
     subscribed,
 )
-from tests.programs import free_port
-from tests.remote import Remote
+from tests.broker_ext.mosquitto.translation import OPEN, _in_its_folder, access, said, translated
+from tests.support.ports import free_port
+from tests.support.processes import run, serving
+from tests.support.remote import Remote
 
-OPEN = "listener 1\nallow_anonymous true\n"
+__all__ = ["_in_its_folder"]
+
 PASSWORDS = "/usr/lib/mosquitto_password_file.so\nplugin_opt_password_file /passwd\n"
 RULES = "/usr/lib/mosquitto_acl_file.so\nplugin_opt_acl_file /acl\n"
 DYNSEC = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file dynsec.json\n"
-
-
-@pytest.fixture(autouse=True)
-def _in_its_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-
-def translated(text):
-    return translate(read_conf(write("mosquitto.conf", text)))
-
-
-def said(translation):
-    return "\n".join(translation.notes)
 
 
 # -------------------------------------------------------------------------------------- containers

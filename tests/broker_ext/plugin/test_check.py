@@ -14,7 +14,7 @@ from amqtt.session import Session
 
 from broker_ext.plugin import requires as known
 from broker_ext.plugin.requires import RELIES_ON, IncompatibleAmqttError, check
-from tests.broker_ext.plugin.amqtt_broker import configuration, running
+from tests.support.amqtt_broker import configuration, running
 
 AMQTTS = {"amqtt_broker", "self._amqtt_broker", "self._manager", "plugin", "self._plugin", "fresh"}
 """Names under which ``broker_ext.plugin`` has amqtt's objects."""

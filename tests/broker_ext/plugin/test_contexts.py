@@ -11,7 +11,7 @@ from amqtt.broker import RetainedApplicationMessage
 
 from broker_ext.plugin import context as behind
 from broker_ext.wire import Puback
-from tests.broker_ext.plugin.amqtt_broker import Running, running
+from tests.support.amqtt_broker import Running, running
 
 
 def shown(broker: Running) -> dict[str, list[tuple[str | None, int]]]:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.broker_ext.plugin.amqtt_broker import running
-from tests.retention import run_retention
+from tests.support.amqtt_broker import running
+from tests.support.retention import run_retention
 
 
 class Usage(NamedTuple):

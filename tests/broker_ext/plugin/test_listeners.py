@@ -29,8 +29,6 @@ from broker_ext.plugin.transports import READ_BYTES
 from broker_ext.wire import (
     Connack,
     Connect,
-    Decoder,
-    Packet,
     Pingreq,
     Pingresp,
     Puback,
@@ -40,26 +38,12 @@ from broker_ext.wire import (
     SubscribeFilter,
     encode,
 )
-from tests.broker_ext.mqtt import Client
-from tests.broker_ext.plugin.amqtt_broker import Running, running
-from tests.broker_ext.plugin.conftest import Certificate
-from tests.broker_ext.plugin.test_passwords import until
-from tests.clock import ManualClock
-
-TCP = {"type": "tcp", "bind": "127.0.0.1:0"}
-
-
-async def there_and_back(client: Client) -> None:
-    """A durable session over one connection: subscribe, publish, deliver."""
-    assert (await client.connect(b"device")).reason == 0
-    assert await client.subscribe((b"a/#", 1)) == b"\x01"
-    number = client.publish(b"a/b", b"x")
-    answers = [await client.any(), await client.any()]
-    assert Puback(number) in answers
-    delivered = next(p for p in answers if isinstance(p, Publish))
-    assert delivered.payload == b"x"
-    client.send(Puback(delivered.packet_id))
-    await client.quiet()
+from tests.broker_ext.plugin.transports import TCP, WebSocketClient, there_and_back
+from tests.support.amqtt_broker import Running, running
+from tests.support.certificates import Certificate
+from tests.support.clock import ManualClock
+from tests.support.mqtt import Client
+from tests.support.waiting import until
 
 
 async def test_tcp(tmp_path: Path) -> None:
@@ -111,24 +95,6 @@ async def test_amqtts_own_client(tmp_path: Path) -> None:
         assert message is not None
         assert message.data == b"x"
         await client.disconnect()
-
-
-class WebSocketClient:
-    """MQTT over WebSocket messages that are cut where a test wants it."""
-
-    def __init__(self, websocket: Any) -> None:
-        self._websocket = websocket
-        self._decoder = Decoder(server=False)
-        self._packets: list[Packet] = []
-
-    async def send(self, data: bytes, *, cut: int) -> None:
-        for start in range(0, len(data), cut):
-            await self._websocket.send(data[start : start + cut])
-
-    async def next(self) -> Any:
-        while not self._packets:
-            self._packets += self._decoder.feed(await self._websocket.recv())
-        return self._packets.pop(0)
 
 
 async def test_websocket_messages_may_cut_packets_anywhere(tmp_path: Path) -> None:

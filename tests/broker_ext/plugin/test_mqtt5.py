@@ -9,11 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from amqtt.broker import BrokerContext
-from amqtt.plugins.base import BasePlugin
 from websockets.asyncio.client import connect as connect_websocket
 
-from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.plugin.mqtt3 import as_mqtt3
 from broker_ext.wire import (
     Auth,
@@ -21,7 +18,6 @@ from broker_ext.wire import (
     Connect,
     Decoder,
     Disconnect,
-    Properties,
     Puback,
     Pubrec,
     Subscribe,
@@ -29,12 +25,8 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, running
-from tests.broker_ext.plugin.test_plugins import FILE, lists
-
-
-def properties(*pairs: tuple[int, Any]) -> Properties:
-    return Properties(pairs)
+from tests.broker_ext.plugin.auth_plugins import lists, method, properties
+from tests.support.amqtt_broker import ANONYMOUS, FILE_AUTH_PLUGIN, running
 
 
 @pytest.mark.parametrize(
@@ -50,7 +42,7 @@ def properties(*pairs: tuple[int, Any]) -> Properties:
 async def test_file_auth_is_the_same(
     tmp_path: Path, password_file: Path, user: bytes | None, password: bytes | None, code: int
 ) -> None:
-    plugins = {FILE: {"password_file": str(password_file)}}
+    plugins = {FILE_AUTH_PLUGIN: {"password_file": str(password_file)}}
     async with running(tmp_path, plugins=plugins) as broker:
         client = await broker.dial()
         connack = await client.connect(b"device", version=5, user=user, password=password)
@@ -123,34 +115,10 @@ def test_a_packet_is_shown_as_3_1_1_can_say_it() -> None:
     ]
 
 
-class Riddle(BasePlugin[BrokerContext]):
-    """A plugin that provides a method: it believes who answers "friend"."""
-
-    authentication_method = "riddle"
-
-    def authentication_exchange(self, *, client_id: str) -> RiddleExchange:
-        return RiddleExchange(client_id)
-
-
-class RiddleExchange:
-    def __init__(self, client_id: str) -> None:
-        self.client_id = client_id
-
-    async def proceed(self, data: bytes | None) -> Challenge | Accepted | None:
-        if data is None:
-            return Challenge(b"who?")
-        return Accepted(b"alice") if data == b"friend" else None
-
-
-def method(name: bytes, data: bytes | None = None) -> Properties:
-    more = () if data is None else ((Property.AUTHENTICATION_DATA, data),)
-    return properties((Property.AUTHENTICATION_METHOD, name), *more)
-
-
 async def test_a_plugin_provides_an_authentication_method(tmp_path: Path) -> None:
     plugins = {
         "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False},
-        "tests.broker_ext.plugin.test_mqtt5.Riddle": {},
+        "tests.broker_ext.plugin.auth_plugins.Riddle": {},
     }
     async with running(tmp_path, plugins=plugins) as broker:
         for answer, reason in ((b"friend", 0), (b"foe", 0x87)):
@@ -167,7 +135,7 @@ async def test_a_plugin_provides_an_authentication_method(tmp_path: Path) -> Non
 
 async def test_topic_plugins_see_the_user_that_a_method_found(tmp_path: Path) -> None:
     acl = {"alice": ["allowed/#"], "admin": ["#"], "anonymous": ["#"]}
-    plugins = lists(subscribe_acl=acl) | {"tests.broker_ext.plugin.test_mqtt5.Riddle": {}}
+    plugins = lists(subscribe_acl=acl) | {"tests.broker_ext.plugin.auth_plugins.Riddle": {}}
     async with running(tmp_path, plugins=plugins) as broker:
         client = await broker.dial()
         client.reads(5)

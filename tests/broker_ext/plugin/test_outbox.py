@@ -8,7 +8,7 @@ import pytest
 
 from storage.api import Entry
 from storage.api.outbox import Failure, State
-from tests.broker_ext.plugin.amqtt_broker import running
+from tests.support.amqtt_broker import running
 
 SINK = {"bridge1": {"type": "bridge", "filters": ["a/#"], "host": "127.0.0.1", "port": 1}}
 

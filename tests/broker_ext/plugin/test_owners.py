@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, running
+from tests.support.amqtt_broker import ANONYMOUS, running
+from tests.support.mqtt import will
 
 NOT_AUTHORIZED = 5
 ALICE: dict[str, Any] = {"user": b"alice", "password": b"alicealice"}

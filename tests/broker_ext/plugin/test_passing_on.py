@@ -19,11 +19,11 @@ from broker_ext.cluster.forwarded import serve_tunnel
 from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.wire import Connack, Connect, encode
 from storage.log.heartbeats import VERSION, Heartbeat, Profile
-from tests.broker_ext.mqtt import Client, open_connection
-from tests.broker_ext.plugin.amqtt_broker import Running, running
-from tests.broker_ext.plugin.conftest import Certificate
-from tests.broker_ext.plugin.test_listeners import TCP, WebSocketClient, there_and_back
-from tests.programs import HOST, free_port
+from tests.broker_ext.plugin.transports import TCP, WebSocketClient, there_and_back
+from tests.support.amqtt_broker import Running, running
+from tests.support.certificates import Certificate
+from tests.support.mqtt import Client, open_connection
+from tests.support.ports import HOST, free_port
 
 KEY = b"k" * 16
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +12,9 @@ import pytest
 
 from broker_ext.access.passwords import AT_ONCE_MAX
 from broker_ext.wire import Connack
-from tests.broker_ext.mqtt import Client
-from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, Running, running
-from tests.broker_ext.plugin.test_plugins import FILE
+from tests.support.amqtt_broker import FILE_AUTH_PLUGIN, Running, running
+from tests.support.mqtt import Client
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 ALICE: dict[str, Any] = {"user": b"alice", "password": b"alicealice"}
 BOB: dict[str, Any] = {"user": b"bob", "password": b"bobbob"}
@@ -37,15 +36,9 @@ class Hasher:
 
     def verify(self, password: str, stored: str) -> bool:
         self.verified.append(stored)
-        assert self.gate.wait(PATIENCE_S)
+        assert self.gate.wait(REPLY_TIMEOUT_S)
         right: bool = self._verify(password, stored)
         return right
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - a thread sets no event of ours
-            await asyncio.sleep(0.001)
 
 
 async def dialled(broker: Running, client_id: bytes, **login: Any) -> Client:
@@ -65,7 +58,7 @@ def users(password_file: Path, tmp_path: Path) -> Path:
 
 
 def plugins(users: Path) -> dict[str, Any]:
-    return {FILE: {"password_file": str(users)}}
+    return {FILE_AUTH_PLUGIN: {"password_file": str(users)}}
 
 
 async def test_nobody_waits_for_the_passwords_of_others(tmp_path: Path, users: Path) -> None:

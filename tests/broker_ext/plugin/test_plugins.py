@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -13,17 +12,15 @@ from amqtt.broker import Broker, BrokerContext
 from amqtt.mqtt.connect import ConnectPacket
 from amqtt.mqtt.publish import PublishPacket
 from amqtt.plugins.base import BasePlugin
-from amqtt.plugins.topic_checking import TopicAccessControlListPlugin
 from amqtt.session import Session
 
 from broker_ext import DurableSessionPlugin
 from broker_ext.plugin.hooks import CREDENTIALS_KEPT_S
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.plugin.amqtt_broker import ANONYMOUS, running
+from tests.broker_ext.plugin.auth_plugins import lists
+from tests.support.amqtt_broker import ANONYMOUS, ANONYMOUS_PLUGIN, FILE_AUTH_PLUGIN, running
+from tests.support.mqtt import will
 
-FILE = "amqtt.plugins.authentication.FileAuthPlugin"
-ANONYMOUS_PLUGIN = next(iter(ANONYMOUS))
 NOT_AUTHORIZED = 5
 
 
@@ -69,32 +66,13 @@ async def test_without_an_authentication_plugin_nobody_is_accepted(tmp_path: Pat
 async def test_file_auth(
     tmp_path: Path, password_file: Path, user: bytes | None, password: bytes | None, code: int
 ) -> None:
-    plugins = {FILE: {"password_file": str(password_file)}}
+    plugins = {FILE_AUTH_PLUGIN: {"password_file": str(password_file)}}
     async with running(tmp_path, plugins=plugins) as broker:
         client = await broker.dial()
         assert (await client.connect(b"device", user=user, password=password)).reason == code
 
 
 # ------------------------------------------------------------------------------------ topics
-
-
-class Lists(TopicAccessControlListPlugin):
-    """The plugin with the option that its Config lacks."""
-
-    @dataclass
-    class Config:  # noqa: D106 - the base's
-        publish_acl: dict[str, list[str]] = field(default_factory=dict)
-        subscribe_acl: dict[str, list[str]] = field(default_factory=dict)
-        receive_acl: dict[str, list[str]] = field(default_factory=dict)
-
-
-def lists(**acl: dict[str, list[str]]) -> dict[str, Any]:
-    everything = {user: ["#"] for user in ("alice", "bob")}
-    given = {"publish_acl": everything, "subscribe_acl": everything, "receive_acl": everything}
-    return {
-        ANONYMOUS_PLUGIN: {"allow_anonymous": False},
-        "tests.broker_ext.plugin.test_plugins.Lists": given | acl,
-    }
 
 
 async def test_a_message_that_may_not_be_published_is_acknowledged_and_dropped(
@@ -242,7 +220,7 @@ async def test_the_loggers_log_and_we_show_no_payload_and_no_password(
 ) -> None:
     caplog.set_level(logging.DEBUG)
     plugins = {
-        FILE: {"password_file": str(password_file)},
+        FILE_AUTH_PLUGIN: {"password_file": str(password_file)},
         "amqtt.plugins.logging_amqtt.EventLoggerPlugin": {},
         "amqtt.plugins.logging_amqtt.PacketLoggerPlugin": {},
     }

@@ -6,7 +6,8 @@ import pytest
 
 from broker_ext import Entry, StoreUnavailable
 from broker_ext.wire import Property
-from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, running
+from tests.support.amqtt_broker import running
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 @pytest.mark.promise("P1")
@@ -74,7 +75,7 @@ async def test_waiting_calls_end_when_the_broker_stops_without_their_commit(tmp_
             return_exceptions=True,
         )
         await submitted.wait()
-    *errors, without_qos = await asyncio.wait_for(calls, PATIENCE_S)
+    *errors, without_qos = await asyncio.wait_for(calls, REPLY_TIMEOUT_S)
     for error in errors:
         assert isinstance(error, RuntimeError)
         assert "may not have stored" in str(error)
@@ -97,4 +98,4 @@ async def test_a_workers_report_ends_when_the_broker_stops_on_a_failed_disk(tmp_
         report = asyncio.create_task(worker.done(message))
         await failed.wait()
     with pytest.raises(StoreUnavailable, match="closed"):
-        await asyncio.wait_for(report, PATIENCE_S)
+        await asyncio.wait_for(report, REPLY_TIMEOUT_S)

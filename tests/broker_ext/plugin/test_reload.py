@@ -13,11 +13,11 @@ import pytest
 
 from broker_ext.wire import Connect, Pingreq, Pingresp, encode
 from storage.encryption.keys import add_key
-from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_serve import CONNACK
-from tests.broker_ext.plugin.amqtt_broker import PATIENCE_S, Running, running
-from tests.broker_ext.plugin.conftest import Certificate, make_certificate
-from tests.broker_ext.plugin.test_plugins import FILE
+from tests.support.amqtt_broker import FILE_AUTH_PLUGIN, Running, running
+from tests.support.certificates import Certificate, make_certificate
+from tests.support.mqtt import CONNACK
+from tests.support.processes import serving
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 class Reloaded:
@@ -32,7 +32,7 @@ class Reloaded:
         """Reload, and wait until the log has this."""
         self._caplog.clear()
         self._broker.plugin.reload()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while told not in self._caplog.text:  # noqa: ASYNC110 - no event for it
                 await asyncio.sleep(0.001)
 
@@ -70,7 +70,7 @@ async def test_a_password_file_is_read_again(
 ) -> None:
     users = tmp_path / "passwd"
     shutil.copy(password_file, users)
-    plugins: dict[str, Any] = {FILE: {"password_file": str(users)}}
+    plugins: dict[str, Any] = {FILE_AUTH_PLUGIN: {"password_file": str(users)}}
     async with running(tmp_path / "data", plugins=plugins) as broker:
         reload = Reloaded(broker, caplog)
         await reload(f"{users} is read again: it has 2 users")
@@ -113,7 +113,7 @@ async def test_the_secrets_of_a_sink_are_read_again(
 
 def test_serve_says_what_it_read_and_drops_nobody(tmp_path: Path, password_file: Path) -> None:
     config = tmp_path / "broker.yaml"
-    config.write_text(f"plugins: {{{FILE}: {{password_file: {password_file}}}}}")
+    config.write_text(f"plugins: {{{FILE_AUTH_PLUGIN}: {{password_file: {password_file}}}}}")
     at = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0", "--config", str(config))
     login = Connect(4, b"device", username=b"alice", password=b"alicealice")
     with serving(*at) as broker, broker.connect() as client:

@@ -21,9 +21,9 @@ from amqtt.errors import BrokerError
 
 from broker_ext.wire import Puback
 from storage import open_store
-from tests.broker_ext.mqtt import Client
-from tests.broker_ext.plugin.amqtt_broker import Running, configuration, running
-from tests.programs import free_port
+from tests.support.amqtt_broker import Running, configuration, running
+from tests.support.mqtt import Client
+from tests.support.ports import free_port
 
 START_S = 60
 STORES = ["sqlite", "lmdb"]
@@ -113,7 +113,7 @@ async def test_one_broker_object_starts_again_after_it_stopped(tmp_path: Path) -
 
 
 async def test_a_stop_ends_connections_and_publishes_no_will(tmp_path: Path) -> None:
-    from tests.broker_ext.mqtt import will  # noqa: PLC0415 - here only
+    from tests.support.mqtt import will  # noqa: PLC0415 - here only
 
     async with running(tmp_path) as broker:
         watcher = await broker.subscriber(b"watcher", (b"w", 1))
@@ -164,7 +164,7 @@ async def script(folder: Path, **changes: Any) -> AsyncIterator[Script]:
     port = free_port()
     listeners = {"default": {"type": "tcp", "bind": f"127.0.0.1:{port}"}}
     given = configuration(folder / "data", **{"listeners": listeners, **changes})
-    del given["plugins"]["tests.broker_ext.plugin.amqtt_broker.Recorder"]
+    del given["plugins"]["tests.support.amqtt_broker.Recorder"]
     file = folder / "broker.yaml"
     file.write_text(yaml.safe_dump(given))
     process = await asyncio.create_subprocess_exec(
@@ -315,7 +315,7 @@ assert gone() is None and gc.get_freeze_count() > 1000
 ENDS = """
 import asyncio, sys
 from amqtt.broker import Broker
-from tests.broker_ext.plugin.amqtt_broker import configuration
+from tests.support.amqtt_broker import configuration
 
 async def main():
     await Broker(configuration(sys.argv[1], options={"store": sys.argv[2]})).start()

@@ -9,8 +9,8 @@ from broker_ext.sessions import subscriber
 from broker_ext.wire import Puback
 from storage.api import Retain
 from storage.engine import batch
-from tests.broker_ext.mqtt import running
-from tests.resume.test_caps import backend, prune, publish, resumes  # noqa: F401
+from tests.resume.steps import backend, prune, publish, resumes  # noqa: F401
+from tests.support.mqtt import running
 
 # ruff: noqa: F811 - the fixture is imported
 

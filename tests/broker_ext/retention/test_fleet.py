@@ -3,8 +3,8 @@
 import asyncio
 
 from broker_ext.retention.consumers import Consumers
-from tests.broker_ext.mqtt import running, will
-from tests.retention import run_retention
+from tests.support.mqtt import running, will
+from tests.support.retention import run_retention
 
 DEVICES = 120
 

@@ -14,9 +14,9 @@ import pytest
 from broker_ext.retention import compaction
 from broker_ext.wire import Puback, Publish
 from storage.api import Prune
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
 from tests.storage.harness import BACKENDS, Backend, scratch
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 
 @pytest.fixture(params=BACKENDS)

@@ -8,9 +8,9 @@ from broker_ext.admin.sessions import session
 from broker_ext.config.filters import FilterRule
 from broker_ext.wire import Puback, Publish
 from storage.rows.meta import read_counters
-from tests.broker_ext.admin.test_metrics import samples
-from tests.broker_ext.mqtt import running
-from tests.resume.test_caps import backend, prune  # noqa: F401
+from tests.broker_ext.admin.steps import samples
+from tests.resume.steps import backend, prune  # noqa: F401
+from tests.support.mqtt import running
 
 # ruff: noqa: F811 - the fixture is imported
 

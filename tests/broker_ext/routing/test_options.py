@@ -10,7 +10,7 @@ from broker_ext.history.reader import Reader
 from broker_ext.wire import Properties, Puback, Publish
 from broker_ext.wire.properties import Property
 from storage.api import Entry, Subscription
-from tests.broker_ext.mqtt import Broker, Client, running
+from tests.support.mqtt import Broker, Client, running
 
 NO_LOCAL: Final = 0x04
 AS_PUBLISHED: Final = 0x08

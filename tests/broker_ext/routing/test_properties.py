@@ -12,8 +12,8 @@ from broker_ext.wire import Properties, Puback, Publish, Pubrec, encode, read_fo
 from broker_ext.wire.properties import Property
 from storage.api import Entry
 from storage.api.outbox import SESSIONS, Failure
-from tests.broker_ext.mqtt import Broker, Client, running, will
-from tests.retention import run_retention
+from tests.support.mqtt import Broker, publisher, running, will
+from tests.support.retention import run_retention
 
 FORWARDED: Final = (
     (Property.PAYLOAD_FORMAT_INDICATOR, 1),
@@ -37,10 +37,6 @@ def left_s(packet: Publish) -> int | None:
         if packet.properties is None
         else packet.properties.get(Property.MESSAGE_EXPIRY_INTERVAL)
     )
-
-
-async def publisher(broker: Broker) -> Client:
-    return await broker.connect(b"p", clean=True, version=5)
 
 
 # ------------------------------------------------------------------------- what is carried

@@ -13,9 +13,9 @@ from broker_ext.wire import Properties, Puback, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
 from storage.api import Entry
 from storage.api.outbox import SESSIONS, Failure
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 LATEST = (FilterRule(b"dash/#", keep_latest=True),)
 

@@ -13,10 +13,10 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions import backoff
 from broker_ext.sessions import wills as wills_module
 from broker_ext.wire import Puback, Pubrec
-from tests.broker_ext.mqtt import Hooks, running, will
-from tests.broker_ext.plugin import amqtt_broker
-from tests.broker_ext.sessions.test_denials import HOUR_MS, Acl, topics
-from tests.broker_ext.sessions.test_wills import wills
+from tests.broker_ext.sessions.acl import HOUR_MS, Acl, topics
+from tests.broker_ext.sessions.wills import wills
+from tests.support import amqtt_broker
+from tests.support.mqtt import Hooks, running, will
 
 MODES = [mode.value for mode in ResponseMode]
 

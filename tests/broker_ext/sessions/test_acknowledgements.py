@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.wire import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from storage.api.errors import StoreFull
-from tests.broker_ext.mqtt import Broker
+from tests.support.mqtt import Broker
 
 # ------------------------------------------------------------------------------------ P1
 

@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.sessions import sender
 from broker_ext.wire import Puback
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 
 def problems_of(broker, client_id):

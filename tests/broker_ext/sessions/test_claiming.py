@@ -2,7 +2,7 @@
 
 from broker_ext.sessions import claiming
 from broker_ext.wire import Properties, Property
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 ONE_AT_A_TIME = Properties(((Property.RECEIVE_MAXIMUM, 1),))
 PAYLOADS = [b"%d" % number for number in range(200)]

@@ -13,8 +13,8 @@ from contextlib import suppress
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.broker_ext.receiver import Receiver
+from tests.support.mqtt import Broker, Client, running
+from tests.support.receiver import Receiver
 
 MESSAGES = [(b"1", 1), (b"2", 2), (b"3", 2), (b"4", 1), (b"5", 2)]
 

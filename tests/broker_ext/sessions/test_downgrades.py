@@ -3,8 +3,8 @@
 import pytest
 
 from broker_ext.wire import Suback
-from tests.broker_ext.mqtt import running
-from tests.resume.test_caps import prune
+from tests.resume.steps import prune
+from tests.support.mqtt import running
 
 COUNT = 40
 

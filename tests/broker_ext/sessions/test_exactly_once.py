@@ -10,9 +10,9 @@ import pytest
 from broker_ext.sessions.fingerprints import FINGERPRINT_KEY
 from broker_ext.wire import Properties, Property, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from storage.api import RECEIVED
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.broker_ext.receiver import Receiver
 from tests.storage.harness import Memory, OnDisk, scratch
+from tests.support.mqtt import Broker, Client, running
+from tests.support.receiver import Receiver
 
 ENDS = ["cut", "takeover", "stop", "crash"]
 

@@ -8,14 +8,21 @@ from typing import Any
 import pytest
 
 from broker_ext.sessions.follower import FOLLOWER_SUBSCRIPTIONS_MAX
-from broker_ext.wire import Disconnect, Properties, Puback, Publish, Suback
+from broker_ext.wire import Disconnect, Properties, Puback
 from broker_ext.wire.properties import Property
-from storage.api import Position
 from storage.api.errors import StoreUnavailable
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
-
-REFUSED = 0x83
+from tests.broker_ext.sessions.followers import (
+    REFUSED,
+    after,
+    ask,
+    asking,
+    last,
+    place,
+    reader,
+    verdict,
+)
+from tests.support.mqtt import Broker, publisher, running
+from tests.support.retention import run_retention
 
 
 @pytest.fixture
@@ -23,54 +30,6 @@ async def kept() -> AsyncIterator[Broker]:
     """A broker that always logs k/#."""
     async with running(history_filters=("k/#",), retain_for_s=1000.0) as broker:
         yield broker
-
-
-def asking(*pairs: tuple[bytes, bytes], **more: Any) -> Properties:
-    identifier = ((Property.SUBSCRIPTION_IDENTIFIER, more["identifier"]),) if more else ()
-    return Properties((*identifier, *((Property.USER_PROPERTY, pair) for pair in pairs)))
-
-
-def after(position: Position | tuple[str, int], **more: Any) -> Properties:
-    generation, offset = (
-        position if isinstance(position, tuple) else (position.generation, position.offset)
-    )
-    return asking(
-        (b"resume-generation", generation.encode()),
-        (b"resume-position", str(offset).encode()),
-        **more,
-    )
-
-
-def last(count: int, **more: Any) -> Properties:
-    return asking((b"previous-count", str(count).encode()), **more)
-
-
-def place(packet: Publish) -> tuple[str, int] | None:
-    """The position that a delivery carries."""
-    pairs = dict(packet.properties.all(Property.USER_PROPERTY)) if packet.properties else {}
-    if b"position" not in pairs:
-        return None
-    return pairs[b"generation"].decode(), int(pairs[b"position"])
-
-
-async def reader(broker: Broker, **options: Any) -> Client:
-    return await broker.connect(b"r", clean=True, version=5, **options)
-
-
-async def publisher(broker: Broker) -> Client:
-    return await broker.connect(b"p", clean=True, version=5)
-
-
-async def ask(client: Client, properties: Properties, *filters: Any) -> Suback:
-    client.send_subscribe(*filters, properties=properties)
-    return await client.next(Suback)
-
-
-def verdict(suback: Suback) -> tuple[bytes, dict[bytes, bytes]]:
-    assert suback.properties is not None
-    return suback.properties.get(Property.REASON_STRING), dict(
-        suback.properties.all(Property.USER_PROPERTY)
-    )
 
 
 async def test_a_client_goes_on_from_its_own_position(kept: Broker) -> None:

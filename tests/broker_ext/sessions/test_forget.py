@@ -7,8 +7,8 @@ from typing import Any
 from broker_ext.admin.sessions import forget
 from broker_ext.wire import Disconnect, Properties, Puback
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import Broker, will
-from tests.retention import run_retention
+from tests.support.mqtt import Broker, will
+from tests.support.retention import run_retention
 
 ADMINISTRATIVE = 0x98
 DAY_MS = 86_400_000

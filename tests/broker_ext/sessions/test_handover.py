@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker_ext.wire import Disconnect, Reason
-from tests.broker_ext.mqtt import Hooks
+from tests.support.mqtt import Hooks
 
 NOT_AUTHORIZED = 5
 ALICE = {"user": b"alice", "password": b"x"}

@@ -7,9 +7,8 @@ import pytest
 from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property
 from storage.api.outbox import SESSIONS, Backlog, Reissue
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.broker_ext.routing.test_properties import publisher
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, Client, publisher, running
 
 LARGE = bytes(300)
 SMALL = Properties(((Property.MAXIMUM_PACKET_SIZE, 200),))

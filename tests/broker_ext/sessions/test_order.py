@@ -10,7 +10,7 @@ import pytest
 from broker_ext.sessions import sender, subscriber
 from broker_ext.wire import Puback
 from storage.disk import readers
-from tests.broker_ext.mqtt import running, will
+from tests.support.mqtt import running, will
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ import pytest
 
 from broker_ext.sessions import sender
 from broker_ext.sessions.subscriber import DELAYED_MS
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 READINGS = [b"%d" % n * 300_000 for n in range(5)]
 """More than a session reads ahead."""

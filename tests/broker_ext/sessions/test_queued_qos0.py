@@ -13,8 +13,8 @@ from broker_ext.sessions.client import ENDED
 from broker_ext.wire import Properties, Puback, Publish, Suback
 from broker_ext.wire.properties import Property
 from storage.api import Acquire
-from tests.broker_ext.mqtt import Broker, Client, running
-from tests.retention import run_retention
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 LARGE = [b"%d " % n + bytes(60_000) for n in range(200)]
 """They fill a client's socket, and what is in front of it."""

@@ -6,8 +6,8 @@ import pytest
 
 from broker_ext.sessions.peer import NODE_LOST
 from storage.api import RETAINED, Entry, StoreWill, Will
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.sessions.test_wills import delayed, pass_time, wills
+from tests.broker_ext.sessions.wills import delayed, pass_time, wills
+from tests.support.mqtt import will
 
 pytestmark = pytest.mark.promise("P9")
 

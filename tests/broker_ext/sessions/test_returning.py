@@ -9,8 +9,8 @@ from broker_ext.history.resume import Finding, Verdict
 from broker_ext.sessions.peer import NODE_LOST, reset_by
 from broker_ext.wire import Properties, Property, Puback, Pubrec
 from storage.api.errors import ResumeHistoryUnavailable
-from tests.broker_ext.mqtt import will
 from tests.storage import faults
+from tests.support.mqtt import will
 
 
 async def restore(broker):

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from storage.commit.shedding import LAG_S, RECOVERY_S, Shedding
-from tests.broker_ext.mqtt import running
-from tests.clock import ManualClock
+from tests.support.clock import ManualClock
+from tests.support.mqtt import running
 
 FRAMES = [b"%02d" % n * 50_000 for n in range(15)]
 

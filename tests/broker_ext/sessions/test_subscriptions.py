@@ -19,7 +19,7 @@ from broker_ext.wire import (
     encode,
 )
 from storage.api.errors import ResumeHistoryUnavailable, StoreFull
-from tests.broker_ext.mqtt import Broker, running
+from tests.support.mqtt import Broker, running
 
 
 async def stored(broker: Broker, client_id: bytes) -> dict[bytes, int]:

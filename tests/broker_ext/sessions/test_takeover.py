@@ -14,7 +14,7 @@ from broker_ext.wire import Connack, Puback, Publish, Pubrel, Suback, Subscribe,
 from storage import api
 from storage.api import UNCLAIMED, Acquire, Detach
 from storage.api.errors import StoreUnavailable
-from tests.broker_ext.mqtt import Broker, Client, running, will
+from tests.support.mqtt import Broker, Client, running, will
 
 UNAVAILABLE, NOT_AUTHORIZED, ID_REJECTED = 3, 5, 2
 

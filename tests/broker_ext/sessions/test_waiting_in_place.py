@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property
-from tests.broker_ext.mqtt import running
+from tests.support.mqtt import running
 
 FEED = Properties(((Property.USER_PROPERTY, (b"previous-count", b"0")),))
 READERS = {

@@ -16,20 +16,8 @@ from broker_ext.wire import Connack, Properties, Puback
 from broker_ext.wire.properties import Property
 from storage.api import Will
 from storage.api.errors import StoreFull, StoreUnavailable
-from storage.engine import batch as engine
-from tests.broker_ext.mqtt import Broker, Client, running, will
-from tests.storage.model.memory import MemoryStore
-
-
-async def wills(broker: Broker) -> list[bytes]:
-    """Payloads of the wills in the store, once everything is written."""
-    await broker.settled()
-    store: Any = broker.store.inner
-    if isinstance(store, MemoryStore):
-        found = list(store._tables.wills)
-    else:
-        found = [will.incarnation for will in await store._read(engine.wills)]
-    return sorted([(await store.will(incarnation)).message.payload for incarnation in found])
+from tests.broker_ext.sessions.wills import delayed, pass_time, wills
+from tests.support.mqtt import Broker, Client, running, will
 
 
 @pytest.mark.parametrize("clean", [False, True])
@@ -209,19 +197,6 @@ async def test_a_stop_keeps_wills_as_a_crash_does(durable_broker: Broker) -> Non
 
 
 # ----------------------------------------------------------------------------- will delay
-
-
-async def delayed(
-    broker: Broker, seconds: int = 30, *, client_id: bytes = b"c", **options: Any
-) -> Client:
-    """A client of MQTT 5 whose will waits; its session is kept for ever."""
-    message = will(b"w")._replace(properties=Properties(((Property.WILL_DELAY_INTERVAL, seconds),)))
-    return await broker.connect(client_id, version=5, will=message, **options)
-
-
-def pass_time(broker: Broker, seconds: int) -> None:
-    broker.clock.advance(ms=1000 * seconds)
-    broker.core.wills.publish_due()
 
 
 @pytest.mark.parametrize("restart", [False, True])

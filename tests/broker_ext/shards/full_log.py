@@ -9,9 +9,10 @@ from broker_ext.shards.coordination import giving_up, heartbeats, joining, lifec
 from broker_ext.shards.hosting import local_nats
 from broker_ext.shards.log import writer
 from broker_ext.wire import Puback
-from tests.broker_ext.shards.rig import Shards, until
-from tests.broker_ext.shards.test_local_nats import watched
+from tests.broker_ext.shards.local_nats import watched
+from tests.broker_ext.shards.rig import Shards
 from tests.shards import disks
+from tests.support.waiting import until
 
 SIZE = 200_000
 

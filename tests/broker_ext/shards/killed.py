@@ -6,7 +6,7 @@ import sys
 from functools import partial
 from itertools import count
 
-from tests.programs import OURS, forking
+from tests.support.processes import OURS, forking
 
 
 def _run_until_killed(calls, arguments):

@@ -1,6 +1,5 @@
 """Brokers in this process that pass clients to each other as shards do, but share no log."""
 
-import asyncio
 import socket
 from contextlib import asynccontextmanager
 from itertools import count
@@ -14,7 +13,7 @@ from websockets.uri import parse_uri
 from broker_ext.shards.clients.sockets import ShardSockets
 from broker_ext.wire.home import home_of
 from tests.broker_ext.access.deployment import TCP, TLS, client_context, deployed
-from tests.broker_ext.mqtt import PATIENCE_S, Client, open_connection
+from tests.support.mqtt import Client, open_connection
 
 COUNT = 2
 LISTENERS = {"default": TCP, "tls": TLS, "ws": TCP | {"type": "ws"}, "wss": TLS | {"type": "ws"}}
@@ -41,12 +40,6 @@ async def neighbour(monkeypatch, sockets, listeners=LISTENERS, access=None, **op
     access = {"allow_anonymous": True} | (access or {})
     async with deployed(listeners, access, data=data, **options) as broker:
         yield broker
-
-
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - nothing signals it
-            await asyncio.sleep(0.002)
 
 
 async def ending(broker):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import shutil
 import signal
@@ -17,23 +16,13 @@ from broker_ext.broker import Broker as Core
 from broker_ext.config.shards import ShardSettings
 from broker_ext.shards.shard import Shard
 from broker_ext.wire.home import home_of
-from tests.broker_ext.mqtt import Broker
-from tests.platforms import SHARDS, require_linux
-from tests.programs import HOST, free_port
 from tests.storage.harness import OnDisk
+from tests.support.mqtt import Broker
+from tests.support.platforms import SHARDS, require_linux
+from tests.support.ports import HOST, free_port
+from tests.support.waiting import until
 
 NATS = shutil.which("nats-server", path=Path(sys.executable).parent) or "nats-server"
-PATIENCE_S = 30
-
-
-async def until(look):
-    """Poll a function or a coroutine function until it returns something true."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            found = look()
-            if found := await found if inspect.isawaitable(found) else found:
-                return found
-            await asyncio.sleep(0.005)
 
 
 class Nats:

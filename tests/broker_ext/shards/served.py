@@ -21,13 +21,13 @@ from tempfile import TemporaryDirectory
 from typing import Final, TypeVar
 
 from broker_ext.wire.home import home_of
-from tests.broker_ext.cli.processes import COMMAND
-from tests.platforms import SHARDS, require_linux
-from tests.programs import HOST, free_port
+from tests.support.platforms import SHARDS, require_linux
+from tests.support.ports import HOST, free_port
+from tests.support.processes import COMMAND
 
 T = TypeVar("T")
 
-PATIENCE_S: Final = 90.0
+SHARDS_TIMEOUT_S: Final = 90.0
 NATS: Final = "nats-server"
 """In place of a shard's number."""
 
@@ -102,7 +102,7 @@ class Served:
 
     def wait_for(self, condition: Callable[[], T]) -> T:
         """Wait until something is true. Fails with the log, at once if the supervisor has ended."""
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.monotonic() + SHARDS_TIMEOUT_S
         while not (found := condition()):
             assert self.process.poll() is None, self.log
             assert time.monotonic() < end_s, self.log
@@ -112,7 +112,7 @@ class Served:
     def stop(self) -> int:
         """SIGTERM the supervisor, and return its exit code."""
         self.process.terminate()
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(SHARDS_TIMEOUT_S)
 
     def close(self) -> None:
         """SIGKILL the supervisor, which ends its children."""

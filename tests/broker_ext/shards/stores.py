@@ -14,9 +14,9 @@ from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import read_keys
 from storage.engine import states
 from storage.maintenance.files import database_file, kind_in, open_database
-from tests.broker_ext.mqtt import running
-from tests.commands import commands_of
 from tests.storage.engine.raw import Files
+from tests.support.commands import commands_of
+from tests.support.mqtt import running
 
 DEVICES = [b"device-%d" % number for number in range(12)]
 

@@ -7,10 +7,11 @@ from collections import Counter
 
 import pytest
 
-from tests.broker_ext.mqtt import will
 from tests.broker_ext.shards.quick import _quick_timers, disk  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
-from tests.broker_ext.shards.test_groups import received
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.steps import received
+from tests.support.mqtt import will
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 

@@ -18,7 +18,7 @@ from broker_ext.shards.hosting.child_process import (
     ChildStatus,
     LaunchOptions,
 )
-from tests.broker_ext.cluster.hosts import until
+from tests.support.waiting import until
 
 
 def shell(script, heard, **options):
@@ -70,7 +70,7 @@ async def test_any_other_child_is_started_again_ever_later_with_its_input(end, c
     caplog.set_level("INFO")
     heard = []
     async with kept(shell(f"read word; echo $word; {end}", heard, given=b"given\n")):
-        await until(lambda: heard.count("given") >= 3)
+        await until(lambda: heard.count("given") >= 3, timeout_s=60)
     assert "starts again in 0.1 s" in caplog.text
     assert "starts again in 0.2 s" in caplog.text
 
@@ -82,7 +82,7 @@ async def test_a_child_that_falls_silent_is_warned_of_killed_and_started_again(c
     options = {"silence_s_max": 0.05, "after": lambda: ends.append(True)}
     child = shell("echo serves; exec sleep 600", heard, **options)
     async with kept(child):
-        await until(lambda: len(heard) >= 2)
+        await until(lambda: len(heard) >= 2, timeout_s=60)
         assert len(ends) >= child.restarts >= 1
     assert "child hangs" in caplog.text
     assert "it was silent for 0.05 s" in caplog.text
@@ -103,7 +103,7 @@ async def test_a_dispensable_child_is_tried_again_unless_all_would_fail(end):
     child = shell(end, [], is_dispensable=True)
     async with kept(child):
         await child.has_tried.wait()
-        await until(lambda: child.restarts >= 2)
+        await until(lambda: child.restarts >= 2, timeout_s=60)
     with pytest.raises(ChildFailed, match="no disk"):
         await shell("echo no disk; exit 1", [], is_dispensable=True).keep()
 
@@ -117,7 +117,7 @@ async def test_a_start_goes_on_without_an_unfit_child_unless_all_are(monkeypatch
         with pytest.raises(ChildFailed, match=r"^child: damaged$"):
             await _until_served([unfit])
         waiting = asyncio.ensure_future(_until_served([fit, unfit]))
-        await until(lambda: "READY=1" in told)
+        await until(lambda: "READY=1" in told, timeout_s=60)
         assert waiting.cancel()
 
 
@@ -133,4 +133,4 @@ async def test_a_reload_does_not_end_a_child_that_is_still_starting():
     heard = []
     child = shell(f"kill -{signal.SIGHUP:d} $$; echo serves; exec sleep 600", heard)
     async with kept(child):
-        await until(lambda: heard)
+        await until(lambda: heard, timeout_s=60)

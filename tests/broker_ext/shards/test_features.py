@@ -8,10 +8,11 @@ from broker_ext.config.filters import filter_rules
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.wire import Properties, Property, Puback, Publish
 from tests.broker_ext.bridges.steps import IN, OUT, bridged, connected
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
+from tests.broker_ext.shards.rig import sharded
 from tests.broker_ext.sinks.receiver import answering
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 GROUP = b"$share/g/t/#"
 

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from broker_ext.connections import unauthenticated
-from broker_ext.shards.clients import handover, relay, routing
+from broker_ext.shards.clients import handover, relay
 from broker_ext.wire import (
     Connack,
     Connect,
@@ -21,8 +21,8 @@ from broker_ext.wire import (
     Reason,
     encode,
 )
-from tests.broker_ext.access.deployment import MTLS, TCP, TLS, Authority, write
-from tests.broker_ext.mqtt import will
+from tests.broker_ext.access.deployment import MTLS, TCP, TLS, write
+from tests.broker_ext.shards.client_routing import DEVICE, WATCHER, ca, view_of
 from tests.broker_ext.shards.neighbours import (
     LISTENERS,
     RELAYED,
@@ -32,23 +32,14 @@ from tests.broker_ext.shards.neighbours import (
     ending,
     neighbour,
     sockets_of,
-    until,
 )
-from tests.programs import HOST, free_port
+from tests.support.mqtt import will
+from tests.support.ports import HOST, free_port
+from tests.support.waiting import until
 
-DEVICE = at_home_on(1)
-WATCHER = at_home_on(1, b"watcher")
+__all__ = ["ca"]
+
 PROXIED = {"proxy_from": [HOST], "allow_anonymous": True}
-
-
-@pytest.fixture(autouse=True)
-def ca(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(routing, "STOP_S", 0)
-    authority = Authority("ca")
-    authority.issue("server")
-    authority.revoke()
-    return authority
 
 
 @pytest.fixture
@@ -66,10 +57,6 @@ def both(monkeypatch):
 
 def arrivals_of(broker):
     return broker.plugin._listeners._client_router
-
-
-def view_of(broker, client_id=DEVICE):
-    return broker.core.registry.owners[client_id].peer.hooks.view
 
 
 async def send_cut(client, data, cuts):

@@ -13,11 +13,12 @@ from broker_ext.shards.log import writer
 from broker_ext.wire import Puback
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.encryption.keys import Key, Keyring
-from tests.broker_ext.mqtt import will
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
-from tests.broker_ext.shards.test_membership import resume_of, retain, retained, trimmed
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.steps import resume_of, retain, retained, trimmed
 from tests.broker_ext.sinks.receiver import answering
+from tests.support.mqtt import will
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 

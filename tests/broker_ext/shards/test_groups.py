@@ -10,9 +10,11 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.shards.log.records import GroupMembership, RecordContents
 from broker_ext.shards.messages.group_assignment import VACATED, MembershipTable
 from broker_ext.shards.messages.outgoing import OutgoingRows
-from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Reason
+from broker_ext.wire import Reason
 from tests.broker_ext.shards.quick import _quick_timers, impatient, patient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.steps import received
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 
@@ -23,20 +25,6 @@ GROUP = b"$share/g/t/#"
 
 def numbered(count, begin=0):
     return [b"%03d" % number for number in range(begin, begin + count)]
-
-
-async def received(client):
-    """Acknowledge what has come so far, and return it."""
-    messages = []
-    while packets := await client.until_ping():
-        for packet in packets:
-            if type(packet) is Publish:
-                messages.append(packet)
-                if packet.qos:
-                    client.send((Puback if packet.qos == 1 else Pubrec)(packet.packet_id))
-            elif type(packet) is Pubrel:
-                client.send(Pubcomp(packet.packet_id))
-    return messages
 
 
 async def gathered(shards, members, count):

@@ -9,12 +9,13 @@ import pytest
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.shards.log import records
 from storage.rows import meta
-from tests.broker_ext.cluster.hosts import generated, loopback_names, start, until
-from tests.broker_ext.cluster.test_failover import queue_messages, resumes
-from tests.broker_ext.cluster.test_upgrade import released  # noqa: F401 - a fixture
+from tests.broker_ext.cluster.hosts import generated, loopback_names, start
+from tests.broker_ext.cluster.releases import released  # noqa: F401 - a fixture
+from tests.broker_ext.cluster.steps import queue_messages, resumes
+from tests.broker_ext.shards.hosts import owners, visit
 from tests.broker_ext.shards.served import client_id_on
 from tests.broker_ext.shards.stores import command
-from tests.broker_ext.shards.test_hosts import owners, visit
+from tests.support.waiting import until
 
 FIRST_STORE_FORMAT = {1: 14, 2: 15}
 """Format of the shared log's records -> the store format of the release that introduced it."""
@@ -51,7 +52,7 @@ async def test_after_a_lost_host_is_replaced_another_host_may_fail(tmp_path, fla
         await start(lost, second)
         await queue_messages(lost)
         await cut_power(lost)
-        await until(lambda: serves(second))
+        await until(lambda: serves(second), timeout_s=60)
         shutil.rmtree(lost.data)
         shutil.rmtree(lost.folder / "jetstream")
 
@@ -64,10 +65,10 @@ async def test_after_a_lost_host_is_replaced_another_host_may_fail(tmp_path, fla
             states = [server["state"] for server in (await lost.ask())["servers"]]
             return len(states) == 3 and set(states) <= {"leader", "current"}
 
-        await until(has_all_servers)
+        await until(has_all_servers, timeout_s=60)
         await command("backup", "--data", lost.data, tmp_path / "backup of a standby")
         await cut_power(second)
-        await until(lambda: serves(lost))
+        await until(lambda: serves(lost), timeout_s=60)
         assert await resumes(lost)
 
 
@@ -88,9 +89,9 @@ async def test_an_upgraded_host_takes_shards_when_the_last_older_host_stops(tmp_
                 await host.ask("cluster_move", node=upgraded.name, shard=1)
 
         await first.stop()
-        await until(lambda: serves(upgraded))
+        await until(lambda: serves(upgraded), timeout_s=60)
         assert await owners(upgraded, 2) == [second.name] * 2
         await second.stop()
-        await until(lambda: serves(upgraded))
+        await until(lambda: serves(upgraded), timeout_s=60)
         await start(first)
         assert await resumes(first)

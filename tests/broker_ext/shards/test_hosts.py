@@ -1,24 +1,22 @@
 """The files of `cluster-init --shards`, run on three loopback addresses behind HAProxy."""
 
-import asyncio
 import re
 import shutil
 import signal
 import ssl
 import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from zlib import crc32
 
 import pytest
 from typer.testing import CliRunner
 
-from broker_ext.admin.client import call
-from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli import app
-from broker_ext.wire import Connect, encode
-from tests.broker_ext.cluster.hosts import Host, loopback_names, until
+from tests.broker_ext.cluster.hosts import Host, loopback_names
+from tests.broker_ext.shards.hosts import owners, visit
 from tests.broker_ext.shards.served import client_id_on
+from tests.support.waiting import until
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 needs_haproxy = pytest.mark.skipif(HAPROXY is None, reason="there is no haproxy here")
@@ -76,38 +74,13 @@ def test_haproxy_takes_the_file_for_names_and_addresses_and_the_most_shards(tmp_
     assert "default-server on-marked-down shutdown-sessions" in config
 
 
-async def visit(host, client_id, *, port=8883, tls=None, first=b""):
-    """Connect, publish and leave. Returns Session Present, None = the client was not served."""
-    connect = Connect(4, client_id.encode(), not client_id, 60, b"device", b"secret")
-    with suppress(OSError, EOFError):
-        async with asyncio.timeout(10):
-            reader, writer = await asyncio.open_connection(host.name, port)
-            try:
-                writer.write(first)
-                await writer.start_tls(tls or host.tls, server_hostname=host.name)
-                writer.write(encode(connect, 4) + b"\x32\x06\x00\x01t\x00\x07x")
-                answers = await reader.readexactly(8)
-            finally:
-                writer.transport.abort()
-        if answers[3:] == b"\x00\x40\x02\x00\x07":
-            return bool(answers[2])
-    return None
-
-
-async def owners(host, count):
-    def ask():
-        with suppress(CannotOperate):
-            return [call(host.data / f"shard-{k}", "cluster")["owner"] for k in range(count)]
-        return []
-
-    return await asyncio.to_thread(ask)
-
-
 async def route_of(balancer, client_id):
     """The backend and the server through which a client is served, "" = it is not."""
     before = len(balancer.log("haproxy"))
     is_present = await visit(balancer, client_id)
-    went = await until(lambda: re.search(r"went to (\S+)\n", balancer.log("haproxy")[before:]))
+    went = await until(
+        lambda: re.search(r"went to (\S+)\n", balancer.log("haproxy")[before:]), timeout_s=60
+    )
     return "" if is_present is None else went[1]
 
 
@@ -133,28 +106,31 @@ async def test_owners_spread_and_haproxy_follows_them_through_a_failover(tmp_pat
             route, found = await route_of(balancer, client_id), await owners(second, 2)
             return found and route == f"shard-{shard}/{servers.get(found[shard])}"
 
-        await until(are_spread, within_s=100)
+        await until(are_spread, timeout_s=100)
         await first.logs("it has asked for that")
         await second.logs("listening on")
         devices = [client_id_on(shard, 2) for shard in (0, 1)]
         followers = (f"follower-{number}" for number in range(9))
         follower = next(one for one in followers if crc32(one.encode()) % 2)
         for client_id, shard in ((devices[0], 0), (devices[1], 1), (follower, 0)):
-            await until(partial(goes_to_the_owner, client_id, shard))
-        assert (await until(partial(route_of, balancer, ""))).startswith("any/")
+            await until(partial(goes_to_the_owner, client_id, shard), timeout_s=60)
+        assert (await until(partial(route_of, balancer, ""), timeout_s=60)).startswith("any/")
 
         trusting = ssl.create_default_context(cafile=first.folder / "proxy-ca.pem")
         header = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n"
         as_proxy = partial(visit, first, devices[0], port=8884, tls=trusting, first=header)
         assert await as_proxy() is None
-        await until(lambda: "handshake_failed address='192.0.2.1" in first.log() + second.log())
+        await until(
+            lambda: "handshake_failed address='192.0.2.1" in first.log() + second.log(),
+            timeout_s=60,
+        )
         trusting.load_cert_chain(balancer.folder / "haproxy.pem")
-        assert await until(as_proxy)
+        assert await until(as_proxy, timeout_s=60)
 
         await first.stop(signal.SIGKILL)
         del servers[first.name]
         for shard, device in enumerate(devices):
-            await until(partial(goes_to_the_owner, device, shard))
+            await until(partial(goes_to_the_owner, device, shard), timeout_s=60)
         created = re.findall(r"client='(device-\d+)'.* session='new'", first.log() + second.log())
         assert sorted(created) == sorted(devices), "each session has resumed ever since"
         assert await second.stop() == 0

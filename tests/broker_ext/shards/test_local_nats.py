@@ -5,37 +5,20 @@ import errno
 import os
 import resource
 import signal
-from contextlib import asynccontextmanager, closing, suppress
-from dataclasses import replace
+from contextlib import closing, suppress
 
 import nats
 import pytest
 
 from broker_ext.shards.hosting import child_process, local_nats
-from broker_ext.shards.hosting.child_process import ChildProcess
-from broker_ext.shards.hosting.local_nats import LocalNats, find_nats_server
-from storage.system.tasks import Tasks
-from tests.broker_ext.shards.rig import until
+from broker_ext.shards.hosting.local_nats import LocalNats
+from tests.broker_ext.shards.local_nats import watched
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(local_nats, "LOOK_S", 0.05)
-
-
-@asynccontextmanager
-async def watched(directory, **launch):
-    with closing(LocalNats(directory)) as server:
-        child = ChildProcess("nats-server", replace(server.launch(find_nats_server()), **launch))
-        tasks = Tasks()
-        tasks.spawn(child.keep())
-        tasks.spawn(server.watch(child))
-        try:
-            await child.has_served.wait()
-            yield server, child
-        finally:
-            await child.stop()
-            await tasks.cancel()
 
 
 def fill_disk(patch, *, spared=lambda: False):

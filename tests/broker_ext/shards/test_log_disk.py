@@ -10,8 +10,8 @@ import pytest
 from broker_ext.shards.log import log_disk
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.rig import sharded
-from tests.broker_ext.shards.test_membership import trimmed
-from tests.storage.engine.test_crash_and_disk import ALONE
+from tests.broker_ext.shards.steps import trimmed
+from tests.support.processes import IN_MOUNT_NAMESPACE
 
 pytestmark = pytest.mark.promise("P11")
 
@@ -25,10 +25,10 @@ def test_the_log_is_trimmed_although_nobody_frees_space(tmp_path, scenario, moun
     disk = tmp_path / mounted
     disk.mkdir(exist_ok=True)
     mount = f"mount -t tmpfs -o size=160m tmpfs {disk} && exec"
-    if subprocess.call([*ALONE, f"{mount} true"], stderr=subprocess.DEVNULL):
+    if subprocess.call([*IN_MOUNT_NAMESPACE, f"{mount} true"], stderr=subprocess.DEVNULL):
         pytest.skip("no file system can be mounted here")
     program = f"{sys.executable} -m tests.broker_ext.shards.full_log {scenario} {tmp_path} {disk}"
-    subprocess.run([*ALONE, f"{mount} {program}"], check=True, timeout=120)
+    subprocess.run([*IN_MOUNT_NAMESPACE, f"{mount} {program}"], check=True, timeout=120)
 
 
 async def test_a_trim_deletes_no_more_records_than_the_disk_has_room_to_mark(tmp_path, monkeypatch):

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_manual import blocks, sh
 from tests.broker_ext.shards.served import served
-from tests.programs import HOST, free_port
+from tests.support.manual import blocks, sh
+from tests.support.ports import HOST, free_port
+from tests.support.processes import serving
 
 pytestmark = pytest.mark.campaign
 

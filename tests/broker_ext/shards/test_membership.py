@@ -11,35 +11,15 @@ from broker_ext.shards.coordination import lifecycle
 from broker_ext.shards.log import writer
 from broker_ext.shards.log.position import read_position
 from broker_ext.shards.log.states import POSITION
-from broker_ext.wire import Property, Puback, Pubcomp, Pubrec, Pubrel, Reason
+from broker_ext.wire import Pubcomp, Pubrec, Pubrel, Reason
 from storage.api.errors import StoreUnusable
 from tests.broker_ext.shards.quick import _quick_timers, impatient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import InProcessShard, sharded, until
+from tests.broker_ext.shards.rig import InProcessShard, sharded
+from tests.broker_ext.shards.steps import resume_of, retain, retained, trimmed
 from tests.storage.harness import OnDisk
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
-
-
-async def trimmed(shards, index, number):
-    """Wait until the log has lost a record."""
-
-    async def is_gone():
-        return await shards[index].member.stream.record(number) is None
-
-    await until(is_gone)
-
-
-async def retain(client, topic, payload):
-    client.publish(topic, payload, retain=True)
-    await client.next(Puback)
-
-
-def retained(shard):
-    return {topic: message.payload for topic, message in shard.core.retained.messages.items()}
-
-
-def resume_of(client):
-    return dict(client.connack.properties.all(Property.USER_PROPERTY)).get(b"resume")
 
 
 async def test_an_idle_broker_writes_nothing_and_its_log_is_trimmed(shards):

@@ -13,9 +13,10 @@ from broker_ext.shards.messages.outgoing import OUTGOING
 from broker_ext.wire import Properties, Property, Puback, Pubcomp, Pubrec, Pubrel, Reason, Suback
 from broker_ext.wire.home import home_of
 from storage.encryption.keys import Key, Keyring
-from tests.broker_ext.mqtt import will
 from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
+from tests.broker_ext.shards.rig import sharded
+from tests.support.mqtt import will
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 

@@ -6,12 +6,12 @@ import pytest
 import yaml
 
 from tests.broker_ext.access.deployment import TLS, write
-from tests.broker_ext.mqtt import will
-from tests.broker_ext.plugin.amqtt_broker import DURABLE
+from tests.broker_ext.shards.client_routing import ca
 from tests.broker_ext.shards.neighbours import at_home_on, dial
 from tests.broker_ext.shards.served import served
-from tests.broker_ext.shards.test_finding_home import ca
-from tests.programs import HOST, free_port
+from tests.support.amqtt_broker import DURABLE
+from tests.support.mqtt import will
+from tests.support.ports import HOST, free_port
 
 __all__ = ["ca"]
 

@@ -11,10 +11,11 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.shards.log.stream import SharedStream
 from storage.api.errors import StoreUnusable
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.steps import retain, retained, trimmed
 from tests.broker_ext.shards.stores import files_of
-from tests.broker_ext.shards.test_membership import retain, retained, trimmed
-from tests.retention import run_retention
+from tests.support.retention import run_retention
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 

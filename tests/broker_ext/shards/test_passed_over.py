@@ -8,8 +8,9 @@ import pytest
 
 from broker_ext.shards.log.stream import SharedStream
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, patient  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
-from tests.broker_ext.shards.test_membership import trimmed
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.steps import trimmed
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 

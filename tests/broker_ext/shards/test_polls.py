@@ -8,7 +8,8 @@ from broker_ext.shards.messages import polls
 from broker_ext.shards.messages.polls import POLLS
 from broker_ext.wire import Properties, Property, Puback
 from tests.broker_ext.shards.quick import _quick_timers, impatient  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
+from tests.broker_ext.shards.rig import sharded
+from tests.support.waiting import until
 
 NO_SUBSCRIBER = "dropped", "no_subscriber"
 UNKNOWN = "gap", "shard-unknown"

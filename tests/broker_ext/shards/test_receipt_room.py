@@ -4,7 +4,8 @@ import pytest
 
 from broker_ext.shards.messages import receipt_quota
 from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
+from tests.broker_ext.shards.rig import sharded
+from tests.support.waiting import until
 
 COMMANDS = 16
 

@@ -10,8 +10,8 @@ import pytest
 from broker_ext.config.validation import BindAddress
 from broker_ext.listeners.acceptor import Acceptor
 from broker_ext.shards.clients.shared_ports import SharedPorts
-from tests.broker_ext.cluster.hosts import until
-from tests.programs import HOST, free_port
+from tests.support.ports import HOST, free_port
+from tests.support.waiting import until
 
 CLIENTS = 40
 """So many that each socket gets some."""
@@ -52,7 +52,7 @@ async def test_a_shard_takes_the_clients_of_one_that_hangs(host):
     acceptor = Acceptor(host.sockets_of(0), take)
     for _ in range(CLIENTS):
         host.connect()
-    await until(lambda: len(taken) == CLIENTS)
+    await until(lambda: len(taken) == CLIENTS, timeout_s=60)
     acceptor.close()
 
 

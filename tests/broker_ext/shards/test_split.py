@@ -25,7 +25,6 @@ from storage.rows.checksum import with_crc
 from storage.rows.kv import Space
 from storage.rows.meta import Applied
 from tests.broker_ext.events.backend import OPTIONS, assert_nothing_is_left, heard, listen, send
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.shards.killed import is_killed
 from tests.broker_ext.shards.stores import (
     DEVICES,
@@ -40,8 +39,9 @@ from tests.broker_ext.shards.stores import (
     put_state,
     write_fleet,
 )
-from tests.releases.test_stores import Fixture
+from tests.releases.recorded import Fixture
 from tests.storage.engine.raw import Files
+from tests.support.mqtt import running
 
 WORKERS = b"$share/workers/jobs/#"
 

@@ -11,13 +11,13 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from broker_ext.wire import Publish
-from tests.broker_ext.cli import processes
 from tests.broker_ext.cluster.nodes import ROOT
 from tests.broker_ext.shards.served import served
 from tests.broker_ext.shards.stores import command, files_of, homed
 from tests.releases import traffic
-from tests.releases.test_stores import Fixture
-from tests.remote import Remote
+from tests.releases.recorded import Fixture
+from tests.support import processes
+from tests.support.remote import Remote
 
 pytestmark = pytest.mark.campaign
 

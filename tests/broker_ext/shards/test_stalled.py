@@ -10,10 +10,11 @@ from broker_ext.shards.log.stream import SharedStream
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel, Reason
 from storage.api import Advance
 from storage.api.errors import StoreUnusable
-from tests.broker_ext.mqtt import will
 from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded, until
-from tests.broker_ext.shards.test_membership import resume_of, trimmed
+from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.steps import resume_of, trimmed
+from tests.support.mqtt import will
+from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 

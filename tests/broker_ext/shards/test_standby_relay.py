@@ -12,7 +12,7 @@ from broker_ext.cluster.forwarded import serve_tunnel
 from broker_ext.wire import Disconnect, Properties, Property, Publish, Reason
 from storage.log.heartbeats import VERSION, Heartbeat, Profile
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS
-from tests.broker_ext.mqtt import will
+from tests.broker_ext.shards.client_routing import DEVICE, WATCHER, ca, view_of
 from tests.broker_ext.shards.neighbours import (
     LISTENERS,
     client_of,
@@ -21,8 +21,8 @@ from tests.broker_ext.shards.neighbours import (
     neighbour,
     sockets_of,
 )
-from tests.broker_ext.shards.test_finding_home import DEVICE, WATCHER, ca, view_of
-from tests.programs import HOST, free_port
+from tests.support.mqtt import will
+from tests.support.ports import HOST, free_port
 
 __all__ = ["ca"]
 

@@ -23,9 +23,9 @@ from broker_ext.config.validation import BindAddress
 from broker_ext.shards.clients.port_reservation import reserve
 from broker_ext.shards.directory import check_layout, write_layout
 from broker_ext.wire import Connect, encode
-from tests.broker_ext.cli.processes import run
-from tests.broker_ext.shards.served import NATS, PATIENCE_S, Served, client_id_on, served
-from tests.programs import HOST, free_port
+from tests.broker_ext.shards.served import NATS, SHARDS_TIMEOUT_S, Served, client_id_on, served
+from tests.support.ports import HOST, free_port
+from tests.support.processes import run
 
 
 def refusal(data, *arguments):
@@ -108,7 +108,7 @@ def is_running(pid):
 
 
 def wait_until_gone(pids):
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + SHARDS_TIMEOUT_S
     while any(map(is_running, pids)):
         assert time.monotonic() < end_s
         time.sleep(0.02)
@@ -117,7 +117,7 @@ def wait_until_gone(pids):
 @contextmanager
 def connected(broker, shard):
     """Yield the socket of a persistent session, and its Session Present."""
-    with socket.create_connection((HOST, broker.port), PATIENCE_S) as client:
+    with socket.create_connection((HOST, broker.port), SHARDS_TIMEOUT_S) as client:
         client.sendall(encode(Connect(4, client_id_on(shard, 2).encode(), False), 4))
         answer = client.recv(4, socket.MSG_WAITALL)
         assert answer[::3] == b"\x20\x00", broker.log
@@ -147,7 +147,7 @@ def test_a_life_of_the_supervisor(tmp_path):
     data = tmp_path / "data"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(name := f"\0test-{os.getpid()}-{free_port()}")
-        systemd.settimeout(PATIENCE_S)
+        systemd.settimeout(SHARDS_TIMEOUT_S)
         arguments = ("--bind", f"{HOST}:0", "--log-format", "json", "--admin", f"{HOST}:0")
         with served(data, 2, *arguments, environment={"NOTIFY_SOCKET": f"@{name[1:]}"}) as broker:
             assert systemd.recv(4096).decode() == f"READY=1\nSTATUS={broker.line}"
@@ -186,7 +186,7 @@ def keeps_the_password_to_itself(broker):
     assert password.decode() not in broker.log
     assert "sync_interval: always" in config.read_text()
     port = int(config.read_text().partition(f"{HOST}:")[2].partition('"')[0])
-    with socket.create_connection((HOST, port), PATIENCE_S) as client:
+    with socket.create_connection((HOST, port), SHARDS_TIMEOUT_S) as client:
         client.sendall(b"CONNECT {}\r\nPING\r\n")
         with client.makefile("rb") as answers:
             answers.readline()
@@ -228,7 +228,7 @@ def test_a_shard_that_refuses_to_start_ends_all_with_its_reason(tmp_path):
     (tmp_path / "shard-1" / "history.sqlite").write_text("no database" * 1000)
     broker = Served(tmp_path, 2)
     try:
-        assert broker.process.wait(PATIENCE_S) == 1
+        assert broker.process.wait(SHARDS_TIMEOUT_S) == 1
         assert not broker.line
         last = broker.log.splitlines()[-1]
         assert last.startswith("amqtt-durable: shard 1: the broker cannot start: "), broker.log

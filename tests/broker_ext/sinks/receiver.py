@@ -11,9 +11,8 @@ from typing import Any, Self
 
 from aiohttp import web
 
-from tests.programs import free_port
-
-PATIENCE_S = 20.0
+from tests.support.ports import free_port
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 @dataclass
@@ -104,7 +103,7 @@ class Receiver:
 
     async def until(self, condition: Callable[[Self], Any]) -> None:
         """Wait until the requests are such."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while not condition(self):
                 self._came.clear()
                 await self._came.wait()

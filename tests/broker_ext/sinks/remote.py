@@ -24,9 +24,8 @@ from broker_ext.wire import (
     encode,
 )
 from broker_ext.wire.properties import Property
-from tests.programs import free_port
-
-PATIENCE_S = 20.0
+from tests.support.ports import free_port
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 class Remote:
@@ -97,7 +96,7 @@ class Remote:
         self._changed.set()
 
     async def until(self, condition: Callable[[Self], Any]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while not condition(self):
                 self._changed.clear()
                 await self._changed.wait()

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from broker_ext.sinks.sink import Sink
 from storage.api import SINK_PREFIX, Snapshot
 from storage.api.outbox import Backlog, Message, State
-from tests.broker_ext.mqtt import PATIENCE_S, Broker
-
-TURN_S: Final = 0.002
+from tests.support.mqtt import Broker
+from tests.support.waiting import until
 
 
 def sink(broker: Broker, name: str = "alerts") -> Sink:
@@ -29,19 +27,6 @@ async def publish(
 
 def _without(options: dict[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in options.items() if key != name}
-
-
-async def until(condition: Callable[[], Any], what: str = "") -> Any:
-    """Let sockets and stores work until something is so."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            found = condition()
-            if asyncio.iscoroutine(found):
-                found = await found
-            if found:
-                return found
-            await asyncio.sleep(TURN_S)
-    raise AssertionError(what)
 
 
 async def drained(broker: Broker) -> None:
@@ -103,4 +88,4 @@ async def done(broker: Broker, number: int, name: str = "alerts") -> None:
         return reached > before
 
     while reached < number:
-        await until(has_risen, f"{number} done")
+        await until(has_risen)

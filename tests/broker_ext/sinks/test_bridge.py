@@ -17,7 +17,6 @@ from broker_ext.wire import Properties, Publish
 from broker_ext.wire.properties import Property, encode_properties
 from storage.api.outbox import Failure, State
 from tests.broker_ext.bridges.steps import pass_time
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.remote import Remote, scripted
 from tests.broker_ext.sinks.steps import (
     advance,
@@ -28,10 +27,11 @@ from tests.broker_ext.sinks.steps import (
     message,
     publish,
     sink,
-    until,
 )
-from tests.broker_ext.sinks.test_webhook import self_signed
 from tests.storage.harness import Backend
+from tests.support.certificates import self_signed
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
 VERSIONS = pytest.mark.parametrize("version", [4, 5])

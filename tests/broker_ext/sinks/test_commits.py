@@ -11,11 +11,12 @@ from broker_ext.sinks import dispatcher
 from broker_ext.sinks.sink import ENQUEUE_MAX
 from storage.api import Advance
 from storage.api.outbox import Failure
-from tests.broker_ext.mqtt import Broker, running
 from tests.broker_ext.sinks.receiver import Answer, Receiver, answering
-from tests.broker_ext.sinks.steps import dead_letters, done, drained, publish, sink, until
-from tests.broker_ext.sinks.test_sinks import bodies, hook
+from tests.broker_ext.sinks.steps import dead_letters, done, drained, publish, sink
+from tests.broker_ext.sinks.webhooks import bodies, hook
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, running
+from tests.support.waiting import until
 
 
 @pytest.fixture

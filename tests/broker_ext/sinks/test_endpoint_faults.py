@@ -9,12 +9,12 @@ from broker_ext.config.sinks import read_secret, sinks_settings
 from broker_ext.sinks.dispatcher import REJECTIONS_MAX
 from broker_ext.sinks.webhook import sign
 from storage.api.outbox import Failure
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import after_pauses, backlog, done, message, publish, sink, until
-from tests.broker_ext.sinks.test_sinks import bodies, hook
-from tests.broker_ext.sinks.test_webhook import NOW_MS, outgoing, webhook
-from tests.programs import free_port
+from tests.broker_ext.sinks.steps import after_pauses, backlog, done, message, publish, sink
+from tests.broker_ext.sinks.webhooks import NOW_MS, bodies, hook, outgoing, webhook
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 PAYLOADS = [b"%d" % n for n in range(30)]
 

@@ -1,11 +1,11 @@
 """A sink that starts in the past, beside sessions with the same filter."""
 
 from broker_ext.config.filters import FilterRule
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import answering
 from tests.broker_ext.sinks.steps import done, publish
-from tests.broker_ext.sinks.test_sinks import bodies, hook
-from tests.retention import run_retention
+from tests.broker_ext.sinks.webhooks import bodies, hook
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
 
 
 async def test_a_new_sink_resets_no_session_for_superseded_messages(disk):

@@ -13,11 +13,12 @@ from broker_ext.admin.catalog import OPERATIONS
 from broker_ext.admin.errors import OperationRefused
 from storage.api import Advance
 from storage.api.outbox import DeadLetter, Failure
-from tests.broker_ext.mqtt import Broker, running
 from tests.broker_ext.sinks.receiver import Answer, Receiver, Request, answering
-from tests.broker_ext.sinks.steps import backlog, dead_letters, done, drained, publish, sink, until
-from tests.broker_ext.sinks.test_sinks import hook
+from tests.broker_ext.sinks.steps import backlog, dead_letters, done, drained, publish, sink
+from tests.broker_ext.sinks.webhooks import hook
 from tests.storage.harness import Backend
+from tests.support.mqtt import Broker, running
+from tests.support.waiting import until
 
 
 async def ask(broker: Broker, name: str, **arguments: Any) -> Any:

@@ -12,10 +12,11 @@ from broker_ext.config.sinks import WebhookSettings
 from storage.api import Entry
 from storage.api.outbox import FAILED_ATTEMPTS_KEPT, Failure, Purge, State
 from storage.commit.queues import Producer, Worker
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import advance, done, message, publish, sink, until
+from tests.broker_ext.sinks.steps import advance, done, message, publish, sink
 from tests.storage.harness import BACKENDS
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 
 def hook(receiver, **options):

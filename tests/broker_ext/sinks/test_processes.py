@@ -13,8 +13,9 @@ import yaml
 from paho.mqtt.enums import CallbackAPIVersion
 
 from broker_ext.admin.client import call
-from tests.broker_ext.cli.processes import serving
-from tests.broker_ext.cli.test_outbox import publish, receiving, until
+from tests.broker_ext.cli.webhook import publish, receiving
+from tests.support.processes import serving
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -56,8 +57,8 @@ def test_a_broker_that_is_killed_delivers_everything_acknowledged(
                 sent |= set(payloads)
                 broker.signal(signal.SIGKILL)
         with serving(*arguments):
-            until(lambda: sent <= set(server.bodies))
-            until(lambda: done(tmp_path) == 300)
+            wait_until(lambda: sent <= set(server.bodies))
+            wait_until(lambda: done(tmp_path) == 300)
         assert set(server.bodies) == sent
         # at most what was claimed at each death comes again: 4 workers and as many that wait
         assert len(server.bodies) <= 300 + 3 * 8
@@ -89,14 +90,14 @@ def test_a_bridge_outlives_the_broker_behind_it_and_its_own(tmp_path: Path, stor
         arguments = configured(tmp_path, "data", {"up": sink}, store)
         with serving(*arguments) as broker:
             publish(broker, *(b"%d" % n for n in range(50)))
-            until(lambda: len(got) == 50)
+            wait_until(lambda: len(got) == 50)
             upstream.signal(signal.SIGKILL)
             publish(broker, *(b"%d" % n for n in range(50, 100)))
             broker.signal(signal.SIGKILL)
     with serving(*upstream_arguments[:-1], f"{host}:{port}"), serving(*arguments) as broker:
-        until(lambda: done(tmp_path) == 100)
+        wait_until(lambda: done(tmp_path) == 100)
         publish(broker, *(b"%d" % n for n in range(100, 120)))
-        until(lambda: len(set(got)) == 120)
+        wait_until(lambda: len(set(got)) == 120)
     reader.disconnect()
     reader.loop_stop()
     assert list(dict.fromkeys(got)) == [b"%d" % n for n in range(120)], "in order, nothing missing"

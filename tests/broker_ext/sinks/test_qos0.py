@@ -1,10 +1,11 @@
 """A webhook takes QoS 0 if it is told to, and says so if it does not."""
 
 from storage.api.errors import StoreUnavailable
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import answering
-from tests.broker_ext.sinks.steps import done, publish, sink, until
-from tests.broker_ext.sinks.test_sinks import bodies, hook
+from tests.broker_ext.sinks.steps import done, publish, sink
+from tests.broker_ext.sinks.webhooks import bodies, hook
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 
 async def test_qos_0_is_sent_in_its_place_with_ids_of_its_own(backend):

@@ -6,9 +6,10 @@ import pytest
 
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.sinks.dispatcher import ERRORS_BEFORE_PAUSE
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import advance, backlog, drained, message, publish, sink, until
+from tests.broker_ext.sinks.steps import advance, backlog, drained, message, publish, sink
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 BAD = [b"bad %d" % number for number in range(30)]
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from broker_ext.config.sinks import WebhookSettings
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.sinks import sink as sink_module
 from broker_ext.sinks.dispatcher import Outgoing, SendResult
@@ -19,7 +18,6 @@ from storage.api import Entry
 from storage.api.errors import StoreFull
 from storage.api.outbox import Failure, State
 from storage.commit.queues import Producer, Worker
-from tests.broker_ext.mqtt import running
 from tests.broker_ext.sinks.receiver import Answer, Receiver, Request, answering
 from tests.broker_ext.sinks.steps import (
     advance,
@@ -32,21 +30,14 @@ from tests.broker_ext.sinks.steps import (
     publish,
     record,
     sink,
-    until,
 )
-from tests.retention import run_retention
+from tests.broker_ext.sinks.webhooks import bodies, hook
 from tests.storage.harness import Backend, OnDisk
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
+from tests.support.waiting import until
 
 SECRET = b"hunter2-the-secret"
-
-
-def hook(receiver: Receiver, **options: Any) -> tuple[WebhookSettings, ...]:
-    settings = {"name": "alerts", "filters": ("alerts/#",), "url": receiver.url, "body": "raw"}
-    return (WebhookSettings(**(settings | options)),)
-
-
-def bodies(receiver: Receiver) -> list[bytes]:
-    return [request.body for request in receiver.requests]
 
 
 async def test_what_matches_is_delivered_once_and_its_history_may_go(backend: Backend) -> None:

@@ -9,17 +9,14 @@ import hmac
 import json
 import socket
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from broker_ext.config.sinks import WebhookSettings
-from broker_ext.sinks.dispatcher import Outgoing, SendResult
+from broker_ext.sinks.dispatcher import SendResult
 from broker_ext.sinks.webhook import (
-    Webhook,
     failure_of,
     json_body,
     retry_after_ms,
@@ -28,38 +25,19 @@ from broker_ext.sinks.webhook import (
 )
 from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property, encode_properties
-from storage.api import RETAINED, Entry
+from storage.api import RETAINED
 from storage.api.outbox import Failure
 from tests.broker_ext.sinks.receiver import Answer, Receiver, answering
-from tests.clock import ManualClock
+from tests.broker_ext.sinks.webhooks import NOW_MS, outgoing, webhook
+from tests.support.certificates import self_signed
+from tests.support.clock import ManualClock
 
-NOW_MS = 1_700_000_000_000
 PUBLISH = 3
-
-
-def outgoing(payload: bytes = b"hot", **fields: Any) -> Outgoing:
-    attempt = fields.pop("attempt", 1)
-    entry = Entry(7, fields.pop("topic", b"alerts/a"), payload, fields.pop("qos", 1), **fields)
-    return Outgoing(17, "gen-7", attempt, NOW_MS - 5, entry)
 
 
 def properties(*pairs: tuple[int, Any]) -> bytes:
     encoded = encode_properties(Properties(pairs), PUBLISH)
     return encoded[1:]  # without the length, which is one byte here
-
-
-@asynccontextmanager
-async def webhook(
-    url: str, *, clock: ManualClock | None = None, **options: Any
-) -> AsyncIterator[Webhook]:
-    settings = WebhookSettings(name="alerts", filters=("alerts/#",), url=url, **options)
-    sender = Webhook(settings, clock or ManualClock(NOW_MS))
-    sender.read_files()
-    await sender.open(lambda: None, "")
-    try:
-        yield sender
-    finally:
-        await sender.close()
 
 
 @pytest.mark.parametrize(
@@ -393,41 +371,3 @@ async def test_tls_is_verified_with_the_given_certificates(tmp_path: Path) -> No
             assert (sent.failure, sent.detail) == (Failure.UNAVAILABLE, "TLS failed")
         async with webhook(url, tls=TlsSettings(ca_file=str(certificate))) as sender:
             assert await sender.send(outgoing()) == SendResult()
-
-
-def self_signed(folder: Path) -> tuple[Path, Path]:
-    """A certificate for 127.0.0.1 that is its own authority."""
-    import datetime as dt  # noqa: PLC0415
-    import ipaddress  # noqa: PLC0415
-
-    from cryptography import x509  # noqa: PLC0415
-    from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
-    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
-    from cryptography.x509.oid import NameOID  # noqa: PLC0415
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "test")])
-    now = dt.datetime.now(dt.UTC)
-    address = x509.IPAddress(ipaddress.ip_address("127.0.0.1"))
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - dt.timedelta(days=1))
-        .not_valid_after(now + dt.timedelta(days=1))
-        .add_extension(x509.SubjectAlternativeName([address]), critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    paths = folder / "certificate.pem", folder / "key.pem"
-    paths[0].write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    paths[1].write_bytes(
-        key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
-    )
-    return paths

@@ -7,7 +7,7 @@ import pytest
 from storage.api import Erase
 from storage.api.errors import StoreUnavailable
 from storage.commit.policy import Wait
-from tests.storage.commit.test_committer import Poison, Saver, committer, retain, store
+from tests.storage.commit.harness import Poison, Saver, committer, retain, store
 
 __all__ = ["committer", "store"]
 

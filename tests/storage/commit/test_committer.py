@@ -4,67 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 import pytest
 
-from storage.api import Acquire, Acquired, Advance, Entry, Outcome, Retain, StoreWill, Will
+from storage.api import Acquired, Advance, Entry, Outcome, StoreWill, Will
 from storage.api.errors import Fenced, StoreError, StoreFull, StoreUnavailable
 from storage.commit.committer import ENTRY_OVERHEAD_BYTES, RECENT_BYTES_MAX, Committer
 from storage.commit.policy import BRIEF_S, Wait
 from storage.commit.recent import RANGE_ENTRIES_MAX
-from tests.clock import ManualClock
+from tests.storage.commit.harness import A, Poison, Saver, acquire, committer, retain, store
 from tests.storage.faults import FaultyStore
-from tests.storage.model.memory import MemoryStore
+from tests.support.clock import ManualClock
 
-A = b"A" * 16
-
-
-@pytest.fixture
-async def store() -> AsyncIterator[FaultyStore]:
-    faulty = FaultyStore(MemoryStore())
-    await faulty.open(now_ms=0)
-    yield faulty
-    faulty.heal()
-    assert await faulty.check() == []
-    await faulty.close()
-
-
-@pytest.fixture
-async def committer(store: FaultyStore) -> AsyncIterator[Committer]:
-    committer = Committer(store, ManualClock(), head=0, bytes_max=10_000)
-    yield committer
-    store.heal()
-    if not committer._closed:
-        await committer.drain()
-        committer.close()
-
-
-def acquire(client_id: bytes = b"dev") -> Acquire:
-    return Acquire(client_id, A, b"", 0)
-
-
-def retain(topic: bytes = b"r", payload: bytes = b"x") -> Retain:
-    return Retain(Entry(0, topic, payload, 1))
-
-
-class Poison:
-    """An operation that no store knows: a bug of ours."""
-
-
-class Saver:
-    """A participant that writes one thing for each batch it joined."""
-
-    def __init__(self, committer: Committer) -> None:
-        self.committer = committer
-        self.collected = 0
-        self.saved: list[Outcome] = []
-        self.during: Callable[[], None] = lambda: None
-
-    def collect(self) -> None:
-        self.collected += 1
-        self.during()
-        self.committer.submit(retain(), self.saved.append)
+__all__ = ["committer", "store"]
 
 
 async def committed(committer: Committer) -> None:

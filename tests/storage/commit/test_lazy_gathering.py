@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.storage.commit.test_committer import Saver, acquire, committer, store  # noqa: F401
+from tests.storage.commit.harness import Saver, acquire, committer, store  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 

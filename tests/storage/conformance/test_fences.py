@@ -24,6 +24,7 @@ from storage.api import (
     Will,
 )
 from storage.api.errors import Fenced
+from tests.storage.conformance.steps import someone
 from tests.storage.harness import NOW_MS, A, B, C, Database, message
 
 Make: TypeAlias = Callable[[int, bytes], Op]
@@ -59,22 +60,6 @@ FENCED: dict[str, Make] = {
 def make(request: pytest.FixtureRequest) -> Make:
     """One of the fenced operations."""
     return FENCED[request.param]
-
-
-async def someone(db: Database, incarnation: bytes = A) -> int:
-    """A consumer that has something of everything."""
-    consumer = await db.subscriber(b"dev", b"t", incarnation=incarnation)
-    await db.append(message(), message(), message())
-    op = Advance(
-        consumer.id,
-        incarnation,
-        cursor=2,
-        claims=[Claim(1, (Delivery(1, 1, 1), Delivery(1, 2, 1, 0x80)))],
-        held=[(1, message(b"r"))],
-        received=[1],
-    )
-    assert await db.do(op) is None
-    return consumer.id
 
 
 @pytest.mark.case("HK-18")

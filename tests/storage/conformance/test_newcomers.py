@@ -1,7 +1,7 @@
 """A consumer that starts in the past of a filter costs its other subscribers nothing."""
 
 from storage.api import SINK_PREFIX
-from tests.storage.conformance.test_owed import compact, latest, offsets, sleeper
+from tests.storage.conformance.steps import compact, latest, offsets, sleeper
 from tests.storage.harness import message
 
 

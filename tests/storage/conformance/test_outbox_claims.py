@@ -26,9 +26,9 @@ from storage.api.outbox import (
     State,
 )
 from storage.commit.queues import Worker
-from tests.clock import ManualClock
 from tests.storage.harness import BACKENDS, NOW_MS, Database, message, scratch
 from tests.storage.outbox.harness import ACTS, HOOK, LEASE_MS, Handles, Outbox
+from tests.support.clock import ManualClock
 
 
 @pytest.fixture(params=BACKENDS)

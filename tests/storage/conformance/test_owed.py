@@ -24,29 +24,8 @@ from storage.api import (
 from storage.api.errors import EntryGone
 from storage.disk import store
 from storage.engine.indexing import index
+from tests.storage.conformance.steps import compact, latest, offsets, sleeper
 from tests.storage.harness import NOW_MS, A, Database, Memory, matching, message
-
-
-def latest(topic, payload=b"x"):
-    return message(topic, payload)._replace(flags=LATEST)
-
-
-async def compact(db, now_ms=NOW_MS, *, cleans=True):
-    op = Prune(0, NOW_MS + 1 if cleans else 0, 100, now_ms=now_ms)
-    outcomes = [await db.do(op)]
-    while outcomes[-1].more:
-        outcomes.append(await db.do(op))
-    return sum(one.expired for one in outcomes), sum(one.superseded for one in outcomes)
-
-
-async def offsets(db):
-    return [entry.offset for entry in await db.history()]
-
-
-async def sleeper(db, client_id, *filters):
-    consumer = await db.subscriber(client_id, *filters)
-    await db.do(Detach(consumer.id, A, NOW_MS, qos0_after=consumer.cursor))
-    return consumer
 
 
 @pytest.mark.parametrize("stage", ["new", "indexed", "cleaned"])

@@ -13,9 +13,9 @@ from storage.api.outbox import (
     Failure,
     State,
 )
-from tests.clock import ManualClock
 from tests.storage.harness import NOW_MS, Database, message
 from tests.storage.outbox.harness import Handles
+from tests.support.clock import ManualClock
 
 
 @pytest.fixture

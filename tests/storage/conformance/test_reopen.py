@@ -8,7 +8,7 @@ import pytest
 
 from storage.api import Bind, Detach, LogState, Retain, StoreWill, Will
 from storage.api.errors import StoreUnavailable, StoreUnusable
-from tests.storage.conformance.test_fences import someone
+from tests.storage.conformance.steps import someone
 from tests.storage.harness import NOW_MS, A, Database, message
 
 

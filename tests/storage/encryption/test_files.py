@@ -14,8 +14,7 @@ from storage.maintenance.migrate import migrate
 from storage.maintenance.repair import repair
 from storage.rows.kv import U64, Space, WriteTxn
 from tests.storage.encryption.conftest import OTHER
-from tests.storage.encryption.test_rekey import in_order
-from tests.storage.encryption.test_rows import SECRET, TOPIC, raw_bytes
+from tests.storage.encryption.contents import SECRET, TOPIC, in_order, raw_bytes
 from tests.storage.harness import NOW_MS, Dump, message
 from tests.storage.maintenance.stores import Files, populate
 

@@ -21,8 +21,8 @@ from storage.encryption.keys import Key, Keyring
 from storage.encryption.rekey import RekeyStep
 from storage.rows.kv import MESSAGE_SPACES, ReadTxn
 from tests.storage.encryption.conftest import BOTH, NEW, OLD, OTHER
-from tests.storage.encryption.test_rows import raw_bytes
-from tests.storage.harness import A, Database, Dump, message
+from tests.storage.encryption.contents import in_order, raw_bytes
+from tests.storage.harness import A, Database, message
 from tests.storage.maintenance.stores import Files, content, populate
 
 
@@ -36,11 +36,6 @@ async def to_the_end(store: Database) -> list[RekeyStep]:
     while not steps[-1].is_done:
         steps.append(await sealing(store).reencrypt())
     return steps
-
-
-def in_order(dump: Dump) -> Dump:
-    """Retained messages in topic order, whatever the store's."""
-    return content(replace(dump, retained=sorted(dump.retained)))
 
 
 def encrypted_with(files: Files) -> set[int]:

@@ -29,41 +29,9 @@ from storage.rows.kv import U64, U64_U64, ReadTxn, Space
 from storage.rows.meta import read_identity
 from storage.rows.names import key_of
 from tests.storage.encryption.conftest import BOTH, NEW, OLD, OTHER
+from tests.storage.encryption.contents import SECRET, TOPIC, everything_once, raw_bytes
 from tests.storage.harness import A, message
 from tests.storage.maintenance.stores import Files, content, populate
-
-SECRET = b"the-secret-payload"
-TOPIC = b"plans/of-the/secret-topic"
-
-
-def raw_bytes(files: Files) -> bytes:
-    """Everything in the data directory."""
-    return b"".join(path.read_bytes() for path in files.data.rglob("*") if path.is_file())
-
-
-async def everything_once(files: Files) -> None:
-    """A message in each place where one may be; then most of it is deleted again."""
-    store = files.store()
-    await store.open()
-    dev = await store.subscriber(b"dev", TOPIC, b"plans/#")
-    for size in (1, 300, 5000):
-        secret = message(TOPIC, SECRET * size, properties=b"\x26\x00\x01k\x00\x07" + b"secret!")
-        await store.append(secret, secret)
-        await store.do(
-            Advance(
-                dev.id,
-                A,
-                cursor=(await store.store.log()).head,
-                claims=[Claim(1, (Delivery(1, 10, 1, RETAINED_COPY),))] if size == 1 else (),
-                held=[(1, secret)],
-                checkpoint=True,
-            )
-        )
-        await store.do(Retain(secret))
-        await store.do(StoreWill(Will(b"dev", A, b"", secret)))
-    await store.do(Prune(through=2, before_ms=0, blocks_max=100))
-    assert SECRET not in raw_bytes(files)  # while it is open, with its write-ahead log
-    await store.stop()
 
 
 async def test_no_payload_is_anywhere_in_the_files(files: Files) -> None:

@@ -9,7 +9,7 @@ from storage.maintenance.repair import repair
 from storage.rows.kv import Space
 from storage.rows.names import filter_hash
 from tests.storage.encryption.conftest import BOTH, NEW
-from tests.storage.encryption.test_rows import TOPIC, everything_once, raw_bytes
+from tests.storage.encryption.contents import TOPIC, everything_once, raw_bytes
 from tests.storage.harness import NOW_MS, A, message
 from tests.storage.maintenance.stores import populate
 

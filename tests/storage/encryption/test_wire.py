@@ -13,8 +13,8 @@ import pytest
 
 from broker_ext.admin.client import call
 from storage.maintenance.files import KINDS, Kind
-from tests.broker_ext.cli.processes import Ended, Serving, run, serving
 from tests.storage.maintenance.devices import Flood, device, publish
+from tests.support.processes import Ended, Serving, run, serving
 
 SECRET = b"a-payload-that-nobody-may-read"
 TOPIC = "plans/that-nobody-may-know"

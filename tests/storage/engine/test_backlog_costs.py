@@ -33,8 +33,8 @@ from storage.engine.reads.block_ranges import BlockFinder
 from storage.rows.blocks import Block
 from storage.rows.index import IndexRow
 from storage.rows.kv import Space
-from tests.storage.engine.test_check import flip
-from tests.storage.engine.test_fleet import calls, compact, db, devices  # noqa: F401
+from tests.storage.engine.damage import flip
+from tests.storage.engine.fleet import calls, compact, db, devices  # noqa: F401
 from tests.storage.harness import NOW_MS, A, matching, message
 
 pytestmark = pytest.mark.campaign

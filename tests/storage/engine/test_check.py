@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -24,16 +24,14 @@ from storage.outbox.rows import MessageRow
 from storage.rows.kv import U64, U64_U16, U64_U64, Space
 from storage.rows.meta import read_counters
 from storage.rows.records import encode_claim
+from tests.storage.engine.damage import drop, flip
 from tests.storage.harness import NOW_MS, A, B, message
 from tests.storage.outbox.harness import fill_outbox
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from storage.rows.kv import WriteTxn
+    from tests.storage.engine.damage import Corruption
     from tests.storage.engine.raw import Files
-
-    Spoil: TypeAlias = Callable[[WriteTxn], object]
 
 
 async def sound(files: Files) -> None:
@@ -69,38 +67,16 @@ async def sound(files: Files) -> None:
     await db.store.close()
 
 
-def drop(space: Space, *, last: bool = False) -> Spoil:
-    """Delete the first or the last row of a space."""
-
-    def work(txn: WriteTxn) -> None:
-        (key, _), *_ = list(txn.scan(space, reverse=last))
-        txn.delete(space, key)
-
-    return work
-
-
-def put(space: Space, key: bytes, value: bytes = b"") -> Spoil:
+def put(space: Space, key: bytes, value: bytes = b"") -> Corruption:
     return lambda txn: txn.put(space, key, value)
 
 
-def claim(claim: Claim) -> Spoil:
+def claim(claim: Claim) -> Corruption:
     """In the place of the first consumer's."""
     return put(Space.CLAIM, U64_U64.pack(1, claim.number), encode_claim(1, claim))
 
 
-def flip(space: Space, at: int) -> Spoil:
-    """Flip a bit in the first row of a space."""
-
-    def work(txn: WriteTxn) -> None:
-        (key, value), *_ = list(txn.scan(space))
-        spoiled = bytearray(value)
-        spoiled[at] ^= 1
-        txn.put(space, key, bytes(spoiled))
-
-    return work
-
-
-def row(message_id: int, **changes: Any) -> Spoil:
+def row(message_id: int, **changes: Any) -> Corruption:
     """Change a row of the outbox and nothing that leads to it."""
 
     def work(txn: WriteTxn) -> None:
@@ -111,7 +87,7 @@ def row(message_id: int, **changes: Any) -> Spoil:
     return work
 
 
-def counters(**values: int) -> Spoil:
+def counters(**values: int) -> Corruption:
     def work(txn: WriteTxn) -> None:
         found = read_counters(txn)
         for name, value in values.items():
@@ -211,7 +187,7 @@ def counters(**values: int) -> Spoil:
     ],
 )
 async def test_a_spoiled_row_is_told(
-    files: Files, spoil: Spoil, sentence: str, monkeypatch: pytest.MonkeyPatch
+    files: Files, spoil: Corruption, sentence: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sound(files)
     files.alter(spoil)

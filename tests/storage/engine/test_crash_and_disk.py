@@ -23,11 +23,9 @@ from storage.disk.sqlite import SqliteDatabase
 from tests.storage.engine.raw import Files
 from tests.storage.engine.writer import PER_BATCH
 from tests.storage.harness import message
+from tests.support.processes import IN_MOUNT_NAMESPACE
 
 pytestmark = pytest.mark.campaign
-
-ALONE = ["env", "unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
-"""Run something that may mount what nobody else sees. Without unshare, env exits with an error."""
 
 
 def writer(files: Files, what: str) -> subprocess.Popen[bytes]:
@@ -103,10 +101,10 @@ def test_a_disk_that_is_full_has_room_again_when_history_is_pruned(files: Files)
     """On a file system of its own, 48 MiB, where this process may make one."""
     files.directory.mkdir()
     what = f"mount -t tmpfs -o size=48m tmpfs {files.directory} && exec "
-    if subprocess.call([*ALONE, f"{what} true"], stderr=subprocess.DEVNULL):
+    if subprocess.call([*IN_MOUNT_NAMESPACE, f"{what} true"], stderr=subprocess.DEVNULL):
         pytest.skip("no file system can be mounted here")
     arguments = f"-m tests.storage.engine.writer {files.kind} {files.directory} prune"
-    command = [*ALONE, f"{what} {sys.executable} {arguments}"]
+    command = [*IN_MOUNT_NAMESPACE, f"{what} {sys.executable} {arguments}"]
     out = subprocess.check_output(command, timeout=60)
     *floors, head = map(int, out.split())
     assert floors == [0, 0]

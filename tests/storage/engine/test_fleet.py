@@ -1,14 +1,12 @@
 """What a fleet costs the store, counted in rows: journal, compaction and the index by filter."""
 
 import random
-from collections import Counter
 from shutil import copytree
 
 import pytest
 
 from storage.api import (
     HISTORY_CLIENT_ID,
-    Acquire,
     Advance,
     Cause,
     Claim,
@@ -23,65 +21,20 @@ from storage.api import (
     Unsubscribe,
 )
 from storage.api.errors import StoreCorrupt
-from storage.disk import lmdb, sqlite
 from storage.engine.consumers import journal, losses
 from storage.engine.deletion import watermarks
 from storage.maintenance.repair import repair
 from storage.rows.kv import Space
 from storage.topics.prefilter import Prefilter
+from tests.storage.engine.damage import drop, flip
+from tests.storage.engine.fleet import calls, compact, db, devices
 from tests.storage.engine.raw import Files
-from tests.storage.engine.test_check import drop, flip
-from tests.storage.engine.test_reading import as_subscriber
+from tests.storage.engine.reads import as_subscriber
 from tests.storage.harness import NOW_MS, A, B, matching, message
 
+__all__ = ["calls", "db"]
+
 pytestmark = pytest.mark.campaign
-
-
-@pytest.fixture
-async def db(files):
-    db = files.database()
-    await db.open()
-    yield db
-    await db.stop()
-
-
-@pytest.fixture
-def calls(monkeypatch):
-    """(method, space) -> how often a transaction was called so."""
-    counts = Counter()
-
-    def count(kind, name):
-        original = getattr(kind, name)
-
-        def counted(self, space, *args, **options):
-            counts[name, space] += 1
-            return original(self, space, *args, **options)
-
-        monkeypatch.setattr(kind, name, counted)
-
-    for kind in (lmdb._LmdbTxn, sqlite._SqliteTxn):
-        for name in ("get", "scan", "put", "delete"):
-            count(kind, name)
-    return counts
-
-
-async def devices(db, count, topic_filter, *, offline=False):
-    """The first consumers of a store: device n has the id n."""
-    for_each = [
-        [
-            Acquire(b"%d" % n, A, b"", NOW_MS),
-            Subscribe(n, A, (Subscription(topic_filter % n, 1, 0),)),
-            *([Detach(n, A, NOW_MS)] if offline else []),
-        ]
-        for n in range(1, count + 1)
-    ]
-    await db.write(*(op for ops in for_each for op in ops))
-    return range(1, count + 1)
-
-
-async def compact(db, **how):
-    while (await db.do(Prune(0, NOW_MS + 1, 100, **how))).more:
-        pass
 
 
 async def telemetry(db, backend, blocks, **how):

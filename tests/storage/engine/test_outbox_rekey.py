@@ -10,9 +10,9 @@ import pytest
 from storage.api.outbox import Failure
 from storage.disk.store import DurableStore
 from storage.encryption.keys import Key, Keyring
-from tests.clock import ManualClock
 from tests.storage.harness import NOW_MS, Database, OnDisk, message, scratch
 from tests.storage.outbox.harness import Handles
+from tests.support.clock import ManualClock
 
 OLD = Key("old", b"1" * 32)
 NEW = Key("new", b"2" * 32)

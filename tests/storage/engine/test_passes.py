@@ -12,7 +12,7 @@ from storage.disk import readers
 from storage.engine.reads import read_priorities, shared_scans
 from storage.engine.reads.block_ranges import UnindexedBlocks
 from tests.storage.engine.raw import Files
-from tests.storage.engine.test_reading import Counting, as_subscriber, damaged, query, two_topics
+from tests.storage.engine.reads import Counting, as_subscriber, damaged, query, two_topics
 from tests.storage.harness import Database, matching, message
 
 DEVICES = [b"d/%d" % n for n in range(40)]

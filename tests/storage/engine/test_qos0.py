@@ -3,7 +3,7 @@
 import pytest
 
 from storage.api import Batch, DropQos0, MoveCursors
-from tests.storage.engine.test_fleet import db  # noqa: F401
+from tests.storage.engine.fleet import db  # noqa: F401
 from tests.storage.harness import NOW_MS, message
 
 # ruff: noqa: F811 - the fixture is imported

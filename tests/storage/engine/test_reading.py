@@ -2,43 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
 
 from storage.api import Advance, Claim, Delivery, Entry, Prune
 from storage.api.errors import EntryDamaged
 from storage.engine.reads import shared_scans
 from storage.engine.reads.block_ranges import UnindexedBlocks
-from storage.engine.reads.reading import Query
 from storage.rows.blocks import Block, Damage
-from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
+from storage.rows.kv import U64, Space, WriteTxn
 from tests.storage.engine.raw import Files
+from tests.storage.engine.reads import Counting, as_subscriber, damaged, query, two_topics
 from tests.storage.harness import A, Database, matching, message
 
 BLOCKS = 640
 TAIL = 20
-
-
-class Counting:
-    """A ReadTxn that counts blocks of history and steps in all spaces."""
-
-    def __init__(self, txn: ReadTxn) -> None:
-        self._txn = txn
-        self.blocks = 0
-        self.steps = 0
-
-    def get(self, space: Space, key: bytes) -> bytes | None:
-        self.blocks += space is Space.HISTORY
-        self.steps += 1
-        return self._txn.get(space, key)
-
-    def scan(self, space: Space, *args: Any, **kwargs: Any) -> Iterator[tuple[bytes, bytes]]:
-        for row in self._txn.scan(space, *args, **kwargs):
-            self.blocks += space is Space.HISTORY
-            self.steps += 1
-            yield row
 
 
 async def filled(files: Files) -> Database:
@@ -53,10 +30,6 @@ async def filled(files: Files) -> Database:
         rare = [message(b"rare/1", b"%d" % block)] if block % 100 == 7 else []
         await db.append(*busy, *rare)
     return db
-
-
-def query(after: int, *filters: bytes) -> Query:
-    return Query(after, matching(*filters), filters, 10**6, 10**9, subscribed=True)
 
 
 def cost(files: Files, after: int, *filters: bytes) -> tuple[list[Entry], Counting]:
@@ -114,18 +87,6 @@ async def test_a_read_by_index_begins_and_ends_anywhere(files: Files) -> None:
     await db.stop()
 
 
-async def as_subscriber(db, after, *filters, most=1000):
-    chunk = await db.store.read(
-        after,
-        matching(*filters),
-        filters=filters,
-        entries_max=most,
-        bytes_max=10**9,
-        subscribed=True,
-    )
-    return [entry for entry, _ in chunk.entries]
-
-
 async def test_a_batch_that_fails_after_it_indexed_the_tail_leaves_the_tail(files: Files) -> None:
     db = files.database()
     await db.open()
@@ -144,30 +105,6 @@ async def test_a_batch_that_fails_after_it_indexed_the_tail_leaves_the_tail(file
 
 
 # ---------------------------------------------------------------------------------- damage
-
-
-async def two_topics(files: Files) -> None:
-    """Blocks 1-3, 4-6 of a, b, a each, in a database whose index is up to date but for block 7."""
-    db = files.database()
-    await db.open()
-    for topic in (b"a", b"b", b"c", b"none"):
-        await db.subscriber(topic, topic)
-    for _ in range(2):
-        await db.append(message(b"a", b"aa"), message(b"b", b"bb"), message(b"a", b"cc"))
-    await db.prune()
-    await db.append(message(b"c", b"dd"))
-    await db.store.close()
-
-
-async def damaged(db: Database, *topics: bytes) -> int:
-    """Where a read of topics is refused; 0 = it is not."""
-    try:
-        after = 0
-        while found := await as_subscriber(db, after, *topics):
-            after = found[-1].offset
-    except EntryDamaged as error:
-        return error.offset
-    return 0
 
 
 async def test_a_damaged_body_is_told_to_readers_of_its_topic_only(files: Files) -> None:

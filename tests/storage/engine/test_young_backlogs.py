@@ -2,7 +2,7 @@
 
 from storage.engine.reads.block_ranges import SHARED_BLOCKS_MAX
 from storage.rows import blocks
-from tests.storage.engine.test_fleet import db, devices  # noqa: F401
+from tests.storage.engine.fleet import db, devices  # noqa: F401
 from tests.storage.harness import matching, message
 
 # ruff: noqa: F811 - the fixture is imported

@@ -18,8 +18,8 @@ from storage.encryption.keys import Keyring
 from storage.log.api import Log, LogEnds
 from storage.log.replica import ReplicatedStore
 from storage.rows.kv import ReadTxn, Space
-from tests.clock import ManualClock
 from tests.storage.harness import Database
+from tests.support.clock import ManualClock
 
 MOMENT_S: Final = 0.001
 

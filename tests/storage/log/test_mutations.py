@@ -13,7 +13,7 @@ from storage.log import records
 from storage.log.replica import ReplicatedStore
 from storage.rows.meta import Applied
 from tests.storage.log.shared import SharedLog
-from tests.storage.log.test_replica import play
+from tests.storage.log.workload import play
 
 
 def an_append_does_not_state_the_record_before(patch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from random import Random
 
 import msgspec
 import pytest
@@ -18,6 +17,7 @@ from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied
 from tests.storage.harness import A, message
 from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
+from tests.storage.log.workload import play
 
 
 @pytest.fixture
@@ -336,53 +336,6 @@ async def test_a_node_with_another_store_is_refused(sites: list[Site], tmp_path:
     other.shared = sites[0].shared
     with pytest.raises(ReplicaMismatch, match="has another record 1"):
         await other.start()
-
-
-async def went_on(site: Site) -> None:
-    """An owner that was stopped for a while goes on, and finds that it is none any more."""
-    with pytest.raises(LeadershipLost):
-        await site.database.append(message(b"never"))
-    await site.stop()
-    site.start()
-
-
-async def play(folder: Path, seed: int, turns: int) -> None:
-    """Owners that crash or pause, over a log that loses requests and answers."""
-    chance = Random(seed)  # noqa: S311 - no secret
-    shared = SharedLog()
-    sites = [Site(name, folder, shared, chance) for name in ("one", "two", "three")]
-    try:
-        for site in sites:
-            site.faults = 0.3
-            site.start()
-        acknowledged: list[Entry] = []
-        before: Site | None = None
-        for turn in range(turns):
-            owner = chance.choice([site for site in sites if site is not before])
-            await owner.take_over()
-            if before is not None:
-                await went_on(before)
-            for number in range(chance.randrange(20)):
-                entry = Entry(len(acknowledged) + 1, b"t", b"%d.%d" % (turn, number), 1)
-                await owner.database.acquire(b"dev%d" % chance.randrange(3), A)
-                await owner.database.commit(Batch([entry], [], owner.clock.now_ms()))
-                acknowledged.append(entry)
-                owner.clock.advance(ms=500)
-            before = owner
-            if chance.random() < 0.5:
-                await owner.crash()
-                owner.start()
-                before = None
-        last = sites[0] if sites[0] is not before else sites[1]
-        await last.take_over()
-        if before is not None:
-            await went_on(before)
-        await equal(last, *(site for site in sites if site is not last))
-        assert await last.database.history() == acknowledged
-        assert await last.replica.check() == []
-    finally:
-        for site in sites:
-            await site.stop()
 
 
 @pytest.mark.campaign

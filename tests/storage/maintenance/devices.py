@@ -14,9 +14,9 @@ from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion
 
 from broker_ext.wire import Connack, Connect, Decoder, Puback, Publish, encode
-from tests.broker_ext.cli.processes import Serving
+from tests.support.processes import Serving
+from tests.support.waiting import REPLY_TIMEOUT_S
 
-PATIENCE_S = 20
 QOS_1 = 0x02
 
 
@@ -32,11 +32,11 @@ class Device:
         done = threading.Event()
         self.client.on_subscribe = lambda *_: done.set()
         self.client.subscribe(topic_filter, qos)
-        assert done.wait(PATIENCE_S)
+        assert done.wait(REPLY_TIMEOUT_S)
 
     def payloads(self, count: int) -> list[bytes]:
         """The next ``count`` messages."""
-        return [self._inbox.get(timeout=PATIENCE_S) for _ in range(count)]
+        return [self._inbox.get(timeout=REPLY_TIMEOUT_S) for _ in range(count)]
 
     def is_quiet(self) -> bool:
         """Whether nothing more comes for a moment."""
@@ -66,7 +66,7 @@ def device(broker: Serving, client_id: str) -> Iterator[Device]:
     client.connect(host, port)
     client.loop_start()
     try:
-        yield Device(client, connected.get(timeout=PATIENCE_S), inbox)
+        yield Device(client, connected.get(timeout=REPLY_TIMEOUT_S), inbox)
     finally:
         client.disconnect()
         client.loop_stop()
@@ -77,7 +77,7 @@ def publish(broker: Serving, topic: str, *payloads: bytes) -> None:
     with device(broker, "publisher") as publisher:
         for payload in payloads:
             info = publisher.client.publish(topic, payload, qos=1)
-            info.wait_for_publish(PATIENCE_S)
+            info.wait_for_publish(REPLY_TIMEOUT_S)
             assert info.is_published()
 
 
@@ -131,10 +131,10 @@ class Flood(threading.Thread):
     def wait_for(self, count: int) -> None:
         """Wait until so many are acknowledged."""
         with self._enough:
-            assert self._enough.wait_for(lambda: self.acked >= count, PATIENCE_S), self.error
+            assert self._enough.wait_for(lambda: self.acked >= count, REPLY_TIMEOUT_S), self.error
 
     def stop(self) -> None:
         self._is_over.set()
-        self.join(PATIENCE_S)
+        self.join(REPLY_TIMEOUT_S)
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)

@@ -20,9 +20,9 @@ from storage.maintenance.inspect import inspect
 from storage.rows.kv import U64, Space, WriteTxn
 from storage.rows.names import key_of
 from storage.rows.records import ConsumerRow
-from tests.broker_ext.cli.processes import Ended, Serving, run, serving
 from tests.storage.maintenance.devices import Flood, device, publish
 from tests.storage.maintenance.stores import Files
+from tests.support.processes import Ended, Serving, run, serving
 
 pytestmark = pytest.mark.campaign
 

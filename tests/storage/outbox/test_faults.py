@@ -9,11 +9,11 @@ import pytest
 
 from storage.api.errors import StoreFull, StoreUnavailable
 from storage.api.outbox import Failure, State
-from tests.clock import ManualClock
 from tests.storage.faults import FaultyStore
 from tests.storage.harness import NOW_MS, message
 from tests.storage.model.memory import MemoryStore
 from tests.storage.outbox.harness import Handles
+from tests.support.clock import ManualClock
 
 
 class Place:

@@ -18,10 +18,10 @@ from broker_ext.config.shards import ShardSettings
 from broker_ext.metrics.shards import ShardState, SharedLogState
 from broker_ext.shards.directory import shard_directory
 from broker_ext.wire.home import home_of
-from tests.broker_ext.admin.test_control import ask
-from tests.broker_ext.admin.test_listener import user_files
-from tests.broker_ext.mqtt import Broker, running
-from tests.clock import ManualClock
+from tests.broker_ext.admin.control_socket import ask
+from tests.broker_ext.admin.http_api import user_files
+from tests.support.clock import ManualClock
+from tests.support.mqtt import Broker, running
 
 COUNT: Final = 3
 

@@ -13,11 +13,10 @@ from broker_ext.admin.catalog import OPERATIONS
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.sessions import sessions
 from tests.broker_ext.admin.all_shards.fleet import COUNT, fleet_in, id_on, ids_on
-from tests.broker_ext.admin.test_cluster import FakeCluster
-from tests.broker_ext.admin.test_page import dead_letter
-from tests.broker_ext.admin.test_problems import refused
-from tests.broker_ext.admin.test_schema import ARGUMENTS
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.admin.fake_cluster import FakeCluster
+from tests.broker_ext.admin.http_api import ARGUMENTS
+from tests.broker_ext.admin.steps import dead_letter, refused
+from tests.support.mqtt import running
 
 QUERIES = [{}, {"state": "online"}, {"state": "offline"}, {"search": "1"}, {"search": "none"}]
 

@@ -15,8 +15,8 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.shards.directory import shard_directory
 from storage.system.unix_sockets import address
 from tests.broker_ext.admin.all_shards.fleet import COUNT, control_of, id_on
-from tests.broker_ext.admin.test_control import command
-from tests.broker_ext.admin.test_page import Page
+from tests.broker_ext.admin.control_socket import command
+from tests.broker_ext.admin.dashboard import Page
 
 MERGED = {
     "sessions": {},

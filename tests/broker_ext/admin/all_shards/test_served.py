@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from broker_ext.admin.client import call
 from broker_ext.cli import app
 from tests.broker_ext.shards.served import client_id_on, served
-from tests.programs import HOST
+from tests.support.ports import HOST
 
 COUNT = 2
 GROUP = "$share/workers/jobs/#"

@@ -15,9 +15,9 @@ from broker_ext.config.shards import ShardSettings
 from broker_ext.shards.directory import shard_directory
 from storage.log.heartbeats import VERSION
 from tests.broker_ext.admin.all_shards.fleet import COUNT, control_of, id_on
-from tests.broker_ext.admin.test_cluster import OWNER, STANDBY, FakeCluster
-from tests.broker_ext.admin.test_control import command
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.admin.control_socket import command
+from tests.broker_ext.admin.fake_cluster import OWNER, STANDBY, FakeCluster
+from tests.support.mqtt import running
 
 
 @asynccontextmanager

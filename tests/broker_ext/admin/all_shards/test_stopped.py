@@ -9,10 +9,10 @@ from broker_ext.shards.directory import shard_directory, write_layout
 from storage import open_store
 from storage.encryption.keys import add_key, read_keys
 from tests.broker_ext.admin.all_shards.fleet import COUNT, id_on
-from tests.broker_ext.admin.test_control import command
-from tests.broker_ext.admin.test_page import dead_letter
-from tests.broker_ext.mqtt import running
+from tests.broker_ext.admin.control_socket import command
+from tests.broker_ext.admin.steps import dead_letter
 from tests.storage.harness import OnDisk
+from tests.support.mqtt import running
 
 
 class InDirectory(OnDisk):

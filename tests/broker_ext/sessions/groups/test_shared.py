@@ -19,11 +19,12 @@ from broker_ext.wire import Disconnect, Properties, Puback, Pubcomp, Publish, Pu
 from broker_ext.wire.properties import Property
 from storage.api import GROUP, RECEIVED, UNRECORDED, Acquire, Acquired, Claim, Snapshot
 from storage.api.errors import Fenced, RecordDamaged, StoreFull
-from tests.broker_ext.mqtt import PATIENCE_S, Broker, Client, running
-from tests.retention import run_retention
 from tests.storage.faults import lose_tail, restore
 from tests.storage.harness import Backend
 from tests.storage.model.memory import MemoryStore
+from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 JOBS = b"$share/g/t"
 
@@ -72,7 +73,7 @@ class Recipients:
 
     async def have(self, *payloads: bytes) -> None:
         """Wait for as many; each of them once."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while len(self.all) < len(payloads) or self._due:
                 self._more.clear()
                 await self._more.wait()
@@ -111,7 +112,7 @@ async def claims(broker: Broker) -> tuple[Claim, ...]:
 
 async def is_settled(broker: Broker) -> None:
     """The group has nothing in flight."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(REPLY_TIMEOUT_S):
         while await claims(broker):  # noqa: ASYNC110 - a turn, not a time
             await asyncio.sleep(0)
 

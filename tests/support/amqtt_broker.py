@@ -15,14 +15,18 @@ from amqtt.plugins.base import BasePlugin
 
 from broker_ext.broker import Broker as Core
 from broker_ext.plugin.plugin import DurableSessionPlugin
-from tests.broker_ext.mqtt import Client, open_connection
+from tests.support.mqtt import Client, open_connection
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 DURABLE: Final = "broker_ext.DurableSessionPlugin"
-RECORDER: Final = "tests.broker_ext.plugin.amqtt_broker.Recorder"
+RECORDER: Final = "tests.support.amqtt_broker.Recorder"
 ANONYMOUS: Final[dict[str, dict[str, Any]]] = {
     "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True}
 }
-PATIENCE_S: Final = 20.0
+FILE_AUTH_PLUGIN = "amqtt.plugins.authentication.FileAuthPlugin"
+ANONYMOUS_PLUGIN = next(iter(ANONYMOUS))
+ACL_PLUGIN = "amqtt.plugins.topic_checking.TopicAccessControlListPlugin"
+SYS_PLUGIN = "amqtt.plugins.sys.broker.BrokerSysPlugin"
 
 
 class Recorder(BasePlugin[BrokerContext]):
@@ -41,7 +45,7 @@ class Recorder(BasePlugin[BrokerContext]):
         self, event: str, condition: Callable[[dict[str, Any]], bool] = lambda _: True
     ) -> dict[str, Any]:
         """The arguments of the first such event, now or soon."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while True:
                 for name, arguments in self.events:
                     if name == event and condition(arguments):
@@ -154,7 +158,7 @@ class Running:
 
     async def left(self, client_id: bytes) -> None:
         """Wait until the broker has noticed that a client left."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while client_id in self.core.registry.owners:  # noqa: ASYNC110 - no event for it
                 await asyncio.sleep(0.001)
 

@@ -13,8 +13,10 @@ import paho.mqtt.client as mqtt
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+FLEET_TIMEOUT_S = 120
 
-class Device:
+
+class FleetDevice:
     """A paho client with a persistent session.
 
     seen: how often it has received each command, by its id.
@@ -56,7 +58,7 @@ class Device:
 
 
 @contextmanager
-def running(devices: list[Device]) -> Iterator[None]:
+def running(devices: list[FleetDevice]) -> Iterator[None]:
     """Drive all devices in one thread. Each connects whenever it ``is_wanted``, or is cut off."""
     stop = threading.Event()
 

@@ -14,6 +14,8 @@ from typing import Any
 import psycopg
 import pytest
 
+READINGS = Path(__file__).parents[1] / "examples" / "readings.py"
+
 
 class PostgreSql:
     """One server. address: what a client connects to."""

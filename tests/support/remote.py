@@ -1,6 +1,6 @@
 """Raw clients of a broker in another process."""
 
-from tests.broker_ext.mqtt import Client, open_connection
+from tests.support.mqtt import Client, open_connection
 
 
 class Remote:

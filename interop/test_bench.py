@@ -15,7 +15,7 @@ from interop.bench.shards.costs import RECORDS_PER_S
 
 pytestmark = pytest.mark.campaign
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[1]
 
 
 def bench(tmp_path: Path, *arguments: str) -> tuple[str, Any]:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, fields
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from broker_ext.broker import Broker as Core
 from broker_ext.config.settings import Settings
@@ -51,18 +51,17 @@ from broker_ext.wire.properties import Property
 from storage.api import Snapshot
 from storage.disk.store import DurableStore
 from storage.rows.meta import read_counters
-from tests.broker_ext.compacting import EagerCompaction
-from tests.broker_ext.hooks import SilentHooks
-from tests.clock import ManualClock
 from tests.storage import faults
 from tests.storage.faults import FaultyStore
 from tests.storage.harness import SMALL, Backend, Memory, OnDisk, scratch
 from tests.storage.model.memory import MemoryStore
+from tests.support.clock import ManualClock
+from tests.support.compacting import EagerCompaction
+from tests.support.hooks import SilentHooks
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 P = TypeVar("P")
-
-PATIENCE_S: Final = 20.0
-"""A packet that has not come by then will not come."""
+CONNACK = b"\x20\x02\x00\x00"
 
 
 class Variant:
@@ -242,7 +241,7 @@ class Broker:
         for connection in list(self.core.connection_set.connections):
             connection.transport.abort()
         for hooks in list(self.hooks_by_name.values()):
-            await asyncio.wait_for(hooks.gone.wait(), PATIENCE_S)
+            await asyncio.wait_for(hooks.gone.wait(), REPLY_TIMEOUT_S)
         self.hooks_by_name.clear()
 
     def recover_wills(self) -> None:
@@ -293,7 +292,7 @@ class Broker:
 
     async def turns(self, until: Callable[[], object]) -> None:
         """Let the loop turn until something is so that nobody signals."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while not until():  # noqa: ASYNC110 - a turn, not a time
                 await asyncio.sleep(0)
 
@@ -302,7 +301,7 @@ class Broker:
 
         ``committer.drain`` alone is not enough: a task first reads each will from the store.
         """
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             while publishing := list(self.core.wills._publishing.values()):
                 await asyncio.wait(publishing)
         await self.core.committer.drain()
@@ -442,7 +441,7 @@ class Client:
     async def any(self) -> Any:
         """The next packet."""
         while not self._packets:
-            async with asyncio.timeout(PATIENCE_S):  # wait_for may swallow a cancellation
+            async with asyncio.timeout(REPLY_TIMEOUT_S):  # wait_for may swallow a cancellation
                 data = await self._reader.read(65_536)
             assert data, "the broker closed the connection"
             self._packets.extend(self._decoder.feed(data))
@@ -514,7 +513,7 @@ class Client:
         """Wait until the broker has closed the connection."""
         while True:
             try:
-                data = await asyncio.wait_for(self._reader.read(65_536), PATIENCE_S)
+                data = await asyncio.wait_for(self._reader.read(65_536), REPLY_TIMEOUT_S)
             except ConnectionError:
                 return
             if not data:
@@ -525,7 +524,7 @@ class Client:
         """Wait until the broker has noticed that we are gone."""
         hooks = self.broker.hooks_by_name.get(self._name)
         if hooks is not None:
-            await asyncio.wait_for(hooks.gone.wait(), PATIENCE_S)
+            await asyncio.wait_for(hooks.gone.wait(), REPLY_TIMEOUT_S)
 
     # ---------------------------------------------------------------------------- exchanges
 
@@ -636,7 +635,7 @@ async def running(
     try:
         yield broker
         broker.store.heal()
-        await asyncio.wait_for(broker.core.committer.drain(), PATIENCE_S)
+        await asyncio.wait_for(broker.core.committer.drain(), REPLY_TIMEOUT_S)
         assert await broker.store.check() == []
         await broker.assert_no_false_loss()
     finally:
@@ -645,3 +644,7 @@ async def running(
             client.abort()
         await broker.stop()
         assert not broker.core.connection_set.connections
+
+
+async def publisher(broker: Broker) -> Client:
+    return await broker.connect(b"p", clean=True, version=5)

@@ -1,0 +1,1 @@
+"""Helpers that several interop tests share. General helpers are in ``tests.support``."""

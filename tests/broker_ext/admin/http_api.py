@@ -1,0 +1,89 @@
+"""Serves a broker's admin API, and sends HTTP requests to it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from broker_ext.access.hashes import Hashes
+from broker_ext.access.passwords import PasswordFile
+from broker_ext.admin.catalog import OPERATIONS
+from broker_ext.admin.health import Health
+from broker_ext.admin.listener import AdminListener
+from broker_ext.admin.operations import Operations
+from broker_ext.admin.users import UserFiles
+from broker_ext.config.settings import AdminSettings
+from tests.broker_ext.access.deployment import users, write
+from tests.broker_ext.admin.control_socket import TABLE
+from tests.support.mqtt import Broker
+
+ARGUMENTS = {
+    "session": {"client_id": "online"},
+    "trace": {"topic": "a"},
+    "cluster_move": {"node": "site-1"},
+    "shard_give_up": {"shard": 1},
+    "kick": {"client_id": "online"},
+    "publish": {"topic": "a", "payload": "1", "user_properties": [["k", "v"]]},
+    "message_show": {"offset": 1},
+    "retained_show": {"topic": "r"},
+    "retained_delete": {"topic": "r"},
+    "assign": {"user": "alice", "client_id": "offline"},
+    "forget": {"client_id": "offline"},
+    "user_add": {"user": "carol"},
+    "user_change": {"user": "alice"},
+    "user_delete": {"user": "bob"},
+    "outbox_dead_letters": {"queue": "erp"},
+    "outbox_show": {"message_id": 1, "payload": True},
+    "outbox_reissue": {"message_id": 1, "actor": "me"},
+    "outbox_drop": {"message_id": 2, "actor": "me"},
+    "outbox_purge": {"done_kept_ms": 0, "dead_kept_ms": 0},
+}
+
+
+class Operator:
+    """Asks a site. token: what it presents, "" = none."""
+
+    def __init__(self, listener: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
+        self.listener = listener
+        self.session = session
+        self.token = token
+
+    async def ask(
+        self, method: str, path: str, *, token: str = "", given: Any = None, **headers: str
+    ) -> tuple[int, Any]:
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        async with self.session.request(
+            method, self.listener.url + path, json=given, headers=headers
+        ) as answer:
+            return answer.status, await answer.json()
+
+    async def call(self, name: str, *, token: str = "", **arguments: Any) -> tuple[int, Any]:
+        return await self.ask("POST", f"/api/{name}", token=token, given=arguments)
+
+
+def user_files(folder):
+    """A password file with alice and bob, which no listener asks."""
+    file = write(folder / "passwd", users("alice", "bob"))
+    return UserFiles([PasswordFile(file, Hashes())])
+
+
+@asynccontextmanager
+async def admin_listener_of(
+    broker: Broker, folder: Path, reserved=(), **options: Any
+) -> AsyncIterator[Operator]:
+    operations = Operations(broker.core, OPERATIONS | TABLE, users=user_files(folder))
+    settings = AdminSettings(**{"bind": "127.0.0.1:0", **options})
+    listener = AdminListener(
+        operations, Health(broker.core, folder, lambda: True), settings, folder, reserved
+    )
+    listener.start()
+    try:
+        async with aiohttp.ClientSession() as session:
+            yield Operator(listener, session, (folder / "admin.token").read_text().strip())
+    finally:
+        await listener.stop()

@@ -1,0 +1,47 @@
+"""Common steps of the admin tests: cause a problem, and read metrics and traces."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from broker_ext.admin.metrics import exposition
+from broker_ext.admin.trace import trace
+from storage.api import Entry
+from storage.api.outbox import Failure
+from storage.commit.queues import Producer, Worker
+from tests.support.mqtt import Broker
+
+
+async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
+    """Name and labels -> value."""
+    text, _ = await exposition(broker.core, "", await broker.core.retention.urgent())
+    return {
+        (one.name.removeprefix("amqtt_durable_"), *one.labels.values()): one.value
+        for family in text_string_to_metric_families(text.decode())
+        for one in family.samples
+    }
+
+
+async def dead_letter(broker: Broker, topic: bytes) -> None:
+    """Have a receiver reject a message."""
+    committer = broker.core.committer
+    await Producer(committer, b"erp").enqueue(Entry(0, topic, b"1", 1))
+    worker = Worker(committer, b"erp")
+    (message,) = (await worker.claim()).messages
+    await worker.failed(message, Failure.REJECTED)
+
+
+async def refused(broker, client_id, **options):
+    client = await broker.dial()
+    assert (await client.connect(client_id, **options)).reason != 0
+
+
+async def traced(broker: Broker, topic: str = "", **where: int) -> dict[str, Any]:
+    await broker.core.committer.drain()
+    return await trace(broker.core, topic=topic, **where)
+
+
+def outcomes(told: dict[str, Any]) -> dict[str, str]:
+    return {row["client_id"]: row["outcome"] for row in told["subscribers"]}

@@ -1,0 +1,31 @@
+"""Deletes or corrupts single rows of a store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from storage.rows.kv import Space, WriteTxn
+
+Corruption = Callable[[WriteTxn], object]
+
+
+def drop(space: Space, *, last: bool = False) -> Corruption:
+    """Delete the first or the last row of a space."""
+
+    def work(txn: WriteTxn) -> None:
+        (key, _), *_ = list(txn.scan(space, reverse=last))
+        txn.delete(space, key)
+
+    return work
+
+
+def flip(space: Space, at: int) -> Corruption:
+    """Flip a bit in the first row of a space."""
+
+    def work(txn: WriteTxn) -> None:
+        (key, value), *_ = list(txn.scan(space))
+        spoiled = bytearray(value)
+        spoiled[at] ^= 1
+        txn.put(space, key, bytes(spoiled))
+
+    return work

@@ -1,0 +1,38 @@
+"""Loopback ports for the servers that tests start."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import socket
+from collections import deque
+from typing import Final
+
+HOST: Final = "127.0.0.1"
+PORTS: Final = range(10_000, 20_000)
+"""Below the ports that systems give to outgoing connections: one of those, dialled while nobody
+listens, can connect to itself and keep a broker out."""
+_given: deque[int] = deque(maxlen=800)
+
+
+def free_port() -> int:
+    """A port that nobody listens on, and that no other worker of this test run takes. A port is not
+    given again within 800 calls."""
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    for port in random.SystemRandom().sample(PORTS[worker % 10 :: 10], 1000):
+        if port in _given:
+            continue
+        _given.append(port)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind((HOST, port))
+            return port
+    raise AssertionError("no free port")
+
+
+def is_listening(port: int) -> bool:
+    try:
+        socket.create_connection(("127.0.0.1", port)).close()
+    except ConnectionRefusedError:
+        return False
+    return True

@@ -1,0 +1,236 @@
+"""Runs `amqtt-durable` and other programs as real processes.
+
+``run`` runs a command to its end, and ``serving`` runs a broker for the length of a block. By
+default, both fork from a process that has already imported the broker, which saves half a second.
+"""
+
+from __future__ import annotations
+
+import gc
+import multiprocessing
+import os
+import queue
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Final, NamedTuple, Protocol
+
+from broker_ext.cli import main
+
+OURS: Final = main
+"""`amqtt-durable`"""
+AMQTT: Final = partial(
+    runpy.run_module, "amqtt.scripts.broker_script", run_name="__main__", alter_sys=True
+)
+"""`python -m amqtt.scripts.broker_script`"""
+
+forking: Final = multiprocessing.get_context("forkserver")
+forking.set_forkserver_preload(
+    [  # nothing of `tests`: where a test changed the directory, it would be another one's
+        "pytest",  # multiprocessing imports the main module of the process that asks for another
+        "amqtt.broker",
+        "aiosqlite",
+        "broker_ext.admin.client",
+        "broker_ext.cli.maintenance",
+        "broker_ext.cli.running",
+        "broker_ext.plugin.plugin",
+        "storage.disk.lmdb",
+        "storage.disk.sqlite",
+        "typer._adapters",
+    ]
+)
+START_S: Final = 30
+COMMAND: Final = (sys.executable, "-c", "from broker_ext.cli import main; main()")
+IN_MOUNT_NAMESPACE = ["env", "unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
+"""Run something that may mount what nobody else sees. Without unshare, env exits with an error."""
+
+
+class Program:
+    """A process that runs a program, with the methods of ``subprocess.Popen``.
+
+    out, err: file descriptors that it writes to; they stay open here. folder: where it runs.
+    """
+
+    def __init__(
+        self,
+        program: Callable[[], object],
+        *arguments: str,
+        out: int,
+        err: int,
+        folder: Path | None = None,
+    ) -> None:
+        ends = [Connection(os.dup(fd), readable=False) for fd in (out, err)]
+        given = (program, arguments, str(folder or Path.cwd()), dict(os.environ), *ends)
+        self._process = forking.Process(target=_run, args=given)
+        self._process.start()
+        for end in ends:
+            end.close()
+        self.pid = self._process.pid or 0
+
+    def poll(self) -> int | None:
+        """The exit code, once there is one."""
+        return self._process.exitcode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """The exit code; raises subprocess.TimeoutExpired."""
+        self._process.join(timeout)
+        if (code := self._process.exitcode) is None:
+            raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        self._process.kill()
+
+
+def _run(
+    program: Callable[[], object],
+    arguments: tuple[str, ...],
+    folder: str,
+    environment: dict[str, str],
+    out: Connection,
+    err: Connection,
+) -> None:
+    """Be the program."""
+    gc.freeze()  # or the first collection walks, and so copies, all that the server has imported
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    for fd, end in ((1, out), (2, err)):
+        os.dup2(end.fileno(), fd)
+        end.close()
+    sys.argv = ["amqtt-durable", *arguments]
+    sys.path.insert(0, folder)  # as `python -m` does
+    program()
+
+
+class Process(Protocol):
+    """What is used of a ``subprocess.Popen``."""
+
+    pid: int
+
+    def wait(self, timeout: float | None = None) -> int: ...
+
+    def send_signal(self, number: int) -> None: ...
+
+    def kill(self) -> None: ...
+
+
+class Start(Protocol):
+    """How `amqtt-durable` is started. out, err: file descriptors."""
+
+    def __call__(self, *arguments: str, out: int, err: int) -> Process: ...
+
+
+def forked(*arguments: str, out: int, err: int) -> Process:
+    """The quick way."""
+    return Program(OURS, *arguments, out=out, err=err)
+
+
+def executed(*arguments: str, out: int, err: int) -> Process:
+    """As a user does."""
+    return subprocess.Popen([*COMMAND, *arguments], stdout=out, stderr=err)
+
+
+class Ended(NamedTuple):
+    code: int
+    out: str
+    err: str
+
+
+class Serving:
+    """A running `serve`. line: what it said when it listened; out, err: what it says after it."""
+
+    def __init__(self, process: Process, line: str, out: IO[str], err: IO[str]) -> None:
+        self.process = process
+        self.line = line
+        self.out = out
+        self.err = err
+
+    @property
+    def address(self) -> tuple[str, int]:
+        host, _, port = self.line.removeprefix("listening on ").split(" ")[0].rpartition(":")
+        return host.strip("[]"), int(port)
+
+    @property
+    def port(self) -> int:
+        return self.address[1]
+
+    def connect(self) -> socket.socket:
+        return socket.create_connection(self.address, timeout=START_S)
+
+    def signal(self, number: int) -> int:
+        self.process.send_signal(number)
+        return self.process.wait(START_S)
+
+
+def run(*arguments: str, start: Start = forked) -> Ended:
+    with TemporaryFile("w+") as out, TemporaryFile("w+") as err:
+        process = start(*arguments, out=out.fileno(), err=err.fileno())
+        try:
+            code = process.wait(90)
+        finally:
+            process.kill()
+        for file in (out, err):
+            file.seek(0)
+        return Ended(code, out.read(), err.read())
+
+
+@contextmanager
+def serving(*arguments: str, start: Start = forked) -> Iterator[Serving]:
+    """Run `serve` until the block ends; it listens when the block begins. It has a page for
+    operators only where a test names its address."""
+    if "--admin" not in arguments:
+        arguments = (*arguments, "--admin", "off")
+    (reads_out, out), (reads_err, err) = os.pipe(), os.pipe()
+    with open(reads_out) as said, open(reads_err) as logged:  # noqa: PTH123 - not files
+        process = start("serve", *arguments, out=out, err=err)
+        os.close(out)
+        os.close(err)
+        lines: queue.Queue[str] = queue.Queue()
+        reader = threading.Thread(target=lambda: lines.put(said.readline()))
+        reader.start()
+        try:
+            line = lines.get(timeout=START_S)
+            if not line:
+                raise AssertionError(logged.read())
+            yield Serving(process, line.strip(), said, logged)
+        finally:
+            process.kill()
+            process.wait()
+            reader.join()
+
+
+class ProcessGroup:
+    """A process with its children, which is killed and started again."""
+
+    def __init__(self, *command, **environment):
+        self._command = [str(word) for word in command]
+        self._environment = {**os.environ, **environment}
+        self.start()
+
+    def start(self):
+        self.process = subprocess.Popen(
+            self._command, env=self._environment, stdout=subprocess.PIPE, start_new_session=True
+        )
+
+    def close(self):
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.communicate()  # until no child has the pipe any more
+
+    def restart(self):
+        self.close()
+        self.start()
