@@ -66,8 +66,8 @@ def metrics(data: Path) -> bytes:
     """The answer of a broker."""
     at = ("--data", str(data), "--bind", "127.0.0.1:0", "--admin", "127.0.0.1:0")
     with serving(*at) as broker:
-        (site,) = re.findall(r"http://(\S+)", broker.line)
-        with urllib.request.urlopen(f"http://{site}/metrics") as answer:
+        (dashboard,) = re.findall(r"http://(\S+)", broker.line)
+        with urllib.request.urlopen(f"http://{dashboard}/metrics") as answer:
             text: bytes = answer.read()
             return text
 

@@ -46,7 +46,7 @@ async def test_both_queues_of_a_bridge_arrive_once_and_in_order(port, version):
     has_remote_session = version == "mqttv311"  # with MQTT 5, Mosquitto asks for no expiry interval
     with closing(Remote(port)) as gateway, closing(Remote(cloud_port)) as cloud:
         with cloud_at(cloud_port):
-            await cloud.sleeper(b"backend", (b"site/#", 2), b"shared")
+            await cloud.offline_session(b"backend", (b"site/#", 2), b"shared")
             operator = await cloud.connect(b"operator", clean=True)
             operator.publish(b"shared", b"from the cloud", qos=0, retain=True)
             await operator.until_ping()
@@ -54,7 +54,7 @@ async def test_both_queues_of_a_bridge_arrive_once_and_in_order(port, version):
                 device = await gateway.connect(b"device", clean=True)
                 await device.subscribe(b"shared")
                 assert await device.payloads(1) == [b"from the cloud"]
-                await gateway.sleeper(b"valve", (b"commands", 2))
+                await gateway.offline_session(b"valve", (b"commands", 2))
             await operator.deliver(b"commands", b"close", qos=2)
         with mosquitto(port, BRIDGE.format(cloud=cloud_port, version=version)):
             meter = await gateway.connect(b"meter", clean=True)

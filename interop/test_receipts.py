@@ -63,7 +63,7 @@ def serve(tmp_path: Path) -> Callable[[], AbstractContextManager[Serving]]:
     return start
 
 
-class Witness:
+class Observer:
     """A plain paho backend, which keeps all that it hears.
 
     outcomes: the receipt of each command, by its id.
@@ -119,7 +119,7 @@ def test_the_backend_knows_what_became_of_1000_commands_over_five_kills(
 
     with ExitStack() as stack, ExitStack() as process:
         port = process.enter_context(serve()).port
-        backend = stack.enter_context(closing(Witness(port)))
+        backend = stack.enter_context(closing(Observer(port)))
         devices = [FleetDevice(n, port, 5 if n in LEAVING else 3600) for n in range(DEVICES)]
         stack.enter_context(running(devices))
         wait_until(lambda: all(device.is_subscribed for device in devices), timeout_s=TIMEOUT_S)

@@ -37,7 +37,7 @@ DEVICES = 1000
 WINDOW = 100
 
 
-class Site:
+class Deployment:
     """A folder with a YAML file and its data directory."""
 
     def __init__(self, folder: Path, kind: str) -> None:
@@ -64,7 +64,7 @@ class Site:
                 broker.kill()
 
 
-def survive(site: Site, old: Path, *, from_backup: bool) -> bool:
+def survive(deployment: Deployment, old: Path, *, from_backup: bool) -> bool:
     """One gateway is offline at the kill, and one is connected. Returns whether both got all."""
     sensors = [Sensor(number) for number in range(10)]
     gateways = [Gateway("offline"), Gateway("online")]
@@ -72,14 +72,14 @@ def survive(site: Site, old: Path, *, from_backup: bool) -> bool:
 
     def connect(times: int) -> None:
         for client in clients:
-            client.connect(site.port)
+            client.connect(deployment.port)
         wait_until(lambda: all(len(client.present) == times for client in clients))
 
     def publish(rounds: int) -> None:
         for sensor in sensors * rounds:
             sensor.measure()
 
-    with site.serving(old):
+    with deployment.serving(old):
         connect(1)
         wait_until(lambda: all(gateway.is_subscribed for gateway in gateways))
         gateways[0].cut()
@@ -88,10 +88,10 @@ def survive(site: Site, old: Path, *, from_backup: bool) -> bool:
         publish(30)
     in_flight = sum(sensor.unacknowledged for sensor in sensors)
     if from_backup:
-        site.run(old, "backup", site.folder / "backup")
-        shutil.rmtree(site.data)
-        site.run(NEW, "restore", site.folder / "backup")
-    with site.serving(NEW):
+        deployment.run(old, "backup", deployment.folder / "backup")
+        shutil.rmtree(deployment.data)
+        deployment.run(NEW, "restore", deployment.folder / "backup")
+    with deployment.serving(NEW):
         connect(2)
         wait_until(lambda: not any(sensor.unacknowledged for sensor in sensors))
         publish(20)
@@ -110,7 +110,7 @@ async def fill(port: int, messages: int) -> None:
     """Queue messages of 100 bytes for offline devices with a topic each."""
     with closing(Remote(port)) as broker:
         for number in range(DEVICES):
-            await broker.sleeper(b"device-%d" % number, b"devices/%d/#" % number)
+            await broker.offline_session(b"device-%d" % number, b"devices/%d/#" % number)
         backend = await broker.connect(b"backend", clean=True)
         for start in range(0, messages, WINDOW):
             for number in range(start, start + WINDOW):
@@ -120,19 +120,21 @@ async def fill(port: int, messages: int) -> None:
                 await backend.next(Puback)
 
 
-def measure(site: Site, old: Path, messages: int) -> None:
+def measure(deployment: Deployment, old: Path, messages: int) -> None:
     """Print the cost of an upgrade. RSS counts LMDB's mapped files, and the heap does not."""
-    with site.serving(old):
-        asyncio.run(fill(site.port, messages))
+    with deployment.serving(old):
+        asyncio.run(fill(deployment.port, messages))
     started_s, heap_kib = time.monotonic(), 0
-    process = subprocess.Popen([NEW, "upgrade", "--data", site.data], stdout=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        [NEW, "upgrade", "--data", deployment.data], stdout=subprocess.DEVNULL
+    )
     while found := re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text()):
         heap_kib = max(heap_kib, int(found[1]))
         time.sleep(0.02)
     _, status, usage = os.wait4(process.pid, 0)
     assert status == 0
-    (kept,) = site.data.glob("format-*/*")
-    before, after = (file.stat().st_size >> 20 for file in (kept, site.data / kept.name))
+    (kept,) = deployment.data.glob("format-*/*")
+    before, after = (file.stat().st_size >> 20 for file in (kept, deployment.data / kept.name))
     print(
         f"{time.monotonic() - started_s:.1f} s, CPU {usage.ru_utime + usage.ru_stime:.1f} s, peak"
         f" heap {heap_kib >> 10} MiB, RSS {usage.ru_maxrss >> 10} MiB, file {before} -> {after} MiB"
@@ -149,11 +151,11 @@ def main() -> int:
     for kind, source in product(("sqlite", "lmdb"), sources):
         print(f"{kind}, {source}: ", end="", flush=True)
         with TemporaryDirectory() as folder:
-            site = Site(Path(folder), kind)
+            deployment = Deployment(Path(folder), kind)
             if arguments.messages:
-                measure(site, arguments.old, arguments.messages)
+                measure(deployment, arguments.old, arguments.messages)
             else:
-                is_kept &= survive(site, arguments.old, from_backup=source == "backup")
+                is_kept &= survive(deployment, arguments.old, from_backup=source == "backup")
     return 0 if is_kept else 1
 
 

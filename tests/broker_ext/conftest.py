@@ -12,13 +12,13 @@ from tests.support.mqtt import Broker, Variant, running
 
 WIRE_SUITES = {
     "sessions/test_acknowledgements",
-    "connections/test_conversations5",
+    "connections/test_mqtt5_scenarios",
     "sessions/test_exactly_once",
     "connections/test_mqtt5",
     "routing/test_options",
     "routing/test_properties",
     "connections/test_publish_reasons",
-    "connections/test_reasons",
+    "connections/test_reason_codes",
     "history/test_resume",
     "history/test_retained",
     "sessions/test_subscriptions",

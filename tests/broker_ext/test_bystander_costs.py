@@ -45,7 +45,7 @@ async def publish(broker, topic, count=1, **options):
 
 async def test_idle_followers_cost_a_publisher_nothing():
     async with running(history_filters=("quiet/#",)) as broker:
-        await broker.sleeper(b"device", b"t")
+        await broker.offline_session(b"device", b"t")
         publisher = await broker.connect(clean=True)
 
         async def work():
@@ -67,7 +67,7 @@ async def test_idle_followers_cost_a_publisher_nothing():
 
 
 async def test_a_follower_that_wakes_does_not_read_what_it_slept_through(broker):
-    await broker.sleeper(b"device", b"t")
+    await broker.offline_session(b"device", b"t")
     async with broker.core.history.subscribe(["quiet"]) as messages:
         waiting = asyncio.ensure_future(anext(messages))
         await publish(broker, b"t", 10)
@@ -86,7 +86,7 @@ async def test_a_follower_that_wakes_does_not_read_what_it_slept_through(broker)
 
 
 async def test_progress_never_passes_a_message_that_was_not_returned(broker):
-    await broker.sleeper(b"device", b"#")
+    await broker.offline_session(b"device", b"#")
     async with broker.core.history.subscribe(["quiet"]) as messages:
         for topic in (b"t", b"quiet", b"t", b"quiet", b"t"):
             await publish(broker, topic)
@@ -162,7 +162,7 @@ async def test_a_long_request_with_a_malformed_end_subscribes_to_nothing(broker)
 
 
 async def test_a_turn_does_not_grow_with_the_previous_messages_of_a_follower(broker):
-    await broker.sleeper(b"device", b"t")
+    await broker.offline_session(b"device", b"t")
     await publish(broker, b"t", 8000)
 
     async def longest(count):

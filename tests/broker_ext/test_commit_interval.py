@@ -19,7 +19,7 @@ async def busy(monkeypatch):
     monkeypatch.setattr(policy, "CHAIN_GAP_S", -1)  # the clock stands still between messages
     monkeypatch.setattr(policy, "UNAWAITED_S", 3600)
     async with running(commit_interval_s=3600, max_inflight=2) as broker:
-        await broker.sleeper(b"offline", b"t")
+        await broker.offline_session(b"offline", b"t")
         publisher = await broker.connect()
         for _ in range(policy.BURST_COMMITS):
             await publisher.deliver(b"t", b"earlier")

@@ -132,7 +132,7 @@ async def test_filters_that_come_one_by_one_beside_traffic_cost_the_same_each(
     disk: Backend,
 ) -> None:
     async with running(disk) as broker:
-        await broker.sleeper(b"other", b"traffic")
+        await broker.offline_session(b"other", b"traffic")
         publisher = await broker.connect(clean=True)
 
         async def work(number: int) -> int:
@@ -206,8 +206,8 @@ async def test_a_device_that_wakes_pays_nothing_for_the_traffic_of_others(
     durable_broker, topic_filter
 ):
     broker = durable_broker
-    await broker.sleeper(b"backend", b"f/+/up")
-    await broker.sleeper(b"device", topic_filter)
+    await broker.offline_session(b"backend", b"f/+/up")
+    await broker.offline_session(b"device", topic_filter)
 
     async def work(devices):
         await report(broker, devices)
@@ -230,8 +230,8 @@ async def test_a_subscribe_that_changes_an_option_is_written(broker, options):
 
 async def test_a_client_that_comes_and_goes_leaves_the_routes_of_others_alone(durable_broker):
     broker = durable_broker
-    await broker.sleeper(b"backend", b"f/+/up")
-    await broker.sleeper(b"device", b"f/0/cmd")
+    await broker.offline_session(b"backend", b"f/+/up")
+    await broker.offline_session(b"device", b"f/0/cmd")
     await report(broker, 300)
     with Steps() as before:
         await report(broker, 300)
@@ -299,7 +299,7 @@ async def test_compaction_pays_nothing_for_backlogs_that_only_wait(durable_broke
     async def work(devices):
         for n in range(devices):
             topic = b"f/%d/%d/cmd" % (devices, n)
-            await broker.sleeper(topic, topic)
+            await broker.offline_session(topic, topic)
             broker.core.router.publish(topic, b"x", 1)
         await broker.core.committer.drain()
         await compact()

@@ -55,7 +55,7 @@ async def test_while_the_disk_is_full_nothing_is_acknowledged_and_the_rest_goes_
 @pytest.mark.promise("P11")
 async def test_a_full_disk_has_room_again_when_history_is_old_enough_to_be_pruned() -> None:
     async with running(max_age_s=60.0) as broker:
-        await broker.sleeper(b"s", b"#")
+        await broker.offline_session(b"s", b"#")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1")
         broker.store.fill()
@@ -74,7 +74,7 @@ async def test_a_full_disk_has_room_again_when_history_is_old_enough_to_be_prune
 
 async def test_a_full_disk_has_room_again_when_a_session_has_expired() -> None:
     async with running(session_expiry_interval_s=60) as broker:
-        await broker.sleeper(b"s", b"#")
+        await broker.offline_session(b"s", b"#")
         stays = await broker.subscriber(b"t", b"#")
         publisher = await broker.connect(b"p", clean=True)
         broker.store.fill()
@@ -90,7 +90,7 @@ async def test_a_full_disk_has_room_again_when_a_session_has_expired() -> None:
 
 async def test_a_full_disk_has_room_again_when_what_ended_in_the_outbox_is_purged() -> None:
     async with running(keep_done_s=60.0) as broker:
-        await broker.sleeper(b"s", b"#")
+        await broker.offline_session(b"s", b"#")
         committer = broker.core.committer
         await Producer(committer, b"q").enqueue(Entry(0, b"t", b"x", 1))
         worker = Worker(committer, b"q")
@@ -111,7 +111,7 @@ async def test_nothing_is_acknowledged_while_a_file_of_the_store_is_gone(
     disk: Backend, caplog: pytest.LogCaptureFixture, names: str
 ) -> None:
     async with running(disk) as broker:
-        await broker.sleeper(b"s", b"#")
+        await broker.offline_session(b"s", b"#")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1")
         assert isinstance(broker.store.inner, DurableStore)
@@ -139,7 +139,7 @@ async def test_nothing_is_acknowledged_while_a_file_of_the_store_is_gone(
 
 @pytest.mark.promise("P11")
 async def test_what_was_acknowledged_before_a_failure_is_not_lost(broker: Broker) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
     broker.store.fail_submit(StoreUnavailable("I/O error"), times=1000)
@@ -188,7 +188,7 @@ async def test_a_stop_while_the_disk_is_full_ends_in_bounded_time_and_loses_noth
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.broker.DRAIN_S", 0.1)
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
     broker.store.fail_submit(StoreFull("no space"), times=1000)
@@ -233,7 +233,7 @@ async def test_pings_are_answered_while_a_commit_hangs_and_a_big_backlog_is_queu
 async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -> None:
     async with running(commit_bytes_max=1 << 20) as broker:
         broker.slow_filters[b"slow"] = asyncio.Event()
-        await broker.sleeper(b"s", b"a")
+        await broker.offline_session(b"s", b"a")
         first = await broker.connect(b"1", clean=True)
         second = await broker.connect(b"2", clean=True)
         lane: Any = broker.session(b"2").peer
@@ -309,7 +309,7 @@ async def test_a_slow_disk_delays_and_loses_nothing(broker: Broker) -> None:
 
 async def backlog(broker: Broker, *clients: bytes, count: int = 5) -> None:
     for client_id in clients:
-        await broker.sleeper(client_id, b"a")
+        await broker.offline_session(client_id, b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", *(b"%d" % n for n in range(count)))
     await publisher.disconnect()
@@ -374,7 +374,7 @@ async def test_a_damaged_entry_resets_the_session_that_needs_it_and_others_go_on
 
 async def _in_flight(broker: Broker) -> None:
     """As ``backlog``, but "s" had got everything before, and not acknowledged it."""
-    await broker.sleeper(b"other", b"a")
+    await broker.offline_session(b"other", b"a")
     subscriber = await broker.subscriber(b"s", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", *(b"%d" % n for n in range(5)))

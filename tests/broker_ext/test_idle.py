@@ -52,7 +52,7 @@ async def test_sessions_backlogs_sinks_and_history_filters_cause_no_write(tmp_pa
         broker.settings = read_settings(options)
 
     async with running(Synced(kind, tmp_path), prepare=configure) as broker:
-        await broker.sleeper(b"offline", b"commands", b"$share/workers/jobs")
+        await broker.offline_session(b"offline", b"commands", b"$share/workers/jobs")
         online = await broker.subscriber(b"online", b"commands")
         publisher = await broker.connect(b"publisher", clean=True)
         for topic in (b"commands", b"jobs", b"log/a") * 3:

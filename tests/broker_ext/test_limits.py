@@ -82,7 +82,7 @@ async def test_retained_messages_for_a_client_that_does_not_read_wait(broker: Br
 @pytest.mark.promise("P12")
 async def test_a_publisher_is_read_no_faster_than_the_store_commits() -> None:
     async with running(commit_bytes_max=1 << 20) as broker:
-        await broker.sleeper(b"s", b"a")
+        await broker.offline_session(b"s", b"a")
         publisher = await broker.connect(b"p", clean=True)
         gate = broker.store.hang_submit()
         for _ in range(200):
@@ -150,10 +150,10 @@ async def test_an_offline_session_costs_no_memory() -> None:
     of_other_tests = sessions_in_memory()
     async with running() as broker:
         for n in range(20):
-            await broker.sleeper(b"warm%d" % n, b"a/+")
+            await broker.offline_session(b"warm%d" % n, b"a/+")
         before = len(broker.core.router._places.match(b"a/b"))
         for n in range(200):
-            await broker.sleeper(b"s%d" % n, b"a/+")
+            await broker.offline_session(b"s%d" % n, b"a/+")
         assert len(broker.core.router._places.match(b"a/b")) == before
         assert broker.core.registry.owners == {}
         assert broker.core.connection_set.connections == set()
@@ -166,7 +166,7 @@ async def test_topics_that_are_invented_for_each_message_are_forgotten(
 ) -> None:
     monkeypatch.setattr(broker.core.router._routes, "_names_max", 100)
     monkeypatch.setattr(broker.core.connection_set.names, "_names_max", 100)
-    await broker.sleeper(b"s", b"never")
+    await broker.offline_session(b"s", b"never")
     publisher = await broker.connect(b"p", clean=True)
     publisher.send(*(Publish(0, b"t/%d" % n, 0, b"") for n in range(1000)))
     await publisher.quiet()
@@ -176,7 +176,7 @@ async def test_topics_that_are_invented_for_each_message_are_forgotten(
 
 async def test_long_topics_that_are_invented_for_each_message_are_forgotten() -> None:
     async with running(max_topic_bytes=65_535) as broker:
-        await broker.sleeper(b"s", b"never")
+        await broker.offline_session(b"s", b"never")
         publisher = await broker.connect(b"p", clean=True)
         for number in range(300):
             publisher.publish(b"%060000d" % number, b"", 0)
@@ -238,7 +238,7 @@ async def test_a_jump_of_the_wall_clock_cuts_nobody_off_and_redelivers_nothing(
 @pytest.mark.case("HK-13")
 async def test_a_wall_clock_set_back_over_a_restart_expires_nothing_early() -> None:
     async with running(session_expiry_interval_s=3600) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         broker.clock.jump(ms=-YEAR_MS)
         await broker.restart()
         await broker.core._expire()
@@ -249,7 +249,7 @@ async def test_a_wall_clock_set_back_over_a_restart_expires_nothing_early() -> N
 @pytest.mark.case("HK-13")
 async def test_a_wall_clock_set_back_over_a_restart_does_not_stop_expiry(disk: Backend) -> None:
     async with running(disk, session_expiry_interval_s=3600) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await broker.connect(b"here when it stops")
         broker.clock.jump(ms=-YEAR_MS)
         await broker.restart(session_expiry_interval_s=3600)
@@ -369,7 +369,7 @@ async def test_history_that_a_connected_session_has_settled_is_pruned(disk: Back
 
 async def test_history_that_a_sleeping_session_needs_is_kept(disk: Backend) -> None:
     async with running(disk) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         client = await broker.subscriber(b"online", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", *[bytes(300_000)] * 5)

@@ -51,8 +51,8 @@ async def store_as_0_2_0(broker, name, qos):
 async def test_a_stored_nested_subscription_is_named_and_costs_nothing(tmp_path, name, qos):
     files = Files("sqlite", tmp_path / "data")
     async with running(files) as broker:
-        await broker.sleeper(b"dev", b"own")
-        await broker.sleeper(b"worker", b"$share/g/jobs")
+        await broker.offline_session(b"dev", b"own")
+        await broker.offline_session(b"worker", b"$share/g/jobs")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"own", b"1")
         await publisher.deliver(b"jobs", b"2")
@@ -76,7 +76,7 @@ async def test_a_stored_nested_subscription_is_named_and_costs_nothing(tmp_path,
 async def test_a_repair_names_and_removes_a_nested_subscription(tmp_path):
     files = Files("sqlite", tmp_path / "data")
     async with running(files) as broker:
-        await broker.sleeper(b"dev", b"own")
+        await broker.offline_session(b"dev", b"own")
         await (await broker.connect(b"p", clean=True)).deliver(b"own", b"1")
         await store_as_0_2_0(broker, NESTED[0], 1)
         await broker.stop()
@@ -168,7 +168,7 @@ async def publish_anything(broker, chance):
 async def test_whatever_clients_get_stored_survives_a_restart(disk, seed):
     chance = random.Random(seed)  # noqa: S311 - a seeded test
     async with running(disk, max_client_id_bytes=2000) as broker:
-        await broker.sleeper(b"witness", b"#")
+        await broker.offline_session(b"witness", b"#")
         users = {text(chance): text(chance) for _ in range(6)}
         granted = {
             client_id: await subscribe_to_anything(broker, chance, client_id, user)
@@ -229,8 +229,8 @@ def settings(*sinks):
 async def fill(files):
     """Leave a record of each kind. "kept" and "dropped" are sinks."""
     async with running(files, **settings("kept", "dropped")) as broker:
-        await broker.sleeper(b"forgotten", b"a")
-        await broker.sleeper(b"worker", b"$share/g/a")
+        await broker.offline_session(b"forgotten", b"a")
+        await broker.offline_session(b"worker", b"$share/g/a")
         publisher = await broker.connect(b"p", clean=True, will=will(b"state"))
         publisher.publish(b"a", b"1", retain=True)
         await publisher.next(Puback)

@@ -74,8 +74,8 @@ def test_configured_limits_are_not_fitted():
 @pytest.mark.parametrize("version", [4, 5])
 async def test_publishers_wait_while_a_session_fetches_its_backlog(disk, usage, version):
     async with running(disk) as broker:
-        await broker.sleeper(b"device", (b"commands", 2))
-        await broker.sleeper(b"backend", (b"status", 2))
+        await broker.offline_session(b"device", (b"commands", 2))
+        await broker.offline_session(b"backend", (b"status", 2))
         publisher = await broker.connect(b"publisher", clean=True, version=version)
         backlog = [b"%d" % number for number in range(300)]
         await publisher.deliver(b"commands", *backlog)
@@ -109,7 +109,7 @@ async def test_messages_that_need_no_disk_do_not_wait(disk, usage):
 @pytest.mark.parametrize("how", ["disconnect", "cut"])
 async def test_a_waiting_publisher_can_leave_and_return(disk, usage, how):
     async with running(disk) as broker:
-        await broker.sleeper(b"backend", b"status")
+        await broker.offline_session(b"backend", b"status")
         await set_free(broker, usage, 0)
         device = await broker.connect(b"device")
         device.publish(b"status", b"never acknowledged")
@@ -121,7 +121,7 @@ async def test_a_waiting_publisher_can_leave_and_return(disk, usage, how):
 
 async def test_a_start_on_a_full_disk_serves_backlogs(disk, usage, caplog):
     async with running(disk) as broker:
-        await broker.sleeper(b"device", b"commands")
+        await broker.offline_session(b"device", b"commands")
         await (await broker.connect(b"publisher", clean=True)).deliver(b"commands", b"open")
         usage.free = 0
         await broker.restart()
@@ -194,7 +194,7 @@ async def publish_until_it_waits(camera, size):
 @pytest.mark.parametrize("store", ["sqlite", "lmdb"])
 async def test_the_backlog_that_fills_a_disk_can_be_fetched(tmp_path, store):
     async with on_24_mb(tmp_path, store=store, max_bytes=0) as (broker, _):
-        await broker.sleeper(b"gone", b"camera")
+        await broker.offline_session(b"gone", b"camera")
         camera = await broker.connect(b"camera", clean=True)
         acknowledged, waiting = await publish_until_it_waits(camera, 50_000)
         assert len(acknowledged) > 200
@@ -207,7 +207,7 @@ async def test_the_backlog_that_fills_a_disk_can_be_fetched(tmp_path, store):
 @pytest.mark.parametrize("store", ["sqlite", "lmdb"])
 async def test_a_backlog_can_be_fetched_when_another_program_took_the_last_byte(tmp_path, store):
     async with on_24_mb(tmp_path, store=store) as (broker, data):
-        await broker.sleeper(b"gone", b"camera")
+        await broker.offline_session(b"gone", b"camera")
         camera = await broker.connect(b"camera", clean=True)
         backlog = [os.urandom(2000) for _ in range(500)]
         for payload in backlog:

@@ -14,7 +14,7 @@ from tests.support.mqtt import Broker
 
 @pytest.mark.parametrize("qos", [1, 2])
 async def test_a_stop_stores_and_acknowledges_what_it_has_read(broker: Broker, qos: int) -> None:
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p")
     gate = broker.store.hang_submit()
     for n in range(20):
@@ -38,7 +38,7 @@ async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
     broker: Broker, version: int
 ) -> None:
     """A connection that is closed with something unread is reset, and they would be lost."""
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", version=version)
     peer: Any = broker.session(b"p").peer
     transport: Any = publisher._writer.transport
@@ -130,7 +130,7 @@ async def test_a_stop_refuses_who_comes_now(broker: Broker) -> None:
 async def test_a_stop_during_a_drain_loses_nothing_and_sends_nothing_twice_without_dup(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     payloads = [b"%d" % n for n in range(800)]
     await publisher.deliver(b"a", *payloads)

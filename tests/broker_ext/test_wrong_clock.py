@@ -23,7 +23,7 @@ EXPIRY = {"session_expiry_interval_s": 86_400}
 
 
 async def queue_for_an_hour(broker):
-    await broker.sleeper(b"valve", b"valve")
+    await broker.offline_session(b"valve", b"valve")
     backend = await broker.connect(b"backend", clean=True, version=5)
     an_hour = Properties(((Property.MESSAGE_EXPIRY_INTERVAL, 3600),))
     backend.publish(b"valve", b"close", properties=an_hour)

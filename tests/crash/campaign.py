@@ -1,4 +1,4 @@
-"""The campaign: clients, a broker that is killed again and again, and the simulation's judge.
+"""The campaign: clients, a broker that is killed again and again, and the simulation's oracle.
 
 A seed decides who does what, how each process dies and when; the operating system decides how the
 threads of clients and broker interleave. So a seed replays a run's decisions, not its every race;
@@ -39,7 +39,7 @@ from tests.crash.clients import (
 )
 from tests.crash.points import POINTS, points_of
 from tests.simulation.facts import Down, Ended, Retained, Stored
-from tests.simulation.judge.evidence import key_of
+from tests.simulation.oracle.evidence import key_of
 from tests.support.ports import free_port
 
 Kind = Literal["lmdb", "sqlite"]
@@ -74,7 +74,7 @@ def _clients(world: World) -> tuple[list[Publisher], list[Subscriber]]:
 
 
 class Verdict(NamedTuple):
-    """wrong: the first findings, "" = there is none. counts: of what the judge has seen."""
+    """wrong: the first findings, "" = there is none. counts: of what the oracle has seen."""
 
     wrong: str
     counts: Counter[str]

@@ -38,7 +38,7 @@ from broker_ext.wire import (
 )
 from broker_ext.wire.properties import Property
 from tests.simulation.facts import Closed, Down, Got, Sent, Up
-from tests.simulation.judge.evidence import key_of
+from tests.simulation.oracle.evidence import key_of
 from tests.simulation.recording import Recording
 from tests.support.ports import HOST
 
@@ -578,7 +578,7 @@ class Subscriber(Client):
         self._next_id = 1
         self._handshakes: set[int] = set()
         self._may_be_told_again = False
-        """Of an expiry. The judge would excuse a loss by that, so it starts clean."""
+        """Of an expiry. The oracle would excuse a loss by that, so it starts clean."""
 
     def new_link(self, *, clean: bool) -> Link:
         link = super().new_link(clean=clean)

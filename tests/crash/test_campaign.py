@@ -19,7 +19,7 @@ from tests.crash.campaign import Campaign, Kind, run
 from tests.crash.clients import END
 from tests.crash.points import POINTS, arm
 from tests.simulation.facts import Got, Stored
-from tests.simulation.judge import judge
+from tests.simulation.oracle import find_violations
 
 pytestmark = pytest.mark.campaign
 
@@ -73,7 +73,7 @@ async def test_falsified_facts_of_a_real_run_are_found(tmp_path: Path) -> None:
     assert not (await once.run()).wrong
 
     def rules(falsify):
-        return {finding.rule for finding in judge([*map(falsify, once.facts)])}
+        return {finding.rule for finding in find_violations([*map(falsify, once.facts)])}
 
     def marker_as(payload):
         def falsify(fact):

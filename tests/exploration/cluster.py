@@ -443,10 +443,10 @@ class Cluster:
             self._broken(f"{self.acknowledged} were acknowledged, and {stored} are there")
 
     def _broken(self, what: str) -> None:
-        raise Violation(self.story(what))
+        raise Violation(self.failure_report(what))
 
-    def story(self, what: str) -> str:
-        """As tests.exploration.world.World.story."""
+    def failure_report(self, what: str) -> str:
+        """As tests.exploration.world.World.failure_report."""
         schedule = " ".join(f"{point}={index}" for point, index in self.taken.items())
         lines = "\n  ".join(self.trace)
         return f"broken:\n  {what}\nschedule: {schedule}\n  {lines}"

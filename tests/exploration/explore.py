@@ -83,7 +83,7 @@ def explore(scenario: Scenario, schedules: int, seed: int) -> Explored:
 
 
 def replay(scenario: Scenario, schedule: str) -> Explored:
-    """Run one schedule, as ``World.story`` wrote it."""
+    """Run one schedule, as ``World.failure_report`` wrote it."""
     found = Explored()
     _run(scenario, Replay.read(schedule), found, "replayed")
     return found

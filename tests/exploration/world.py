@@ -315,11 +315,11 @@ class World:
         while self._step(chooser) or self._try_wills_again():
             ledger.look()
             if ledger.violations:
-                raise Violation(self.story())
+                raise Violation(self.failure_report())
         if not self.stopped:
             ledger.look_when_idle()
         if ledger.violations:
-            raise Violation(self.story())
+            raise Violation(self.failure_report())
 
     def run(self) -> None:
         """The scenario, in the order that is chosen; then everybody comes for what is theirs."""
@@ -337,7 +337,7 @@ class World:
                 else:
                     self._epilogue()
                 if self.ledger.violations:
-                    raise Violation(self.story())
+                    raise Violation(self.failure_report())
         finally:
             log.removeHandler(self._errors)
             log.setLevel(level)
@@ -359,7 +359,7 @@ class World:
         self.rest(Usual())
         self.ledger.look_at_end()
 
-    def story(self) -> str:
+    def failure_report(self) -> str:
         """What happened, to be read, and the schedule, to be replayed."""
         schedule = " ".join(f"{point}={index}" for point, index in self.taken.items())
         lines = "\n  ".join(_shortened(self.trace))

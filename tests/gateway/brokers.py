@@ -35,7 +35,7 @@ class BrokerProcess:
 
     survives_stops = True
     keeps_order = True
-    needs_witness = False
+    needs_recorder = False
     knows_bridges = True
     """Whether it keeps RETAIN in the messages that it forwards to a bridge."""
     retains_for_wildcards = True
@@ -157,7 +157,7 @@ class Aedes(BrokerProcess):
     """aedes, from npm. Making it raises NotInstalled. It keeps everything in memory."""
 
     survives_stops = keeps_order = False
-    needs_witness = True
+    needs_recorder = True
 
     def __init__(self, folder):
         super().__init__(folder)

@@ -12,11 +12,11 @@ from functools import partial
 from typing import NamedTuple
 
 from storage.system.tasks import Tasks
-from tests.gateway import odd, states
+from tests.gateway import retained_values, unusual_messages
 from tests.gateway.brokers import Aedes, Durable, Mosquitto, Nats, RabbitMq
 from tests.gateway.devices import Logger, Meter, until_or_stalled
+from tests.gateway.recorder import Recorder
 from tests.gateway.uplink import HOST, Uplink
-from tests.gateway.witness import Witness
 from tests.support.ports import free_port
 
 DAY_S = 86_400
@@ -48,18 +48,18 @@ class Scenario(NamedTuple):
 
 
 class Stream(NamedTuple):
-    """One direction and QoS. witness: None = every number is due once."""
+    """One direction and QoS. recorder: None = every number is due once."""
 
     name: str
     qos: int
     meter: Meter
     logger: Logger
-    witness: Witness | None = None
+    recorder: Recorder | None = None
     is_ordered: bool = True
 
     def sent(self, count):
         """Return the numbers as they should arrive."""
-        return range(count) if self.witness is None else self.witness.numbers(self.meter.topic)
+        return range(count) if self.recorder is None else self.recorder.numbers(self.meter.topic)
 
     def is_complete(self, count):
         return self.meter.acknowledged == count and self.logger.distinct >= set(self.sent(count))
@@ -86,14 +86,14 @@ def _brokers(scenario, folder):
         kinds = {"nats": Nats, "aedes": Aedes, "rabbitmq": RabbitMq}
         remote = kinds[scenario.remote](folder / "remote")
     patterns = [
-        *states.patterns_for(remote),
+        *retained_values.patterns_for(remote),
         {"pattern": "catalogue/#", "direction": "in", "qos": 2},
         {"pattern": "up/#", "direction": "out", "qos": 2},
         {"pattern": "down/#", "direction": "in", "qos": 2},
         {"pattern": "down/+", "direction": "in", "qos": 2},  # a copy for each would be a duplicate
     ]
     uplink = Uplink(free_port(), remote.port, scenario.round_trip_s, scenario.bytes_per_s)
-    uplink.witness = Witness() if remote.needs_witness else None
+    uplink.recorder = Recorder() if remote.needs_recorder else None
     bridge = {
         "addresses": [f"mqtt://{HOST}:{uplink.port}"],
         "version": scenario.version,
@@ -102,8 +102,13 @@ def _brokers(scenario, folder):
         "max_reconnect_delay": 0.2,
         "topics": [one | {"remote_prefix": "site/"} for one in patterns],
     }
-    limits = {"max_packet_bytes": odd.PACKET_BYTES_MAX, "max_topic_bytes": odd.TOPIC_BYTES_MAX}
-    limits["max_dead_bytes"] = 4 * odd.PACKET_BYTES_MAX  # a small disk would keep only one
+    limits = {
+        "max_packet_bytes": unusual_messages.PACKET_BYTES_MAX,
+        "max_topic_bytes": unusual_messages.TOPIC_BYTES_MAX,
+    }
+    limits["max_dead_bytes"] = (
+        4 * unusual_messages.PACKET_BYTES_MAX
+    )  # a small disk would keep only one
     return Durable(folder / "gateway", bridges={"up": bridge}, **limits), uplink, remote
 
 
@@ -113,19 +118,23 @@ def _streams(gateway, uplink, remote):
         meter, logger = Meter(gateway.port, up, qos), Logger(remote.port, b"site/" + up)
         yield Stream(f"up, QoS {qos}", qos, meter, logger)
         meter, logger = Meter(remote.port, b"site/" + down, qos), Logger(gateway.port, down)
-        yield Stream(f"down, QoS {qos}", qos, meter, logger, uplink.witness, remote.keeps_order)
+        yield Stream(f"down, QoS {qos}", qos, meter, logger, uplink.recorder, remote.keeps_order)
 
 
 def _odd_streams(gateway, remote):
-    inbound = [kind for kind in odd.INBOUND if kind[1] < remote.payload_bytes_max]
+    inbound = [kind for kind in unusual_messages.INBOUND if kind[1] < remote.payload_bytes_max]
     for qos in range(1, remote.qos_max + 1):
-        yield odd.OddStream(gateway, remote, (b"up/", b"site/up/", b"up/"), qos, odd.OUTBOUND)
-        yield odd.OddStream(remote, gateway, (b"site/down/", b"down/", b"down/"), qos, inbound)
+        yield unusual_messages.OddStream(
+            gateway, remote, (b"up/", b"site/up/", b"up/"), qos, unusual_messages.OUTBOUND
+        )
+        yield unusual_messages.OddStream(
+            remote, gateway, (b"site/down/", b"down/", b"down/"), qos, inbound
+        )
 
 
 def _catalogue(gateway, remote):
     """Return the stream of the unchanging values. Each has to arrive once, with any QoS."""
-    meter = states.Catalogue(remote.port, b"site/catalogue", remote.qos_max)
+    meter = retained_values.Catalogue(remote.port, b"site/catalogue", remote.qos_max)
     return Stream("catalogue", 2, meter, Logger(gateway.port, b"catalogue/#"), is_ordered=False)
 
 
@@ -141,7 +150,7 @@ async def _fill(catalogue, count):
     await until_or_stalled(
         lambda: catalogue.is_complete(count), lambda: len(catalogue.logger.distinct)
     )
-    return await states.retained(catalogue.logger.port, b"catalogue/", [b"#"])
+    return await retained_values.retained(catalogue.logger.port, b"catalogue/", [b"#"])
 
 
 async def _catalogue_findings(catalogue, count, kept, uplink):
@@ -149,7 +158,7 @@ async def _catalogue_findings(catalogue, count, kept, uplink):
     if not count:
         return []
     await _idle(uplink)
-    left = await states.retained(catalogue.logger.port, b"catalogue/", [b"#"])
+    left = await retained_values.retained(catalogue.logger.port, b"catalogue/", [b"#"])
     deleted = len(kept.keys() - left.keys())
     return catalogue.findings(count) + ([f"catalogue: {deleted} deleted"] if deleted else [])
 
@@ -194,9 +203,9 @@ async def _settled(findings):
         await asyncio.sleep(1)
 
 
-async def _odd_findings(odd_streams, gateway, witness):
+async def _odd_findings(odd_streams, gateway, recorder):
     dead = await gateway.dead_topics()
-    missing = [topic for stream in odd_streams for topic in stream.missing(dead, witness)]
+    missing = [topic for stream in odd_streams for topic in stream.missing(dead, recorder)]
     return [f"{topic[:40]} has not arrived, and is no dead letter" for topic in missing] + [
         f"{topic!r} is a dead letter" for topic in dead if "/odd/" not in topic
     ]
@@ -219,7 +228,7 @@ async def run(scenario, folder, say=print):
     gateway, uplink, remote = brokers = _brokers(scenario, folder)
     streams, count = list(_streams(*brokers)), scenario.messages // 2
     odd_streams = [] if scenario.bytes_per_s else list(_odd_streams(gateway, remote))
-    values, catalogue = states.States(gateway, remote), _catalogue(gateway, remote)
+    values, catalogue = retained_values.States(gateway, remote), _catalogue(gateway, remote)
     faults = [("cut", "gateway", "remote")[number % 3] for number in range(scenario.faults)]
     chance.shuffle(faults)
     gateway.skew_s = SKEWS_S[0]
@@ -270,7 +279,7 @@ async def run(scenario, folder, say=print):
         await until_or_stalled(
             lambda: all(stream.is_complete(count) for stream in streams), progress
         )
-        findings = await _settled(partial(_odd_findings, odd_streams, gateway, uplink.witness))
+        findings = await _settled(partial(_odd_findings, odd_streams, gateway, uplink.recorder))
         findings += await _last_outage(values, uplink, change_values)
         findings += await _catalogue_findings(catalogue, scenario.values, kept, uplink)
         say(f"{len(await gateway.dead_topics())} dead letters, {uplink.carried_bytes} bytes")

@@ -19,8 +19,8 @@ class _End(asyncio.Protocol):
         """When the line has carried all that it was given."""
         self._early = []
         """What came before the other end. Python 3.11.2 cannot pause a new connection."""
-        is_watched = other is not None and uplink.witness is not None
-        self._tap = uplink.witness.tap() if is_watched else lambda _: None
+        is_watched = other is not None and uplink.recorder is not None
+        self._tap = uplink.recorder.tap() if is_watched else lambda _: None
 
     def connection_made(self, transport):
         self.transport = transport
@@ -74,7 +74,7 @@ class _End(asyncio.Protocol):
 
 
 class Uplink:
-    """Forwards ``port`` to ``target`` while it is up. witness: sees what the target sends."""
+    """Forwards ``port`` to ``target`` while it is up. recorder: sees what the target sends."""
 
     def __init__(self, port, target, round_trip_s, bytes_per_s=0):
         self.port = port
@@ -83,7 +83,7 @@ class Uplink:
         self.bytes_per_s = bytes_per_s
         """In each direction, 0 = no limit."""
         self.carried_bytes = 0
-        self.witness = None
+        self.recorder = None
         self.ends = set()
         self._server = None
 

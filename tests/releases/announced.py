@@ -20,7 +20,7 @@ NOW_MS = _COMPACTED["NOW_MS"]
 
 async def qos0(writer):
     """Sessions that have been sent none, some or all of three messages above their cursors."""
-    await writer.sleeper(b"offline", b"t")
+    await writer.offline_session(b"offline", b"t")
     names = b"waiting", b"amid", b"live", b"lagging", b"left"
     _, amid, live, lagging, left = [
         await writer.connect(name, b"t", announces_qos0=True) for name in names
@@ -42,8 +42,8 @@ async def reports(writer):
         api.Subscribe(*reporting, (api.Subscription(b"cmd/#", 0, 0),)),
         api.Detach(*reporting, NOW_MS),
     )
-    await writer.sleeper(b"backend", b"$events/#")
-    await writer.sleeper(b"late", b"cmd/late")
+    await writer.offline_session(b"backend", b"$events/#")
+    await writer.offline_session(b"late", b"cmd/late")
     await writer.commit(messages=[api.Entry(0, b"cmd/late", b"open", 1, expires_ms=NOW_MS)])
     await writer.commit(api.EndStale([writer.head]))
     gone = await writer.connect(b"gone", b"cmd/gone")
@@ -53,12 +53,12 @@ async def reports(writer):
 
 async def no_local(writer):
     """A filter has lost a message of another publisher, and then one of its subscriber."""
-    await writer.sleeper(b"talker", b"chat/#", subscription={"options": api.NO_LOCAL})
+    await writer.offline_session(b"talker", b"chat/#", subscription={"options": api.NO_LOCAL})
     origins = b"other", b"talker"
-    await writer.sleeper(b"listener", b"chat/#")
+    await writer.offline_session(b"listener", b"chat/#")
     await writer.commit(messages=[api.Entry(0, b"chat/" + who, b"", 1, 0, who) for who in origins])
     await writer.commit(api.Erase([writer.head - 1, writer.head], is_marked=True))
-    await writer.sleeper(b"switched", b"quiet", subscription={"own_after": writer.head})
+    await writer.offline_session(b"switched", b"quiet", subscription={"own_after": writer.head})
 
 
 async def main(kind, data, keys):

@@ -3,7 +3,7 @@
 import asyncio
 
 from broker_ext.wire import Puback
-from tests.gateway.states import retained
+from tests.gateway.retained_values import retained
 from tests.support.waiting import until
 
 BEFORE = {b"%d/%s" % (qos, name): b"old" for qos in (0, 1) for name in (b"set", b"deleted")}
@@ -19,16 +19,16 @@ def bridges_to(hub):
     return {"hub": {"addresses": [address], "client_id": "site", "topics": topics}}
 
 
-async def retain(site, values):
-    client = await site.connect(b"writer", clean=True)
+async def retain(deployment, values):
+    client = await deployment.connect(b"writer", clean=True)
     for topic, payload in values.items():
         client.publish(topic, payload, retain=True)
         await client.next(Puback)
 
 
-async def until_retained(site, values):
+async def until_retained(deployment, values):
     async def has_them():
-        return await retained(site.port, b"", [b"#"]) == values
+        return await retained(deployment.port, b"", [b"#"]) == values
 
     await until(has_them)
 

@@ -47,15 +47,15 @@ class Writer:
             await self.commit(api.Subscribe(*owner, tuple(subs)))
         return owner
 
-    async def sleeper(self, name, *filters, **options):
+    async def offline_session(self, name, *filters, **options):
         await self.commit(api.Detach(*await self.connect(name, *filters, **options), NOW_MS))
 
 
 async def backlogs(writer):
     """Sparse blocks, gaps and marks. The coarse mark is above sessions that have lost nothing."""
     for number in range(DEVICES):
-        await writer.sleeper(b"device-%d" % number, b"devices/%d" % number)
-    await writer.sleeper(b"loser", b"erased")
+        await writer.offline_session(b"device-%d" % number, b"devices/%d" % number)
+    await writer.offline_session(b"loser", b"erased")
     for turn in range(20):
         await writer.publish(b"noise/a", b"devices/%d" % (turn % DEVICES), b"noise/%d" % turn)
         await writer.publish(*[b"noise/b"] * 40)
@@ -78,7 +78,9 @@ async def lost_backlogs(writer):
 async def online(writer):
     """Consumers whose progress is in the journal alone."""
     denied = {"denied_ms": NOW_MS, "subscribed_at": 3}
-    await writer.sleeper(b"denied", b"secret", subscription=denied, login=b"carol", expiry_s=10**9)
+    await writer.offline_session(
+        b"denied", b"secret", subscription=denied, login=b"carol", expiry_s=10**9
+    )
     await writer.connect(b"told", b"quiet", clean=True, reset=True)
     unsubscribed = await writer.connect(b"told-by-publishing", clean=True, reset=True)
     await writer.commit(api.Advance(*unsubscribed, received=[5]))

@@ -51,7 +51,7 @@ async def backlogs(writer):
     no_local = api.Subscription(b"cmd/local/#", 2, writer.head, api.NO_LOCAL)
     await writer.commit(api.Subscribe(*local, (no_local,)))
 
-    await writer.sleeper(b"clean", b"cmd/clean/#")
+    await writer.offline_session(b"clean", b"cmd/clean/#")
     await writer.commit(messages=[api.Entry(0, b"cmd/clean/fresh", b"", 1, expires_ms=NOW_MS)])
     why = api.Cause("forgotten", 0, "clean-start", NOW_MS - 1)
     await writer.connect(b"clean", clean=True, why=why)
@@ -61,11 +61,11 @@ async def backlogs(writer):
 
 async def stale_messages(writer):
     """Superseded messages with and without a report, and an expiry that is partly unresolved."""
-    await writer.sleeper(b"screen", b"cmd/screen")
+    await writer.offline_session(b"screen", b"cmd/screen")
     await writer.commit(messages=[api.Entry(0, b"cmd/screen", b"", 1, api.LATEST)] * 3)
     await writer.commit(api.EndStale(superseded=[writer.head - 2]))
     for name in (b"resolved", b"unresolved"):
-        await writer.sleeper(name, b"cmd/all")
+        await writer.offline_session(name, b"cmd/all")
     await writer.commit(messages=[api.Entry(0, b"cmd/all", b"", 1, expires_ms=NOW_MS)])
     stale.DEBTS_MAX = 1
     await writer.commit(api.EndStale(expired=[writer.head]))
@@ -80,7 +80,7 @@ async def main(kind, data, keys):
         api.Subscribe(*reporting, (api.Subscription(b"cmd/#", 0, 0),)),
         api.Detach(*reporting, NOW_MS),
     )
-    await writer.sleeper(b"backend", b"$events/dropped/#")
+    await writer.offline_session(b"backend", b"$events/dropped/#")
     for fill in (backlogs, stale_messages):
         await fill(writer)
     os.kill(os.getpid(), signal.SIGKILL)

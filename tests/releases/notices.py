@@ -26,47 +26,49 @@ def report_of(client):
     return [client.connack.session_present, {key.decode(): text.decode() for key, text in pairs}]
 
 
-async def acknowledge_a_message(site, client):
+async def acknowledge_a_message(deployment, client):
     await client.subscribe(b"echo/" + client.client_id)
-    sender = await site.connect(b"sender", clean=True)
+    sender = await deployment.connect(b"sender", clean=True)
     await sender.deliver(b"echo/" + client.client_id, b"1")
     await client.publishes(1)
     await client.disconnect()
 
 
-async def _overflow(site, name, expiry=CENTURY_S, payloads=(b"1", b"2")):
+async def _overflow(deployment, name, expiry=CENTURY_S, payloads=(b"1", b"2")):
     """Make an offline session lose its backlog."""
-    await site.sleeper(name.encode(), name.encode(), clean=True, version=5, expiry=expiry)
-    await (await site.connect(b"sender", clean=True)).deliver(name.encode(), *payloads)
+    await deployment.offline_session(
+        name.encode(), name.encode(), clean=True, version=5, expiry=expiry
+    )
+    await (await deployment.connect(b"sender", clean=True)).deliver(name.encode(), *payloads)
 
     async def has_lost():
-        return (await site.ask("session", client_id=name))["now"]["code"] == 410
+        return (await deployment.ask("session", client_id=name))["now"]["code"] == 410
 
     await until(has_lost)
 
 
-async def fill(site):
+async def fill(deployment):
     """Return the last report that each client got. The broker is killed with some online."""
-    async with site.serving():
+    async with deployment.serving():
         for name in (b"unchecked", b"regenerated"):
-            await site.sleeper(name, name, **KEPT)
-    sidecar_file(site.data, site.kind).unlink()
-    async with site.serving(on_generation_change="reset", max_messages=1):
-        await site.connect(b"regenerated", **KEPT)
-        await _overflow(site, "limit")
-        await _overflow(site, "expired", expiry=3, payloads=[b"1"])
-        await site.connect(b"expired", **KEPT)
+            await deployment.offline_session(name, name, **KEPT)
+    sidecar_file(deployment.data, deployment.kind).unlink()
+    async with deployment.serving(on_generation_change="reset", max_messages=1):
+        await deployment.connect(b"regenerated", **KEPT)
+        await _overflow(deployment, "limit")
+        await _overflow(deployment, "expired", expiry=3, payloads=[b"1"])
+        await deployment.connect(b"expired", **KEPT)
         for name in ("deleted", "publisher", "told", "never-returned"):
-            await site.sleeper(name.encode(), b"quiet", clean=True, **KEPT)
-            await site.ask("forget", client_id=name)
-    async with site.serving(on_history_pruned="skip", max_messages=1):
-        await _overflow(site, "gap")
-        await acknowledge_a_message(site, await site.connect(b"told", **KEPT))
+            await deployment.offline_session(name.encode(), b"quiet", clean=True, **KEPT)
+            await deployment.ask("forget", client_id=name)
+    async with deployment.serving(on_history_pruned="skip", max_messages=1):
+        await _overflow(deployment, "gap")
+        await acknowledge_a_message(deployment, await deployment.connect(b"told", **KEPT))
         for _ in range(2):
-            publisher = await site.connect(b"publisher", **KEPT)
+            publisher = await deployment.connect(b"publisher", **KEPT)
             await publisher.deliver(b"value", b"1")
             await publisher.disconnect()
-        clients = {name: await site.connect(name.encode(), **KEPT) for name in REPORTS}
+        clients = {name: await deployment.connect(name.encode(), **KEPT) for name in REPORTS}
         await clients["limit"].disconnect()
         await clients["deleted"].subscribe(b"quiet")
         return {name: report_of(client) for name, client in clients.items()}

@@ -41,34 +41,34 @@ def unpack(name, folder):
         archive.extractall(folder)  # noqa: S202 - the project has recorded it
 
 
-async def record_store(site, variant):
+async def record_store(deployment, variant):
     """An encrypted store ends up with plain rows, and with rows of two keys."""
-    async with site.serving():
-        await traffic.early(site)
+    async with deployment.serving():
+        await traffic.early(deployment)
     if variant != "plain":
-        site.run("keygen", site.folder / "keys", "--id", "older")
-    site.inside("seed", site.kind, site.data, site.keys)
+        deployment.run("keygen", deployment.folder / "keys", "--id", "older")
+    deployment.inside("seed", deployment.kind, deployment.data, deployment.keys)
     if variant != "plain":
-        site.run("keygen", site.keys, "--id", "newer")
-    async with site.serving(**({"seal_topics": True} if variant == "topics" else {})):
-        ids = await traffic.late(site)
-        site.command("backup", site.folder / "fixture" / "backup")
-    archive_store(site, variant, ids, FIXTURES)
+        deployment.run("keygen", deployment.keys, "--id", "newer")
+    async with deployment.serving(**({"seal_topics": True} if variant == "topics" else {})):
+        ids = await traffic.late(deployment)
+        deployment.command("backup", deployment.folder / "fixture" / "backup")
+    archive_store(deployment, variant, ids, FIXTURES)
 
 
-def archive_store(site, variant, ids, target):
-    fixture = site.folder / "fixture"
+def archive_store(deployment, variant, ids, target):
+    fixture = deployment.folder / "fixture"
     shutil.copytree(
-        site.data, fixture / "data", ignore=shutil.ignore_patterns("*.sock", "format-*")
+        deployment.data, fixture / "data", ignore=shutil.ignore_patterns("*.sock", "format-*")
     )
-    if site.keys:
-        shutil.copy(site.keys, fixture)
+    if deployment.keys:
+        shutil.copy(deployment.keys, fixture)
     (sidecar,) = fixture.glob("data/*.identity.json")
     sidecar.write_text(json.dumps(json.loads(sidecar.read_text()) | {"machine": "", "path": ""}))
-    content = site.inside("dump", site.kind, site.data, site.keys)
+    content = deployment.inside("dump", deployment.kind, deployment.data, deployment.keys)
     (fixture / "content.json").write_text(json.dumps(content))
     (fixture / "packet_ids.json").write_text(json.dumps(ids))
-    name = f"{content['format']}-{site.kind}-{variant}.tar.xz"
+    name = f"{content['format']}-{deployment.kind}-{variant}.tar.xz"
     with tarfile.open(target / name, "w:xz") as archive:
         archive.add(fixture, ".")
 
@@ -78,31 +78,31 @@ def record_stores(python, folder):
     if "option seal_topics" in Deployment(folder, "sqlite", python).inside("declared"):
         variants.append("topics")
     for kind, variant in product(("sqlite", "lmdb"), variants):
-        site = Deployment(folder / f"{kind}-{variant}", kind, python)
-        site.folder.mkdir()
-        asyncio.run(record_store(site, variant))
+        deployment = Deployment(folder / f"{kind}-{variant}", kind, python)
+        deployment.folder.mkdir()
+        asyncio.run(record_store(deployment, variant))
 
 
 def record_compacted(python, folder):
     for kind, variant in (("sqlite", "topics"), ("lmdb", "plain")):
-        site = Deployment(folder / kind, kind, python)
-        unpack(f"3-{kind}-{variant}", site.folder)
-        fill_and_archive(site, variant, "compacted")
+        deployment = Deployment(folder / kind, kind, python)
+        unpack(f"3-{kind}-{variant}", deployment.folder)
+        fill_and_archive(deployment, variant, "compacted")
 
 
 def record_new_stores(job, python, folder):
     for kind, variant in (("sqlite", "sealed"), ("lmdb", "plain")):
-        site = Deployment(folder / kind, kind, python)
-        site.folder.mkdir()
+        deployment = Deployment(folder / kind, kind, python)
+        deployment.folder.mkdir()
         if variant != "plain":
-            site.run("keygen", site.folder / "keys")
-        fill_and_archive(site, variant, job)
+            deployment.run("keygen", deployment.folder / "keys")
+        fill_and_archive(deployment, variant, job)
 
 
 def record_notices(python, folder):
-    site = Deployment(folder, "sqlite", python)
+    deployment = Deployment(folder, "sqlite", python)
     (FIXTURES / "notices").mkdir(exist_ok=True)
-    archive_store(site, "plain", asyncio.run(notices.fill(site)), FIXTURES / "notices")
+    archive_store(deployment, "plain", asyncio.run(notices.fill(deployment)), FIXTURES / "notices")
 
 
 def record_bridged(python, folder):
@@ -113,12 +113,12 @@ def record_bridged(python, folder):
     archive_store(gateway, "plain", {}, FIXTURES / "bridged")
 
 
-def fill_and_archive(site, variant, job):
+def fill_and_archive(deployment, variant, job):
     script = Path(__file__).with_name(f"{job}.py")
-    command = [site.python, "-P", script, site.kind, site.data, site.keys]
+    command = [deployment.python, "-P", script, deployment.kind, deployment.data, deployment.keys]
     assert subprocess.run(command, check=False).returncode == -signal.SIGKILL
     (FIXTURES / job).mkdir(exist_ok=True)
-    archive_store(site, variant, {}, FIXTURES / job)
+    archive_store(deployment, variant, {}, FIXTURES / job)
 
 
 def record_commands(python, folder):
@@ -130,11 +130,11 @@ def record_commands(python, folder):
 
 
 def record_surface(python, folder):
-    site = Deployment(folder, "sqlite", python)
-    lines = {*surface.LIST.read_text().splitlines(), *site.inside("declared")}
-    lines |= asyncio.run(surface.answered(site))
+    deployment = Deployment(folder, "sqlite", python)
+    lines = {*surface.LIST.read_text().splitlines(), *deployment.inside("declared")}
+    lines |= asyncio.run(surface.answered(deployment))
     os.environ["TMPDIR"] = str(folder)
-    lines.update(surface.printed(site, "demo", *surface.DEMO))
+    lines.update(surface.printed(deployment, "demo", *surface.DEMO))
     surface.LIST.write_text("".join(f"{line}\n" for line in sorted(lines)))
 
 

@@ -29,7 +29,7 @@ DERIVED = {
 REMOVED = {"next_topic", "gone", "worker", "unpinned"}
 
 
-class Fixture(Deployment):
+class RecordedDeployment(Deployment):
     """A fixture, unpacked as if its broker had been killed right here."""
 
     def __init__(self, folder, name):

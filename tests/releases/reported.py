@@ -29,8 +29,8 @@ async def reports(writer):
         api.Subscribe(*reporting, (api.Subscription(b"cmd/#", 0, 0),)),
         api.Detach(*reporting, NOW_MS),
     )
-    await writer.sleeper(b"backend", b"$events/#")
-    await writer.sleeper(b"late", b"cmd/late")
+    await writer.offline_session(b"backend", b"$events/#")
+    await writer.offline_session(b"late", b"cmd/late")
     await writer.commit(messages=[api.Entry(0, b"cmd/late", b"open", 1, expires_ms=NOW_MS)])
     await writer.commit(api.Prune(0, NOW_MS + 1, 1000, now_ms=NOW_MS))
     gone = await writer.connect(b"gone", b"cmd/gone")
@@ -43,11 +43,11 @@ async def reports(writer):
 
 async def layouts(writer):
     """The fields that format 14 has added."""
-    await writer.sleeper(b"screen", b"dash/#")
+    await writer.offline_session(b"screen", b"dash/#")
     await writer.commit(
         messages=[api.Entry(0, b"dash/a", payload, 1, api.LATEST) for payload in (b"old", b"new")]
     )
-    await writer.sleeper(b"lowered", b"dash/a", subscription={"downgraded_at": writer.head})
+    await writer.offline_session(b"lowered", b"dash/a", subscription={"downgraded_at": writer.head})
     untold = await writer.connect(b"untold", b"quiet", clean=True, reset=True)
     await writer.commit(api.Detach(*untold, NOW_MS))
     busy = await writer.connect(b"busy", b"work")

@@ -41,37 +41,41 @@ def keys(prefix, value):
             yield from keys(f"{prefix}[]", below)
 
 
-async def answered(site):
+async def answered(deployment):
     """Fill a broker, and list all that it answers."""
-    site.run("keygen", site.folder / "keys")
+    deployment.run("keygen", deployment.folder / "keys")
     found = set()
-    async with site.serving():
-        await traffic.early(site)
-        await traffic.late(site)
-        letter = await traffic.dead_letter(site)
+    async with deployment.serving():
+        await traffic.early(deployment)
+        await traffic.late(deployment)
+        letter = await traffic.dead_letter(deployment)
         for command in COMMANDS:
             arguments = command.format(letter=letter).split()
-            found.update(printed(site, command, *arguments, "--data", site.data))
-        found.update([line async for line in _pages(site)])
-        found.update([line async for line in _operations(site)])
-    found.update(printed(site, "check", "check", "--data", site.data, "--key-file", site.keys))
-    site.command("backup", site.folder / "backup")
-    manifest = json.loads((site.folder / "backup/manifest.json").read_text())
+            found.update(printed(deployment, command, *arguments, "--data", deployment.data))
+        found.update([line async for line in _pages(deployment)])
+        found.update([line async for line in _operations(deployment)])
+    found.update(
+        printed(
+            deployment, "check", "check", "--data", deployment.data, "--key-file", deployment.keys
+        )
+    )
+    deployment.command("backup", deployment.folder / "backup")
+    manifest = json.loads((deployment.folder / "backup/manifest.json").read_text())
     return {*found, *keys("file manifest.json ", manifest)}
 
 
-def printed(site, name, *arguments):
+def printed(deployment, name, *arguments):
     """List the keys that a command prints with --json."""
-    text = site.run(*arguments, "--json").out
+    text = deployment.run(*arguments, "--json").out
     while text := text.lstrip():
         value, end = json.JSONDecoder().raw_decode(text)
         yield from keys(f"json {name} ", value)
         text = text[end:]
 
 
-async def _pages(site):
+async def _pages(deployment):
     for path in PAGES:
-        status, text = await site.request("GET", path)
+        status, text = await deployment.request("GET", path)
         if status != 200:
             continue
         yield f"route GET {path}"
@@ -89,9 +93,9 @@ async def _pages(site):
                 yield line
 
 
-async def _operations(site):
+async def _operations(deployment):
     page = {"after": "", "limit": 100}
-    letter = await traffic.dead_letter(site)
+    letter = await traffic.dead_letter(deployment)
     calls = [
         ("sessions", page),
         ("session", {"client_id": "busy"}),
@@ -116,7 +120,7 @@ async def _operations(site):
     ]
     for name, arguments in calls:
         for path in (f"/api/{name}", f"/{name}"):
-            status, text = await site.request("POST", path, arguments)
+            status, text = await deployment.request("POST", path, arguments)
             if status == 200:
                 yield f"route POST {path}"
                 for argument in arguments:

@@ -11,7 +11,7 @@ from storage import open_store
 from storage.api.errors import StoreCorrupt
 from storage.maintenance.files import open_database
 from storage.rows.kv import Space
-from tests.releases.recorded import Fixture
+from tests.releases.recorded import RecordedDeployment
 from tests.support.clock import ManualClock
 from tests.support.retention import run_retention
 
@@ -27,8 +27,10 @@ def defaults_that_the_fixtures_exceed(monkeypatch):
 
 
 @asynccontextmanager
-async def started(site, **options):
-    broker = Broker(open_store(site.kind, site.data), read_settings(options), ManualClock())
+async def started(deployment, **options):
+    broker = Broker(
+        open_store(deployment.kind, deployment.data), read_settings(options), ManualClock()
+    )
     await broker.start()
     try:
         await broker.load()
@@ -37,50 +39,52 @@ async def started(site, **options):
         await broker.stop()
 
 
-async def must_lose_nothing(site):
-    async with started(site) as broker:
+async def must_lose_nothing(deployment):
+    async with started(deployment) as broker:
         await run_retention(broker)
         await broker.sinks.look()
         assert (broker.metrics.resets, broker.metrics.dead_letters_deleted) == ({}, 0)
         return broker.settings
 
 
-def damage(site, space, key):
-    with closing(open_database(site.file, site.kind)) as database:
+def damage(deployment, space, key):
+    with closing(open_database(deployment.file, deployment.kind)) as database:
         database.write(lambda txn: txn.put(space, key, b"damaged"))
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "lmdb"])
 async def test_defaults_stay_raised_after_restart_restore_and_repair(tmp_path, caplog, kind):
-    site = Fixture(tmp_path, f"3-{kind}-plain")
-    raised = await must_lose_nothing(site)
+    deployment = RecordedDeployment(tmp_path, f"3-{kind}-plain")
+    raised = await must_lose_nothing(deployment)
     assert "max_dead_letters is 4 instead of" in caplog.text
-    assert await must_lose_nothing(site) == raised
-    site.command("backup", tmp_path / "again")
-    site.command("restore", tmp_path / "again", "--force")
-    assert await must_lose_nothing(site) == raised
-    damage(site, Space.WILL, bytes(16))
-    site.command("check", "--repair")
-    assert await must_lose_nothing(site) == raised
+    assert await must_lose_nothing(deployment) == raised
+    deployment.command("backup", tmp_path / "again")
+    deployment.command("restore", tmp_path / "again", "--force")
+    assert await must_lose_nothing(deployment) == raised
+    damage(deployment, Space.WILL, bytes(16))
+    deployment.command("check", "--repair")
+    assert await must_lose_nothing(deployment) == raised
 
 
 async def test_damaged_limits_stop_the_start_until_a_repair(tmp_path):
-    site = Fixture(tmp_path, "3-sqlite-plain")
-    site.command("upgrade")
-    damage(site, Space.META, b"headroom")
+    deployment = RecordedDeployment(tmp_path, "3-sqlite-plain")
+    deployment.command("upgrade")
+    damage(deployment, Space.META, b"headroom")
     with pytest.raises(StoreCorrupt, match="headroom"):
-        await must_lose_nothing(site)
-    site.command("check", "--repair")
-    await must_lose_nothing(site)
+        await must_lose_nothing(deployment)
+    deployment.command("check", "--repair")
+    await must_lose_nothing(deployment)
 
 
 @pytest.mark.parametrize("limit", [0, 1], ids=["the default", "another value"])
 async def test_a_configured_limit_wins(tmp_path, limit):
-    async with started(Fixture(tmp_path, "3-sqlite-plain"), max_dead_letters=limit) as broker:
+    async with started(
+        RecordedDeployment(tmp_path, "3-sqlite-plain"), max_dead_letters=limit
+    ) as broker:
         assert broker.settings.max_dead_letters == limit
         assert broker.settings.max_dead_bytes > 0
 
 
 async def test_a_release_that_had_the_limits_keeps_them(tmp_path):
-    async with started(Fixture(tmp_path, "12-sqlite-plain")) as broker:
+    async with started(RecordedDeployment(tmp_path, "12-sqlite-plain")) as broker:
         assert broker.settings == Settings()

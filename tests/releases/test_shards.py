@@ -63,32 +63,32 @@ def release(tmp_path, store_format):
 
 @pytest.mark.parametrize("store_format", COMMITS)
 async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, store_format):
-    site, options = ShardedDeployment(tmp_path, "sqlite"), {"shards": 2, "events": True}
-    site.release = release
-    async with site.serving(**options):
+    deployment, options = ShardedDeployment(tmp_path, "sqlite"), {"shards": 2, "events": True}
+    deployment.release = release
+    async with deployment.serving(**options):
         for device in DEVICES:
-            await site.sleeper(device, b"cmd")
-        backend = await site.connect(b"backend", clean=True)
+            await deployment.offline_session(device, b"cmd")
+        backend = await deployment.connect(b"backend", clean=True)
         await backend.deliver(b"cmd", b"1", b"2")
 
         async def have_stored():
-            sessions = [await site.ask("session", client_id=one.decode()) for one in DEVICES]
+            sessions = [await deployment.ask("session", client_id=one.decode()) for one in DEVICES]
             return all(one["waits"] == 2 for one in sessions)
 
         await until(have_stored)
-        site.command("backup", tmp_path / "backup")
+        deployment.command("backup", tmp_path / "backup")
         await backend.deliver(b"cmd", b"3")
-    await until(site.has_ended)
-    site.release = None
-    site.command("check")
-    site.command("backup", tmp_path / "again")
-    async with site.serving(**options, on_generation_change="reset"):
+    await until(deployment.has_ended)
+    deployment.release = None
+    deployment.command("check")
+    deployment.command("backup", tmp_path / "again")
+    async with deployment.serving(**options, on_generation_change="reset"):
         for device in DEVICES:
-            assert await (await site.resume(device)).payloads(3) == [b"1", b"2", b"3"]
+            assert await (await deployment.resume(device)).payloads(3) == [b"1", b"2", b"3"]
     assert f"from format {store_format}" in (tmp_path / "log").read_text()
-    await until(site.has_ended)
-    site.command("restore", tmp_path / "backup", "--force")
-    async with site.serving(**options):
+    await until(deployment.has_ended)
+    deployment.command("restore", tmp_path / "backup", "--force")
+    async with deployment.serving(**options):
         for device in DEVICES:
-            assert await (await site.resume(device)).payloads(2) == [b"1", b"2"]
-    await until(site.has_ended)
+            assert await (await deployment.resume(device)).payloads(2) == [b"1", b"2"]
+    await until(deployment.has_ended)

@@ -38,7 +38,7 @@ from tests.releases import inside, traffic
 from tests.releases.deployment import Deployment
 from tests.releases.record import FIXTURES
 from tests.releases.recorded import (
-    Fixture,
+    RecordedDeployment,
 )
 from tests.support.processes import forking
 
@@ -65,35 +65,39 @@ def test_each_earlier_format_has_fixtures_and_a_reader():
 @pytest.mark.parametrize("name", ALL)
 async def test_a_store_has_all_that_its_own_release_read_from_it(tmp_path, name):
     """If this fails for the current format, a layout has changed: see storage/upgrade."""
-    site = Fixture(tmp_path, name)
-    found = await site.must_be_whole()
-    if site.content["format"] >= OLDEST_READ_FORMAT:
-        assert list(found["ends"]) == list(site.content["ends"]), "fields were swapped or added"
+    deployment = RecordedDeployment(tmp_path, name)
+    found = await deployment.must_be_whole()
+    if deployment.content["format"] >= OLDEST_READ_FORMAT:
+        assert list(found["ends"]) == list(deployment.content["ends"]), (
+            "fields were swapped or added"
+        )
     else:
-        stored = site.file.read_bytes()
+        stored = deployment.file.read_bytes()
         assert (b"exactly once" in stored) == name.endswith("plain")
         assert (b"firmware/" in stored) != name.endswith("topics")
-    assert not await inside.seed(site.kind, site.data, site.keys), "the idempotency key is lost"
+    assert not await inside.seed(deployment.kind, deployment.data, deployment.keys), (
+        "the idempotency key is lost"
+    )
 
 
 @pytest.mark.parametrize("name", EACH)
 async def test_clients_resume_after_the_broker_has_upgraded(tmp_path, name):
-    site = Fixture(tmp_path, name)
-    async with site.serving(on_generation_change="reset"):
-        assert await traffic.resume_code(site, b"log/pruned", site.generation) == 0x83
-        assert await traffic.resume_code(site, b"log/other", site.generation) == 1
-        await traffic.come_back(site, site.packet_ids)
-    is_old = site.content["format"] < OLDEST_READ_FORMAT
+    deployment = RecordedDeployment(tmp_path, name)
+    async with deployment.serving(on_generation_change="reset"):
+        assert await traffic.resume_code(deployment, b"log/pruned", deployment.generation) == 0x83
+        assert await traffic.resume_code(deployment, b"log/other", deployment.generation) == 1
+        await traffic.come_back(deployment, deployment.packet_ids)
+    is_old = deployment.content["format"] < OLDEST_READ_FORMAT
     assert ("upgrade: copying messages: 100 %" in (tmp_path / "log").read_text()) == is_old
 
 
 @pytest.mark.parametrize("name", EACH)
 async def test_clients_resume_from_a_backup(tmp_path, name):
-    site = Fixture(tmp_path, name)
-    assert "resume unchecked" in site.command("restore", tmp_path / "backup", "--force")
-    async with site.serving():
-        assert (await site.ask("figures"))["history"]["generation"] != site.generation
-        await traffic.come_back(site, site.packet_ids, is_restored=True)
+    deployment = RecordedDeployment(tmp_path, name)
+    assert "resume unchecked" in deployment.command("restore", tmp_path / "backup", "--force")
+    async with deployment.serving():
+        assert (await deployment.ask("figures"))["history"]["generation"] != deployment.generation
+        await traffic.come_back(deployment, deployment.packet_ids, is_restored=True)
 
 
 def _upgrade_until_killed(data, calls):
@@ -114,13 +118,13 @@ def _upgrade_until_killed(data, calls):
 @pytest.mark.parametrize("name", ["13-sqlite-plain", "3-lmdb-plain"])
 async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
     for calls in count():
-        site = Fixture(tmp_path / "site", name)
-        process = forking.Process(target=_upgrade_until_killed, args=(site.data, calls))
+        deployment = RecordedDeployment(tmp_path / "site", name)
+        process = forking.Process(target=_upgrade_until_killed, args=(deployment.data, calls))
         process.start()
         process.join()
-        await site.must_be_whole()
-        assert len(list(site.data.glob("format-*/*"))) == 1
-        shutil.rmtree(site.folder)
+        await deployment.must_be_whole()
+        assert len(list(deployment.data.glob("format-*/*"))) == 1
+        shutil.rmtree(deployment.folder)
         if process.exitcode != -signal.SIGKILL:
             break
     assert process.exitcode == 0
@@ -128,9 +132,9 @@ async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
 
 
 async def test_a_cancelled_start_lets_go_of_the_directory(tmp_path, caplog):
-    site = Fixture(tmp_path, "12-lmdb-plain")
+    deployment = RecordedDeployment(tmp_path, "12-lmdb-plain")
     caplog.set_level(logging.INFO)
-    opening = asyncio.ensure_future(site.dump())
+    opening = asyncio.ensure_future(deployment.dump())
     cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, opening.cancel)
 
     def cancel_once(record):
@@ -140,143 +144,148 @@ async def test_a_cancelled_start_lets_go_of_the_directory(tmp_path, caplog):
     await asyncio.wait([opening])
     caplog.handler.removeFilter(cancel_once)
     assert opening.cancelled()
-    await site.must_be_whole()
+    await deployment.must_be_whole()
 
 
 async def test_a_copied_store_still_gets_a_new_generation(tmp_path):
-    site = Fixture(tmp_path, "12-sqlite-plain")
-    site.data = shutil.copytree(site.data, tmp_path / "copy")
-    assert (await site.dump())["log"]["generation"] != site.generation
+    deployment = RecordedDeployment(tmp_path, "12-sqlite-plain")
+    deployment.data = shutil.copytree(deployment.data, tmp_path / "copy")
+    assert (await deployment.dump())["log"]["generation"] != deployment.generation
 
 
 @pytest.mark.parametrize("name", ["12-lmdb-plain", "13-sqlite-plain"])
 async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path, name):
-    site, applied = Fixture(tmp_path, name), Applied(7, b"d" * 16)
-    site.replace("meta", b"applied", with_crc((7).to_bytes(8) + applied.digest))
-    site.sidecar.unlink()
-    store = open_store(site.kind, site.data)
+    deployment, applied = RecordedDeployment(tmp_path, name), Applied(7, b"d" * 16)
+    deployment.replace("meta", b"applied", with_crc((7).to_bytes(8) + applied.digest))
+    deployment.sidecar.unlink()
+    store = open_store(deployment.kind, deployment.data)
     found, log = await store.open_replica()
     await store.close()
-    assert (found, log.generation) == (applied, site.generation)
+    assert (found, log.generation) == (applied, deployment.generation)
 
 
 @pytest.mark.parametrize("name", ["3-lmdb-sealed", "12-sqlite-sealed", "13-sqlite-topics"])
 async def test_missing_keys_or_disk_space_change_nothing(tmp_path, monkeypatch, name):
-    site = Fixture(tmp_path, name)
+    deployment = RecordedDeployment(tmp_path, name)
     add_key(tmp_path / "wrong", "newer")
     for keys, error in (("", SealKeyMissing), (tmp_path / "wrong", SealKeyWrong)):
         with pytest.raises(error, match="newer"):
-            await inside.dump(site.kind, site.data, keys)
+            await inside.dump(deployment.kind, deployment.data, keys)
     with monkeypatch.context() as patch:
         patch.setattr(convert, "SPARE_BYTES", 1 << 60)
         with pytest.raises(StoreFull, match="MiB of free disk space"):
-            await site.dump()
-    site.must_be_unchanged()
-    await site.must_be_whole()
+            await deployment.dump()
+    deployment.must_be_unchanged()
+    await deployment.must_be_whole()
 
 
 @pytest.mark.parametrize("tree", ["history", "consumer", "claim", "retained", "outbox_body"])
 @pytest.mark.parametrize("harm", [lambda raw: raw[:-1] + bytes((raw[-1] ^ 1,)), lambda _: b"x"])
 async def test_a_damaged_row_stops_the_upgrade(tmp_path, tree, harm):
-    site = Fixture(tmp_path, "3-lmdb-plain")
-    with open_trees(site.file, site.kind) as trees:
+    deployment = RecordedDeployment(tmp_path, "3-lmdb-plain")
+    with open_trees(deployment.file, deployment.kind) as trees:
         key, raw = next(trees.scan(tree))
-    site.replace(tree, key, harm(raw))
+    deployment.replace(tree, key, harm(raw))
     with pytest.raises(StoreCorrupt, match="check --repair"):
-        await site.dump()
-    site.must_be_unchanged()
+        await deployment.dump()
+    deployment.must_be_unchanged()
 
 
 async def test_a_copy_that_lacks_a_row_does_not_replace_the_store(tmp_path, monkeypatch):
-    site = Fixture(tmp_path, "12-sqlite-plain")
+    deployment = RecordedDeployment(tmp_path, "12-sqlite-plain")
     monkeypatch.setattr(convert.Builder, "will", lambda *_: None)
     with pytest.raises(StoreCorrupt, match="0 of its 1 rows of kind will"):
-        await site.dump()
-    site.must_be_unchanged()
+        await deployment.dump()
+    deployment.must_be_unchanged()
 
 
 async def test_a_store_that_another_program_has_open_is_not_replaced(tmp_path):
-    site = Fixture(tmp_path, "12-sqlite-plain")
-    with closing(sqlite3.connect(site.file)) as console:
+    deployment = RecordedDeployment(tmp_path, "12-sqlite-plain")
+    with closing(sqlite3.connect(deployment.file)) as console:
         console.execute("SELECT count(*) FROM meta").fetchall()
         with pytest.raises(StoreUnavailable, match="open in another program"):
-            upgrade(site.data, keyring=None, step=silent)
-    await site.must_be_whole()
+            upgrade(deployment.data, keyring=None, step=silent)
+    await deployment.must_be_whole()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("number", [7, FORMAT + 1])
 async def test_a_format_of_no_release_is_refused_by_name(tmp_path, kind, number):
-    site = Fixture(tmp_path, f"12-{kind}-plain")
-    site.replace("meta", b"format", with_crc(number.to_bytes(4)))
+    deployment = RecordedDeployment(tmp_path, f"12-{kind}-plain")
+    deployment.replace("meta", b"format", with_crc(number.to_bytes(4)))
     with pytest.raises(StoreOfOtherVersion, match=f"it has format {number},"):
-        await site.dump()
-    assert f"it has format {number}," in site.run("check", "--data", site.data).err
+        await deployment.dump()
+    assert f"it has format {number}," in deployment.run("check", "--data", deployment.data).err
 
 
 def test_a_newer_manifest_is_refused_by_name(tmp_path):
     (tmp_path / "manifest.json").write_text('{"version": 99, "files": []}')
-    site = Deployment(tmp_path, "sqlite")
-    assert "has version 99" in site.run("restore", tmp_path, "--data", site.data).err
+    deployment = Deployment(tmp_path, "sqlite")
+    assert "has version 99" in deployment.run("restore", tmp_path, "--data", deployment.data).err
 
 
 @pytest.mark.parametrize("name", ["3-sqlite-sealed", "12-lmdb-sealed", "13-sqlite-sealed"])
 async def test_backup_and_check_leave_an_old_store_as_it_is(tmp_path, name):
-    site = Fixture(tmp_path, name)
-    site.command("backup", tmp_path / "again")
-    found = json.loads(site.command("check", "--json", "--key-file", site.keys))
+    deployment = RecordedDeployment(tmp_path, name)
+    deployment.command("backup", tmp_path / "again")
+    found = json.loads(deployment.command("check", "--json", "--key-file", deployment.keys))
     assert (found["mints"], found["key_ids"]) == ("", ["newer", "older"])
     wanted = {"groups": 1, "inbound": 1, "wills": 1, "retained": 302, "outbox_dead": 2}
     assert wanted.items() <= found["figures"].items()
-    site.must_be_unchanged()
-    assert site.run("check", "--data", tmp_path / "again", "--key-file", site.keys).code == 0
-    site.command("restore", tmp_path / "again", "--force")
-    assert (await site.dump())["history"] == site.content["history"]
+    deployment.must_be_unchanged()
+    assert (
+        deployment.run("check", "--data", tmp_path / "again", "--key-file", deployment.keys).code
+        == 0
+    )
+    deployment.command("restore", tmp_path / "again", "--force")
+    assert (await deployment.dump())["history"] == deployment.content["history"]
 
 
 async def test_upgrade_and_migrate_take_an_old_store(tmp_path):
-    site = Fixture(tmp_path / "a", "3-sqlite-plain")
-    assert f"from format 3 to {FORMAT}" in site.command("upgrade")
-    assert "has the current format" in site.command("upgrade")
-    await site.must_be_whole()
-    site = Fixture(tmp_path / "b", "3-sqlite-plain")
-    site.command("migrate", "--from", "sqlite", "--to", "lmdb")
-    assert (await inside.dump("lmdb", site.data, ""))["history"] == site.content["history"]
+    deployment = RecordedDeployment(tmp_path / "a", "3-sqlite-plain")
+    assert f"from format 3 to {FORMAT}" in deployment.command("upgrade")
+    assert "has the current format" in deployment.command("upgrade")
+    await deployment.must_be_whole()
+    deployment = RecordedDeployment(tmp_path / "b", "3-sqlite-plain")
+    deployment.command("migrate", "--from", "sqlite", "--to", "lmdb")
+    assert (await inside.dump("lmdb", deployment.data, ""))["history"] == deployment.content[
+        "history"
+    ]
 
 
 @pytest.mark.parametrize("how", ["open", "open as a replica", "upgrade"])
 async def test_format_16_is_upgraded_in_place_but_not_by_backup_or_check(tmp_path, how):
-    site = Fixture(tmp_path, "16-sqlite-plain")
+    deployment = RecordedDeployment(tmp_path, "16-sqlite-plain")
     if how == "upgrade":
-        site.command("check")
-        site.command("backup", tmp_path / "again")
+        deployment.command("check")
+        deployment.command("backup", tmp_path / "again")
         assert json.loads((tmp_path / "again/manifest.json").read_text())["format"] == 16
-        assert "it is a backup" in site.run("upgrade", "--data", tmp_path / "again").err
-        assert f"from format 16 to {FORMAT}" in site.command("upgrade")
+        assert "it is a backup" in deployment.run("upgrade", "--data", tmp_path / "again").err
+        assert f"from format 16 to {FORMAT}" in deployment.command("upgrade")
     else:
-        store = open_store(site.kind, site.data)
+        store = open_store(deployment.kind, deployment.data)
         await (store.open(now_ms=1) if how == "open" else store.open_replica())
         await store.close()
-    with open_trees(site.file, site.kind) as trees:
+    with open_trees(deployment.file, deployment.kind) as trees:
         assert format_of(trees) == FORMAT
-    assert not list(site.data.glob("format-*"))
+    assert not list(deployment.data.glob("format-*"))
 
 
 @pytest.mark.parametrize("name", ["15-sqlite-plain", "16-lmdb-sealed"])
 async def test_new_generation_takes_an_old_store(tmp_path, name):
-    site = Fixture(tmp_path, name)
-    printed = site.command("new-generation")
-    found = await site.dump()
+    deployment = RecordedDeployment(tmp_path, name)
+    printed = deployment.command("new-generation")
+    found = await deployment.dump()
     assert found["log"]["generation"] in printed
-    assert found["log"]["generation"] != site.generation
-    assert found["history"] == site.content["history"]
+    assert found["log"]["generation"] != deployment.generation
+    assert found["history"] == deployment.content["history"]
 
 
 def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):
-    site = Fixture(tmp_path, "12-sqlite-plain")
-    ended = site.run("outbox", "backlog", "--json", "--data", site.data)
+    deployment = RecordedDeployment(tmp_path, "12-sqlite-plain")
+    ended = deployment.run("outbox", "backlog", "--json", "--data", deployment.data)
     assert [queue["queue"] for queue in json.loads(ended.out)] == ["hook", "mail"]
-    assert str(site.data / "format-12") in ended.err
+    assert str(deployment.data / "format-12") in ended.err
 
 
 @pytest.mark.parametrize("number", convert.READERS)
@@ -299,10 +308,14 @@ def test_the_broker_does_not_import_old_layouts():
 
 
 def test_a_repair_reports_how_many_messages_it_lost(tmp_path):
-    site = Fixture(tmp_path, "13-lmdb-plain")
-    site.command("upgrade")
-    site.file.write_bytes(site.file.read_bytes().replace(b"exactly once", b"exactly 0nce"))
-    found = json.loads(site.command("check", "--repair", "--json"))
-    lost = [e for e in site.content["history"] if e["offset"] <= found["repaired"]["lost_through"]]
+    deployment = RecordedDeployment(tmp_path, "13-lmdb-plain")
+    deployment.command("upgrade")
+    deployment.file.write_bytes(
+        deployment.file.read_bytes().replace(b"exactly once", b"exactly 0nce")
+    )
+    found = json.loads(deployment.command("check", "--repair", "--json"))
+    lost = [
+        e for e in deployment.content["history"] if e["offset"] <= found["repaired"]["lost_through"]
+    ]
     assert (found["repaired"]["lost_entries"], found["repaired"]["done"]) == (len(lost), [])
     assert lost[-1]["payload"] == "exactly once"

@@ -13,18 +13,20 @@ SETTINGS = {b"settings/%d" % number for number in range(300)}
 TAG = (Property.USER_PROPERTY, (b"unit", b"mm"))
 
 
-async def early(site):
+async def early(deployment):
     """Have history pruned, then leave sessions offline with a backlog."""
-    backend = await site.connect(b"backend", clean=True, version=5)
+    backend = await deployment.connect(b"backend", clean=True, version=5)
     await backend.deliver(b"log/pruned", b"1", b"2")
 
     async def is_pruned():
-        return (await site.ask("figures"))["history"]["floor"] == 2
+        return (await deployment.ask("figures"))["history"]["floor"] == 2
 
     await until(is_pruned)
-    await site.sleeper(b"offline", (b"cmd/#", 2), user=b"alice", version=5, expiry=CENTURY_S)
-    await site.sleeper(b"watcher", b"status/+")
-    await site.sleeper(b"unsubscribed", (b"quiet", 0))
+    await deployment.offline_session(
+        b"offline", (b"cmd/#", 2), user=b"alice", version=5, expiry=CENTURY_S
+    )
+    await deployment.offline_session(b"watcher", b"status/+")
+    await deployment.offline_session(b"unsubscribed", (b"quiet", 0))
     await backend.deliver(b"cmd/a", b"first")
     await backend.deliver(b"log/erased", b"1", b"2")
     backend.publish(b"log/erased", b"3")
@@ -35,9 +37,9 @@ async def early(site):
         await backend.next(Puback)
 
 
-async def late(site):
+async def late(deployment):
     """Leave clients connected in the middle of their exchanges. Returns the packet ids."""
-    backend = await site.connect(b"backend", clean=True, version=5)
+    backend = await deployment.connect(b"backend", clean=True, version=5)
     properties = Properties((TAG, (Property.MESSAGE_EXPIRY_INTERVAL, CENTURY_S)))
     backend.publish(b"cmd/b", b"tagged", properties=properties)
     backend.publish(b"cmd/b", b"at most once", qos=0)
@@ -46,14 +48,14 @@ async def late(site):
     for _ in range(3):
         await backend.next(Puback)
 
-    sender = await site.connect(b"sender")
+    sender = await deployment.connect(b"sender")
     sender.publish(b"cmd/c", b"exactly once", qos=2, packet_id=77)
     await sender.next(Pubrec)
 
-    busy = await site.connect(b"busy", version=5)
+    busy = await deployment.connect(b"busy", version=5)
     identifier = Properties(((Property.SUBSCRIPTION_IDENTIFIER, 9),))
     await busy.subscribe((b"jobs", 2 | 0x08), properties=identifier)
-    member = await site.connect(b"member")
+    member = await deployment.connect(b"member")
     await member.subscribe((b"$share/workers/jobs", 2))
     await backend.deliver(b"jobs", b"received", b"sent", qos=2)
     ids = {}
@@ -63,35 +65,37 @@ async def late(site):
         await client.next(Pubrel)
         ids[client.client_id.decode()] = [received.packet_id, sent.packet_id]
 
-    updating = await site.connect(b"updating")
+    updating = await deployment.connect(b"updating")
     await updating.subscribe(b"firmware/+")
     await updating.publishes(2, ack=False)
     backend.publish(b"firmware/a", b"newer", retain=True)
     await backend.next(Puback)
-    slow = await site.connect(b"slow")
+    slow = await deployment.connect(b"slow")
     await slow.subscribe(b"settings/#")
     await slow.next(Publish)
-    await site.connect(b"mortal", clean=True, user=b"bob", will=will(b"status/mortal"))
+    await deployment.connect(b"mortal", clean=True, user=b"bob", will=will(b"status/mortal"))
 
     async def is_settled():
-        (queue,) = (row for row in await site.ask("outbox_backlog") if row["queue"] == "hook")
+        (queue,) = (row for row in await deployment.ask("outbox_backlog") if row["queue"] == "hook")
         return (queue["done"], queue["dead"], queue["claimed"]) == (1, 2, 1)
 
     await backend.deliver(b"orders", b"taken", b"rejected", b"rejected", b"unanswered")
     await until(is_settled)
-    await site.ask("outbox_reissue", message_id=await dead_letter(site), actor="operator")
+    await deployment.ask(
+        "outbox_reissue", message_id=await dead_letter(deployment), actor="operator"
+    )
     await until(is_settled)
     return ids
 
 
-async def dead_letter(site):
+async def dead_letter(deployment):
     """Return the id of one."""
-    return (await site.ask("outbox_dead_letters", queue="hook"))["dead_letters"][0]["id"]
+    return (await deployment.ask("outbox_dead_letters", queue="hook"))["dead_letters"][0]["id"]
 
 
-async def come_back(site, ids, *, is_restored=False):
+async def come_back(deployment, ids, *, is_restored=False):
     """Every client resumes exactly where it was."""
-    sender = await site.resume(b"sender")
+    sender = await deployment.resume(b"sender")
     if not is_restored:  # else this could be a later message with the same id
         sender.publish(b"cmd/c", b"exactly once", qos=2, packet_id=77, dup=True)
         await sender.next(Pubrec)
@@ -99,7 +103,7 @@ async def come_back(site, ids, *, is_restored=False):
     await sender.next(Pubcomp)
     await sender.deliver(b"cmd/c", b"last", qos=2)
 
-    offline = await site.resume(b"offline", user=b"alice", version=5)
+    offline = await deployment.resume(b"offline", user=b"alice", version=5)
     got = sorted(await offline.publishes(6), key=lambda one: one.qos)
     assert [(one.topic, one.payload, one.qos) for one in got] == [
         (b"cmd/b", b"at most once", 0),
@@ -112,29 +116,29 @@ async def come_back(site, ids, *, is_restored=False):
     assert TAG in got[3].properties.pairs
 
     for name, (received, sent) in ids.items():
-        client = await site.resume(name.encode())
+        client = await deployment.resume(name.encode())
         assert (await client.next(Pubrel)).packet_id == received
         again = await client.next(Publish)
         assert (again.payload, again.packet_id, again.dup) == (b"sent", sent, True)
 
-    updating = await site.resume(b"updating")
+    updating = await deployment.resume(b"updating")
     assert await updating.payloads(3) == [FIRMWARE, FIRMWARE[::-1], b"newer"]
-    slow = await site.resume(b"slow")
+    slow = await deployment.resume(b"slow")
     missing = set(SETTINGS)
     while missing:
         missing.discard((await slow.publishes(1))[0].topic)
-    assert await (await site.resume(b"watcher")).payloads(1) == [b"gone"]
-    await site.resume(b"unsubscribed")
+    assert await (await deployment.resume(b"watcher")).payloads(1) == [b"gone"]
+    await deployment.resume(b"unsubscribed")
 
     async def is_sent_again():
-        return site.hooks == ["unanswered"]
+        return deployment.hooks == ["unanswered"]
 
     await until(is_sent_again)
 
 
-async def resume_code(site, topic, generation):
+async def resume_code(deployment, topic, generation):
     """Ask for a topic from the start of the history. Returns the SUBACK's reason code."""
     asked = [(b"resume-generation", generation.encode()), (b"resume-position", b"0")]
     properties = Properties(tuple((Property.USER_PROPERTY, pair) for pair in asked))
-    reader = await site.connect(b"reader", clean=True, version=5)
+    reader = await deployment.connect(b"reader", clean=True, version=5)
     return (await reader.subscribe(topic, properties=properties))[0]

@@ -1,7 +1,7 @@
 """A long random campaign: publishes, hostile caps, crashes, restores of older copies, reconnects.
 
 Devices and a publisher go on by themselves, whatever the broker does; the campaign starts and ends
-real processes. The simulation's judge sees their packets.
+real processes. The simulation's oracle sees their packets.
 """
 
 from __future__ import annotations

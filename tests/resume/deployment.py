@@ -27,11 +27,11 @@ from tests.support.ports import HOST, free_port
 from tests.support.processes import AMQTT, Program
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
-WITNESS: Final = Path(__file__).with_name("witness.py")
+PROBE: Final = Path(__file__).with_name("probe.py")
 
 
 class Deployment:
-    """One broker's place on the disk: configuration, data, log, and what the witness wrote."""
+    """One broker's place on the disk: configuration, data, log, and what the probe wrote."""
 
     def __init__(self, folder: Path, kind: Kind, **options: Any) -> None:
         self.folder = folder
@@ -40,7 +40,7 @@ class Deployment:
         self.port = free_port()
         self.devices: list[Device] = []
         self._process: Program | None = None
-        shutil.copy(WITNESS, folder / "witness.py")
+        shutil.copy(PROBE, folder / "probe.py")
 
     def __enter__(self) -> Self:
         return self.start()
@@ -61,8 +61,8 @@ class Deployment:
         """Start a process and wait until it listens. options: replace those of before."""
         self.options |= options
         amqtt = {k: v for k, v in self.options.items() if k == "session_expiry_interval"}
-        witness = {k: v for k, v in self.options.items() if k == "prune_often"}
-        durable = {k: v for k, v in self.options.items() if k not in amqtt | witness}
+        probe = {k: v for k, v in self.options.items() if k == "prune_often"}
+        durable = {k: v for k, v in self.options.items() if k not in amqtt | probe}
         config = self.folder / "broker.yaml"
         config.write_text(
             yaml.safe_dump(
@@ -77,7 +77,7 @@ class Deployment:
                             "store": self.kind,
                             **durable,
                         },
-                        "witness.Witness": witness,
+                        "probe.Probe": probe,
                     },
                     **amqtt,
                 }
@@ -183,7 +183,7 @@ class Deployment:
         self.devices.append(device)
         return device
 
-    def sleeper(self, client_id: str, *filters: str, qos: int = 1) -> Device:
+    def offline_session(self, client_id: str, *filters: str, qos: int = 1) -> Device:
         """An offline session."""
         device = self.device(client_id).up()
         device.subscribe(*filters, qos=qos)

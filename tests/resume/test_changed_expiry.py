@@ -63,7 +63,7 @@ async def test_the_time_that_is_left_after_starts_100_seconds_apart(backend, ask
 
 async def test_an_interval_from_a_disconnect_and_a_notice_stay(backend):
     async with running(backend, session_expiry_interval_s=100) as broker:
-        await broker.sleeper(b"deleted", b"cmd")
+        await broker.offline_session(b"deleted", b"cmd")
         await broker.core.forget(b"deleted")
         client = await broker.subscriber(b"c", b"cmd", version=5, expiry=NEVER_S)
         client.send(Disconnect(0, Properties(((Property.SESSION_EXPIRY_INTERVAL, 30),))))
@@ -76,7 +76,7 @@ async def test_an_interval_from_a_disconnect_and_a_notice_stay(backend):
 async def test_an_interrupted_change_is_undone_when_the_option_is_changed_back(backend):
     async with running(backend) as broker:
         for name in b"a", b"b":
-            await broker.sleeper(name, b"cmd")
+            await broker.offline_session(name, b"cmd")
         await broker.core.committer.apply(ChangeExpiry(60, broker.clock.now_ms(), 0, 1))
         assert set(await seconds_left(broker)) == {60, None}
         await broker.crash_and_restart()

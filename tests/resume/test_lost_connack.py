@@ -32,7 +32,7 @@ async def broker(request):
     """The session of the client "c" was deleted."""
     with scratch() as path:
         async with running(BACKENDS[request.param](path)) as broker:
-            await broker.sleeper(b"c", b"cmd")
+            await broker.offline_session(b"c", b"cmd")
             assert await broker.core.forget(b"c")
             yield broker
 
@@ -225,7 +225,7 @@ async def test_only_the_newest_expired_notices_are_stored_until_their_clients_re
     others = broker.core.opened.states
     names = [b"z", b"y", b"x", b"w" * 1000]
     for name in names:
-        await broker.sleeper(name, b"cmd")
+        await broker.offline_session(name, b"cmd")
         assert await broker.core.forget(name)
         await let_notices_expire(broker)
         await broker.restart()
@@ -256,7 +256,7 @@ async def test_a_session_that_a_backup_lacks_is_absent_until_its_client_has_read
         broker.backend.back_up()
         await command("backup", tmp_path / "backup", "--data", data)
         await broker.start()
-        await broker.sleeper(b"c", b"cmd")
+        await broker.offline_session(b"c", b"cmd")
         assert await is_present(broker)
         await broker.stop()
         if way == "command":
@@ -273,7 +273,7 @@ async def test_a_session_that_a_backup_lacks_is_absent_until_its_client_has_read
         await client.disconnect()
         assert await is_present(broker)
         broker.clock.advance(ms=LASTS_MS)
-        await broker.sleeper(b"later", b"cmd")
+        await broker.offline_session(b"later", b"cmd")
         assert (await broker.connect(b"later")).connack.session_present
 
 
@@ -281,7 +281,7 @@ async def test_an_unchecked_resume_ends_with_an_acknowledgement_in_a_long_backlo
     payloads = [b"%d" % number for number in range(20)]
     one_at_a_time = Properties(((Property.RECEIVE_MAXIMUM, 1),))
     async with running(BACKENDS["sqlite"](tmp_path)) as broker:
-        await broker.sleeper(b"c", b"cmd")
+        await broker.offline_session(b"c", b"cmd")
         await publish(broker, *payloads)
         await broker.stop()
         broker.backend.back_up()

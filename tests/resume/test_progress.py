@@ -134,7 +134,7 @@ async def test_nothing_is_replayed_twice_after_a_kill(backend: Backend) -> None:
 async def test_a_session_that_lags_checkpoints_what_it_has(backend: Backend) -> None:
     """It is never live while it drains; history goes as it goes through it."""
     async with running(backend, max_inflight=10) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
         for n in range(100):
             await publisher.deliver(b"a", b"%d" % n, *[b"x"] * 9)

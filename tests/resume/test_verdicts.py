@@ -32,7 +32,7 @@ def numbered(first: int, last: int) -> list[str]:
 
 def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
     with deployment() as s:
-        device = s.sleeper("dev", "a/+")
+        device = s.offline_session("dev", "a/+")
         s.publish("a/1", *numbered(1, 20))
         s.kill().start()
         assert device.up().present is True
@@ -50,7 +50,7 @@ def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
 @pytest.mark.case("HK-17")
 def test_a_session_that_lost_history_is_told(deployment: Deployments) -> None:
     with deployment(max_messages=10) as s:
-        device = s.sleeper("dev", "a")
+        device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 50))
         s.counted(resets={"max_messages": 1})
         assert s.logged("'dev'", "reset client=", "reason='max_messages'", "history after 0") == 1
@@ -89,16 +89,16 @@ def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) ->
 def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Deployments) -> None:
     with deployment(max_messages=10) as s:
         resumed = {
-            "exact": s.sleeper("exact", "quiet/1"),
-            "wild": s.sleeper("wild", "quiet/+", "elsewhere/#"),
-            "qos0": s.sleeper("qos0", "busy/#", qos=0),
-            "grown": s.sleeper("grown", "quiet/#"),
+            "exact": s.offline_session("exact", "quiet/1"),
+            "wild": s.offline_session("wild", "quiet/+", "elsewhere/#"),
+            "qos0": s.offline_session("qos0", "busy/#", qos=0),
+            "grown": s.offline_session("grown", "quiet/#"),
         }
         refused = {
-            "busy": s.sleeper("busy", "busy/1"),
-            "plus": s.sleeper("plus", "+/1"),
-            "hash": s.sleeper("hash", "#"),
-            "both": s.sleeper("both", "quiet/1", "busy/+"),
+            "busy": s.offline_session("busy", "busy/1"),
+            "plus": s.offline_session("plus", "+/1"),
+            "hash": s.offline_session("hash", "#"),
+            "both": s.offline_session("both", "quiet/1", "busy/+"),
         }
         reader = s.device("reader").up().subscribe("busy/2")
         s.publish("busy/2", "read")  # it has this one before it is pruned
@@ -107,7 +107,7 @@ def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Dep
         s.publish("busy/1", *numbered(1, 49))
         s.counted(resets={"max_messages": len(refused)})
         wait_until(lambda: {r["client_id"] for r in s.resets()} == set(refused), "not told of each")
-        resumed["late"] = s.sleeper("late", "busy/#", "+/1")
+        resumed["late"] = s.offline_session("late", "busy/#", "+/1")
         resumed["grown"].up().subscribe("busy/#", "+/1").down()
         s.publish("quiet/1", "after")
         s.restart()
@@ -140,7 +140,7 @@ def test_another_generation_is_resumed_unchecked_and_bound(
     deployment: Deployments, change: Callable[[Files], None]
 ) -> None:
     with deployment() as s:
-        device = s.sleeper("dev", "a")
+        device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 20))
         s.stop()
         change(s.files)
@@ -165,7 +165,7 @@ def test_another_generation_is_reset_where_so_configured(
     deployment: Deployments, change: Callable[[Files], None]
 ) -> None:
     with deployment(on_generation_change="reset") as s:
-        device = s.sleeper("dev", "a")
+        device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 20))
         s.stop()
         change(s.files)
@@ -184,11 +184,11 @@ def test_an_older_copy_of_the_data_is_another_generation(
     deployment: Deployments, choice: Literal["resume", "reset"]
 ) -> None:
     with deployment(on_generation_change=choice) as s:
-        device = s.sleeper("dev", "a")
+        device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 5))
         copy = s.stop().back_up()
         s.start()
-        newcomer = s.sleeper("new", "a")
+        newcomer = s.offline_session("new", "a")
         s.publish("a", *numbered(6, 10))
         s.stop().restore(copy)
         s.start()
@@ -227,7 +227,7 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
 ) -> None:
     with deployment(on_generation_change=choice) as s:
         ahead = s.device("ahead").up().subscribe("a")
-        behind = s.sleeper("behind", "a")
+        behind = s.offline_session("behind", "a")
         s.publish("a", *numbered(1, 20))
         assert ahead.payloads(20) == numbered(1, 20)
         ahead.down()
@@ -253,8 +253,8 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
 
 def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments) -> None:
     with deployment() as s:
-        hit = [s.sleeper("hit", "a"), s.sleeper("wild", "#")]
-        spared = s.sleeper("spared", "b/+")
+        hit = [s.offline_session("hit", "a"), s.offline_session("wild", "#")]
+        spared = s.offline_session("spared", "b/+")
         s.publish("a", "m1", "m2", "m3")
         s.publish("b/1", *numbered(1, 5))
         s.stop()
@@ -297,8 +297,8 @@ def test_a_damaged_delivery_in_flight_resets(deployment: Deployments) -> None:
 def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployments) -> None:
     """Whose session it was cannot be told, so nobody gets it (P14)."""
     with deployment() as s:
-        device = s.sleeper("dev", "a")
-        other = s.sleeper("other", "a")
+        device = s.offline_session("dev", "a")
+        other = s.offline_session("other", "a")
         s.publish("a", *numbered(1, 3))
         s.stop()
         s.files.flip(Space.CONSUMER, U64.pack(1), -1)
@@ -315,7 +315,7 @@ def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployment
 @pytest.mark.case("HK-17")
 def test_skip_delivers_what_is_left_and_says_what_is_not(deployment: Deployments) -> None:
     with deployment(max_messages=10, on_history_pruned="skip") as s:
-        device = s.sleeper("dev", "a")
+        device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 50))
         s.counted(head=50, floor=40)
         s.restart()  # what is in memory would be delivered, too
@@ -352,7 +352,7 @@ def test_skip_drops_a_delivery_in_flight_that_is_gone(deployment: Deployments) -
 
 def test_a_session_that_expired_is_gone(deployment: Deployments) -> None:
     with deployment(session_expiry_interval=1) as s:
-        device = s.sleeper("dev", "a")
+        device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 5))
         device.up()
         assert device.present is True

@@ -1,4 +1,4 @@
-"""python -m tests.simulation: run seeds, or replay one and tell its story."""
+"""python -m tests.simulation: run seeds, or replay one and print its trace."""
 
 # ruff: noqa: T201
 
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.simulation import campaign, seams
 from tests.simulation.plan import Plan
-from tests.simulation.story import story
+from tests.simulation.trace import format_trace
 
 TRIES_MAX = 5000
 
@@ -74,10 +74,14 @@ def arguments():
     )
     add("--minutes", type=positive, help="stop after so much CPU time")
     add("--plan", type=plan_in, help="run this plan instead of a seed")
-    add("--story", action="store_true", help="tell what happened")
+    add("--trace", action="store_true", help="tell what happened")
     add("--log", action="store_true", help="with the broker's log")
     add(
-        "--shrink", nargs="?", const="", metavar="RULE", help="shrink a failure, and tell its story"
+        "--shrink",
+        nargs="?",
+        const="",
+        metavar="RULE",
+        help="shrink a failure, and print its trace",
     )
     add("--save", type=Path, help="write the shrunk plan to this file")
     add("--reach", action="store_true", help="report what was reached; fail for a missed state")
@@ -155,8 +159,8 @@ def run_seeds(given):
             world = campaign.shrunk(plan, given.shrink or world.findings[0].rule)
             if given.save:
                 given.save.write_text(world.plan.to_json())
-        if given.story or (world.findings and given.shrink is not None):
-            print(story(world, with_log=given.log), flush=True)
+        if given.trace or (world.findings and given.shrink is not None):
+            print(format_trace(world, with_log=given.log), flush=True)
         if given.minutes and time.process_time() > given.minutes * 60:
             break
     missed = reach.missed(given.kind) if given.reach else []
@@ -174,7 +178,7 @@ if __name__ == "__main__":
     if os.environ.get("PYTHONHASHSEED") != "0":
         command = [sys.executable, "-m", "tests.simulation", *sys.argv[1:]]
         os.execve(sys.executable, command, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # a story is often read through `head`
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # a trace is often read through `head`
     options = arguments()
     seams.install()
     gc.freeze()

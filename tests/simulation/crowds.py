@@ -11,7 +11,7 @@ from dataclasses import replace
 from tests.simulation import known, swarm
 from tests.simulation.clients import Client
 from tests.simulation.deployment import Single
-from tests.simulation.judge import Finding
+from tests.simulation.oracle import Finding
 from tests.simulation.plan import Step
 from tests.simulation.world import World
 
@@ -46,7 +46,7 @@ class _CrowdedWorld(World):
         self.work = {f"one transaction that {kind}": most for kind, most in machine.longest.items()}
         self.work["an idle second"] = (machine.rows - rows) // IDLE_S
 
-    def _judge(self):
+    def _run_oracle(self):
         """What the clients of a crowd see is left to the other kinds."""
 
 

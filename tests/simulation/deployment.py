@@ -32,12 +32,12 @@ from tests.simulation.facts import (
     Trouble,
     Up,
 )
-from tests.simulation.judge import connacks, dead_letters, manual
-from tests.simulation.judge.accounts import SESSIONS
 from tests.simulation.last_packets import PACKET_TYPES
 from tests.simulation.logins import PASSWORD, LoginFiles, token_of
 from tests.simulation.loop import Process
 from tests.simulation.machine import Disk
+from tests.simulation.oracle import connacks, dead_letters, manual
+from tests.simulation.oracle.accounts import SESSIONS
 from tests.simulation.world import World
 
 OPERATOR = Caller("the operator", may_write=True)
@@ -50,7 +50,7 @@ class Deployment:
 
     kind: the name in ``--kind`` and in a plan.
     states: the rare states that a campaign of this kind has to reach (``World.reached``).
-    rules: modules of the judge that apply to this kind, beside the common ones.
+    rules: modules of the oracle that apply to this kind, beside the common ones.
     """
 
     kind = ""
@@ -94,7 +94,7 @@ class Deployment:
         """
 
     def audit(self):
-        """Ask what the judge holds against the receipts. Nothing is under way now."""
+        """Ask what the oracle holds against the receipts. Nothing is under way now."""
 
     def heal(self):
         """End all faults, and let none begin that was planned."""
@@ -111,7 +111,7 @@ class Deployment:
         """Look at what no client sees, when everything has arrived. Call ``world.fail``."""
 
     def excuse(self, finding, evidence):
-        """Return the sentence of the manual (``judge.manual``) that allows a finding, or None."""
+        """Return the sentence of the manual (``oracle.manual``) that allows a finding, or None."""
         has_little_effort = (
             "storage.engine.consumers.backlogs.BATCH_EFFORT" in self.world.plan.constants
         )

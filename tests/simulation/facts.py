@@ -1,4 +1,4 @@
-"""What clients and operators saw and did: the judge's only evidence.
+"""What clients and operators saw and did: the oracle's only evidence.
 
 Each fact has its time in seconds, ``at``, and no two have the same. A packet is noted just before
 it is sent, and just after it is read. A *link* is one connection of a client, known by a number.
@@ -201,7 +201,7 @@ class Outcome(NamedTuple):
 
 
 class Noted(NamedTuple):
-    """Something for the story alone."""
+    """Something for the trace alone."""
 
     at: float
     text: str

@@ -23,7 +23,7 @@ class Mutation(NamedTuple):
 
     target: the full name of a function or method.
     fault: runs in place of the target, with the real function as an additional first argument.
-    rules: the judge has to report one of these rules.
+    rules: the oracle has to report one of these rules.
     having: ``--find`` tries only the seeds with these features.
     kind: the kind of deployment.
     """

@@ -1,4 +1,4 @@
-"""The facts of a campaign with real processes and real time, for the simulation's judge."""
+"""The facts of a campaign with real processes and real time, for the simulation's oracle."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from collections import Counter
 
 from broker_ext.wire import Publish
 from tests.simulation.facts import Facts, Trouble
-from tests.simulation.judge import Finding, judge
-from tests.simulation.judge.timeline import SLOW
+from tests.simulation.oracle import Finding, find_violations
+from tests.simulation.oracle.timeline import SLOW
 
 SHOWN_MAX = 20
 
 
 class Recording(Facts):
-    """The judge is told that anything may be late, so the speed of the machine does not count.
+    """The oracle is told that anything may be late, so the speed of the machine does not count.
 
-    reached: how often the judge has granted each exception, and what else it has counted.
+    reached: how often the oracle has granted each exception, and what else it has counted.
     """
 
     def __init__(self, now=time.monotonic):
@@ -44,7 +44,9 @@ class Recording(Facts):
         self._failures.append(Finding(rule, text, self.tick()))
 
     def findings(self):
-        return sorted([*self._failures, *judge(self, self.reached)], key=lambda one: one.at)
+        return sorted(
+            [*self._failures, *find_violations(self, self.reached)], key=lambda one: one.at
+        )
 
     def report(self, findings):
         """Return the first findings as text, with the times of ``write``."""

@@ -1,4 +1,4 @@
-"""The plans that are kept: of mended faults, of mutations, and of faults that are still open."""
+"""The plans that are kept: of fixed faults, of mutations, and of faults that are still open."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _is_caught(name):
 
 def problems(kinds):
     """Replay the plans of these kinds of deployment, and yield what is wrong."""
-    for file in sorted([*PLANS.glob("mended/*.json"), *PLANS.glob("mutations/*.json")]):
+    for file in sorted([*PLANS.glob("regressions/*.json"), *PLANS.glob("mutations/*.json")]):
         plan = Plan.from_json(file.read_text())
         if plan.kind in kinds:
             for finding in campaign.run(plan).findings[:1]:

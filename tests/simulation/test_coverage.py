@@ -10,7 +10,7 @@ import pytest
 import broker_ext
 from broker_ext.config.settings import OPTIONS
 from tests.simulation import campaign, crowds, swarm
-from tests.simulation.judge import manual
+from tests.simulation.oracle import manual
 
 assert campaign.KINDS, "each kind has cited its sentences"
 

@@ -1,4 +1,4 @@
-"""A world runs one plan: the steps, then an end without faults, then the judge."""
+"""A world runs one plan: the steps, then an end without faults, then the oracle."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.simulation import last_packets, seams
 from tests.simulation.clients import SECRET, Client
 from tests.simulation.commander import Commander
 from tests.simulation.facts import Drained, Ended, Facts, Noted
-from tests.simulation.judge import Finding, judge
-from tests.simulation.judge.timeline import QUIET_S
 from tests.simulation.loop import CURRENT, Loop, NeverRests
 from tests.simulation.machine import Machine
 from tests.simulation.network import Network
+from tests.simulation.oracle import Finding, find_violations
+from tests.simulation.oracle.timeline import QUIET_S
 from tests.simulation.script import COMMANDER, WATCHER
 
 MEMORY = Path("/dev/shm")  # noqa: S108 - only for speed
@@ -121,11 +121,11 @@ class World:
             gc.enable()
         for error in self.loop.errors:
             self.fail("exception", error)
-        self._judge()
+        self._run_oracle()
         return self
 
-    def _judge(self):
-        for finding in judge(self.facts, self.reached, self.deployment):
+    def _run_oracle(self):
+        for finding in find_violations(self.facts, self.reached, self.deployment):
             (self.known if finding.known else self.findings).append(finding)
 
     def _live(self):

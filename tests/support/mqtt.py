@@ -283,7 +283,7 @@ class Broker:
         await client.subscribe(*filters)
         return client
 
-    async def sleeper(self, client_id: bytes, *filters: bytes | tuple[bytes, int]) -> None:
+    async def offline_session(self, client_id: bytes, *filters: bytes | tuple[bytes, int]) -> None:
         """A durable offline session."""
         client = await self.subscriber(client_id, *filters)
         await client.disconnect()

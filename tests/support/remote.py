@@ -23,7 +23,7 @@ class Remote:
         assert client.connack.session_present, client_id
         return client
 
-    async def sleeper(self, client_id, *filters, **options):
+    async def offline_session(self, client_id, *filters, **options):
         """Leave a persistent session offline."""
         client = await self.connect(client_id, **options)
         await client.subscribe(*filters)

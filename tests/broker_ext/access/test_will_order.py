@@ -34,7 +34,7 @@ class Gate(BaseAuthPlugin, BaseTopicPlugin):
 
 
 @pytest.fixture
-async def site(_in_its_folder):
+async def deployment(_in_its_folder):
     async with deployed(plugins={f"{__name__}.Gate": {}}) as broker:
         backend = await broker.login(b"backend")
         await backend.subscribe(b"status")
@@ -44,9 +44,9 @@ async def site(_in_its_folder):
 
 @pytest.mark.parametrize("is_revoked", [False, True])
 async def test_the_will_has_the_rights_of_the_last_moment_and_the_client_can_return(
-    site, is_revoked
+    deployment, is_revoked
 ):
-    broker, gate, backend, sensor = site
+    broker, gate, backend, sensor = deployment
     if is_revoked:
         gate.known.remove("sensor")
     sensor.abort()
@@ -58,8 +58,8 @@ async def test_the_will_has_the_rights_of_the_last_moment_and_the_client_can_ret
     assert await backend.payloads(len(expected)) == expected
 
 
-async def test_a_takeover_keeps_the_order_of_events(site):
-    broker, gate, backend, _ = site
+async def test_a_takeover_keeps_the_order_of_events(deployment):
+    broker, gate, backend, _ = deployment
     await broker.login(b"sensor")
     assert await backend.payloads(1) == [b"offline"]
     assert gate.events[-2:] == ["disconnected", "connected"]

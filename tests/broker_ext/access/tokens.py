@@ -74,12 +74,12 @@ class KeyServer:
 async def serving_keys(*names, tls=None):
     server, app = KeyServer(*names), web.Application()
     app.router.add_get("/keys", server.answer)
-    site = test_utils.TestServer(app, host="127.0.0.1")
-    await site.start_server(ssl=tls)
-    url = f"{'https' if tls else 'http'}://localhost:{site.port}/keys"
+    http_server = test_utils.TestServer(app, host="127.0.0.1")
+    await http_server.start_server(ssl=tls)
+    url = f"{'https' if tls else 'http'}://localhost:{http_server.port}/keys"
     server.options = ISSUER | {"jwks_url": url}
     try:
         yield server
     finally:
         server.may_answer.set()
-        await site.close()
+        await http_server.close()

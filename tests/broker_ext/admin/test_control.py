@@ -215,8 +215,8 @@ async def test_who_asks_at_the_stop_is_not_answered(broker: Broker, tmp_path: Pa
 async def test_sessions_are_told_a_page_at_a_time(tmp_path: Path) -> None:
     async with running(history_filters=("kept/#",)) as broker, controlled(broker, tmp_path):
         for number in range(5):
-            await broker.sleeper(b"s%d" % number, b"a/#")
-        await broker.sleeper(b"s3", b"b")
+            await broker.offline_session(b"s%d" % number, b"a/#")
+        await broker.offline_session(b"s3", b"b")
         await broker.subscriber(b"s1", b"a/#", user=b"")
         await broker.connect(b"t1", clean=True)
         await broker.connect(b"t2", clean=True)
@@ -299,7 +299,7 @@ async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour
 ) -> None:
     async with running(max_bytes=1 << 20) as broker, controlled(broker, tmp_path):
         assert (await ask(tmp_path, "history"))["full_ms"] == 0
-        await broker.sleeper(b"s", b"a")
+        await broker.offline_session(b"s", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"x" * 10_000)
         await broker.core.committer.drain()

@@ -90,7 +90,7 @@ async def test_only_what_sessions_are_owed_puts_them_at_risk(
         for number in range(30):
             topic = b"cmd/%d" % number if number < devices else b"k/1"
             if number < devices:
-                await broker.sleeper(b"device-%d" % number, topic)
+                await broker.offline_session(b"device-%d" % number, topic)
             await sender.deliver(topic, *[bytes(20_000)] * 3)
         assert bool((await losses(broker.core))["near_limit"]) is is_at_risk
         _, report = await health.Health(broker.core, tmp_path, lambda: True).ready()

@@ -225,7 +225,7 @@ async def test_who_watches_is_told_everything_and_then_what_has_changed(
     async with admin_listener_of(broker, tmp_path) as operator:
         answer = await operator.session.get(operator.listener.url + "/updates")
         assert (await event(answer)).keys() == {"at_ms", "looked_ms", *SHOWN}
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         while "sessions" not in (news := await event(answer)):
             broker.clock.advance(ms=1000)  # if it went on while they were looked at, that took long
         assert "hour" not in news

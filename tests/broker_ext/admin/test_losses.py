@@ -50,8 +50,8 @@ async def stop_counting(broker, monkeypatch):
 
 async def test_a_backlog_near_its_limit_is_reported_before_a_larger_one(backend, tmp_path):
     async with running(backend, max_held_messages=100) as broker, controlled(broker, tmp_path):
-        await broker.sleeper(b"camera", b"big")
-        await broker.sleeper(b"pump", b"p")
+        await broker.offline_session(b"camera", b"big")
+        await broker.offline_session(b"pump", b"p")
         await publish(broker, b"x" * 100_000, topic=b"big")
         await publish(broker, *[b"1"] * 79, topic=b"p")
         assert (await losses(broker.core))["near_limit"] is None
@@ -68,7 +68,7 @@ async def test_a_backlog_near_its_limit_is_reported_before_a_larger_one(backend,
 )
 async def test_every_other_limit_warns_too(limit, maximum):
     async with running(**{limit: maximum}) as broker:
-        await broker.sleeper(b"pump", b"p")
+        await broker.offline_session(b"pump", b"p")
         await publish(broker, *[b"x" * 100_000] * 9, topic=b"p")
         near = (await losses(broker.core))["near_limit"]
         assert (near["client_id"], near["limit"], near["maximum"]) == ("pump", limit, maximum)
@@ -76,7 +76,7 @@ async def test_every_other_limit_warns_too(limit, maximum):
 
 async def test_a_reset_is_traced_and_outlives_a_crash(backend):
     async with running(backend, max_held_messages=3) as broker:
-        await broker.sleeper(b"pump", b"p/#")
+        await broker.offline_session(b"pump", b"p/#")
         await publish(broker, b"1", b"2", b"3", b"4", topic=b"p/1")
         for _ in range(2):  # the second run deletes the messages
             await run_retention(broker.core)
@@ -118,7 +118,7 @@ async def test_a_deleted_session_lost_only_what_was_queued(durable_broker):
 
 async def test_an_old_count_does_not_put_a_deleted_backlog_at_risk(monkeypatch):
     async with running(max_held_messages=100) as broker:
-        await broker.sleeper(b"pump", b"p")
+        await broker.offline_session(b"pump", b"p")
         await publish(broker, *[b"1"] * 99, topic=b"p")
         await stop_counting(broker, monkeypatch)
         broker.clock.advance(ms=1000)
@@ -130,7 +130,7 @@ async def test_an_old_count_does_not_put_a_deleted_backlog_at_risk(monkeypatch):
 
 async def test_qos0_that_was_sent_live_is_not_traced_as_queued(durable_broker):
     broker = durable_broker
-    await broker.sleeper(b"offline", b"p")
+    await broker.offline_session(b"offline", b"p")
     client = await broker.subscriber(b"online", b"p")
     await publish(broker, b"1", topic=b"p", qos=0)
     await client.next(Publish)
@@ -153,7 +153,7 @@ async def test_an_expired_backlog_is_a_loss(durable_broker):
 
 async def test_a_skipped_message_stays_lost_when_the_session_has_moved_on(backend):
     async with running(backend, max_messages=1, on_history_pruned="skip") as broker:
-        await broker.sleeper(b"pump", b"p")
+        await broker.offline_session(b"pump", b"p")
         for payload in (b"1", b"2"):
             await publish(broker, payload, topic=b"p")
         await run_retention(broker.core)
@@ -167,7 +167,7 @@ async def test_a_skipped_message_stays_lost_when_the_session_has_moved_on(backen
 
 async def test_a_denied_backlog_is_queued_then_lost(durable_broker, monkeypatch):
     broker, acl = durable_broker, Acl(durable_broker, monkeypatch)
-    await broker.sleeper(b"c", b"a", b"b")
+    await broker.offline_session(b"c", b"a", b"b")
     await acl.publish(b"a", b"a", b"b")
     acl.denied = (b"a",)
     client = await broker.connect(b"c")
@@ -188,7 +188,7 @@ async def test_a_trace_takes_the_newest_message_even_if_only_an_older_one_is_sto
     await publish(broker, b"never acknowledged", topic=b"p")
     await slow.next(Publish)
     await slow.unsubscribe(b"p")
-    await broker.sleeper(b"pump", b"p")
+    await broker.offline_session(b"pump", b"p")
     await publish(broker, b"2", topic=b"p")
     await broker.core.forget(b"pump")
     broker.clock.advance(ms=60_000)
@@ -199,7 +199,7 @@ async def test_a_trace_takes_the_newest_message_even_if_only_an_older_one_is_sto
 
 async def test_a_shared_subscription_that_loses_messages_is_named(backend):
     async with running(backend, max_messages=2) as broker:
-        await broker.sleeper(b"worker", b"$share/g/p")
+        await broker.offline_session(b"worker", b"$share/g/p")
         for _ in range(4):
             await publish(broker, b"1", topic=b"p")
         await run_retention(broker.core)
@@ -225,7 +225,7 @@ async def test_an_unreachable_webhook_shows_its_whole_backlog(backend, tmp_path)
 
 async def test_a_sink_that_fills_the_history_is_at_risk_and_not_a_bystander():
     async with unreachable_webhook(max_messages=6000) as broker:
-        await broker.sleeper(b"pump", b"p")
+        await broker.offline_session(b"pump", b"p")
         await publish(broker, b"1", topic=b"p")
         near = (await losses(broker.core))["near_limit"]
         assert (near["client_id"], near["limit"], near["others"]) == ("alerts", "max_messages", 0)
@@ -235,7 +235,7 @@ async def test_the_dashboard_shows_risks_and_the_age_of_its_numbers(
     tmp_path, chromium, monkeypatch
 ):
     async with unreachable_webhook(max_held_messages=100) as broker:
-        await broker.sleeper(b"pump", b"p")
+        await broker.offline_session(b"pump", b"p")
         await publish(broker, *[b"1"] * 99, topic=b"p")
         await stop_counting(broker, monkeypatch)
         broker.clock.advance(ms=180_000)
@@ -253,7 +253,7 @@ async def test_the_dashboard_shows_risks_and_the_age_of_its_numbers(
 
 async def test_metric_labels_are_printable_and_distinct(broker):
     for name in (b"a\x1b[2J\r", rb"a\x1b[2J\r", "ä\u2028".encode()):
-        await broker.sleeper(name, b"p")
+        await broker.offline_session(name, b"p")
     await publish(broker, b"1", topic=b"p")
     text, _ = await exposition(broker.core, "", await broker.core.retention.urgent())
     assert text.decode().replace("\n", "").isprintable()
@@ -266,7 +266,7 @@ async def test_clean_starts_do_not_evict_a_reset(disk, monkeypatch):
     monkeypatch.setattr("broker_ext.history.losses.LOSSES_MAX", 2)
     async with running(disk, max_held_messages=1) as broker:
         for name in (b"0", b"reset", b"1", b"2", b"reset too", b"3"):
-            await broker.sleeper(name, b"alerts/#")
+            await broker.offline_session(name, b"alerts/#")
             await publish(broker, b"1", b"2")
             if name.startswith(b"reset"):
                 broker.clock.advance(ms=60_000)

@@ -78,7 +78,7 @@ async def test_no_turn_of_the_loop_is_for_all_sessions(
 
 async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:
     for number in range(12):
-        await broker.sleeper(b"s%d" % number, b"#" if number == 7 else b"a")
+        await broker.offline_session(b"s%d" % number, b"#" if number == 7 else b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1" * 1000)
     await publisher.deliver(b"b", b"1" * 1000)

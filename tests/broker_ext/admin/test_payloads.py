@@ -13,7 +13,7 @@ from tests.broker_ext.admin.http_api import admin_listener_of
 
 async def test_a_payload_needs_the_token_and_is_cut(broker, tmp_path, monkeypatch):
     monkeypatch.setattr(messages, "PAYLOAD_BYTES_MAX", 3)
-    await broker.sleeper(b"device", b"cmd/#")
+    await broker.offline_session(b"device", b"cmd/#")
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"state", b"on", qos=0, retain=True)
     await publisher.deliver(b"cmd/1", b"first", b"\xff\x00ab")

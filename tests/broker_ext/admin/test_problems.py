@@ -28,8 +28,8 @@ async def sample(broker, after_s):
 
 
 async def test_a_locked_out_device_is_named_until_it_logs_in(broker):
-    await broker.sleeper(b"a-healthy-one", b"a")
-    await broker.sleeper(b"device", b"a")
+    await broker.offline_session(b"a-healthy-one", b"a")
+    await broker.offline_session(b"device", b"a")
     broker.anonymous = False
     for _ in range(3):
         await refused(broker, b"device")
@@ -60,7 +60,7 @@ async def test_a_client_that_never_had_a_session_is_named_too(broker):
 
 async def test_a_long_client_id_is_found_and_cleared(broker):
     name = b"x" * 500
-    await broker.sleeper(name, b"a")
+    await broker.offline_session(name, b"a")
     broker.anonymous = False
     await refused(broker, name)
     assert (await session(broker.core, client_id=name.decode()))["problems"]
@@ -203,7 +203,7 @@ async def hang_up(broker, client_id, *, ack=False):
 async def test_a_subscriber_that_hangs_up_at_one_message_is_named_until_it_gets_past(
     broker, topic_filter
 ):
-    await broker.sleeper(b"logger", topic_filter)
+    await broker.offline_session(b"logger", topic_filter)
     await (await broker.connect(b"meter", clean=True)).deliver(b"meters/\x14", b"odd")
     for _ in range(HANG_UPS_MIN):
         assert await listed(broker) == []
@@ -223,7 +223,7 @@ async def test_a_subscriber_that_hangs_up_at_one_message_is_named_until_it_gets_
 
 
 async def test_a_subscriber_on_a_bad_link_that_makes_progress_does_not_count_as_hanging_up(broker):
-    await broker.sleeper(b"roaming", b"a")
+    await broker.offline_session(b"roaming", b"a")
     await (await broker.connect(b"p", clean=True)).deliver(b"a", *[b"same"] * 2 * HANG_UPS_MIN)
     for _ in range(HANG_UPS_MIN):
         for ack in [False] * (HANG_UPS_MIN - 1) + [True]:

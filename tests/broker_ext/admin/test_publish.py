@@ -21,7 +21,7 @@ async def publish(broker, *, may_write=True, **arguments):
 
 
 async def test_the_response_comes_after_the_commit_and_the_message_survives_a_crash(broker):
-    await broker.sleeper(b"device", b"cmd/#")
+    await broker.offline_session(b"device", b"cmd/#")
     await broker.core.committer.drain()
     commit = broker.store.hang_submit()
     publishing = asyncio.ensure_future(publish(broker, topic="cmd/1", payload="öffnen"))
@@ -92,7 +92,7 @@ async def test_bytes_and_properties_arrive_and_are_not_logged(broker, caplog):
     ids=lambda value: ascii(value)[:30],
 )
 async def test_a_bad_request_publishes_nothing(broker, arguments, status):
-    await broker.sleeper(b"device", b"#")
+    await broker.offline_session(b"device", b"#")
     assert (await publish(broker, **{"topic": "a", **arguments}))[0] == status
     assert (await broker.history(), broker.core.metrics.published) == ([], 0)
 
@@ -106,7 +106,7 @@ async def test_the_limits_of_the_broker_apply():
 
 
 async def test_nothing_is_published_while_the_store_cannot_write(broker):
-    await broker.sleeper(b"device", b"a")
+    await broker.offline_session(b"device", b"a")
     broker.core.committer.failing_since = 0.0
     assert (await publish(broker, topic="a"))[0] == 503
     broker.core.committer.failing_since = None

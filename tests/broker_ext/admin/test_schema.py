@@ -12,7 +12,7 @@ from tests.broker_ext.admin.steps import dead_letter
 
 
 async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_path):
-    await broker.sleeper(b"offline", b"a")
+    await broker.offline_session(b"offline", b"a")
     await broker.subscriber(b"online", b"a", b"$share/g/a")
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"r", b"1", qos=0, retain=True)

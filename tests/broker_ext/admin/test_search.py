@@ -39,7 +39,7 @@ def records_read(broker, monkeypatch):
 async def test_sessions_are_found_by_part_of_the_id_by_user_and_by_state(broker, limit):
     ann = {"user": b"ann", "password": b"secret"}
     await (await broker.subscriber(b"Pump-1", b"a", **ann)).disconnect()
-    await broker.sleeper(b"pump-2", b"b")
+    await broker.offline_session(b"pump-2", b"b")
     await broker.subscriber(b"pump-3", b"$share/g/b", **ann)
     await broker.connect(b"pump-4", clean=True, **ann)
     await broker.connect(b"pump-5", version=5, expiry=0)  # has a problem, so it is urgent
@@ -57,7 +57,7 @@ async def test_sessions_are_found_by_part_of_the_id_by_user_and_by_state(broker,
 
 async def test_a_search_reads_a_bounded_number_of_records_for_each_request(broker, records_read):
     for number in range(30):
-        await broker.sleeper(b"device-%02d" % number, b"a")
+        await broker.offline_session(b"device-%02d" % number, b"a")
     page = await sessions(broker.core, search="-29")
     assert (page["sessions"], sum(records_read)) == ([], 8)
     assert await found(broker, search="-29") == ["device-29"]
@@ -66,8 +66,8 @@ async def test_a_search_reads_a_bounded_number_of_records_for_each_request(broke
 
 
 async def test_counts_leave_out_groups_and_deleted_sessions(broker):
-    await broker.sleeper(b"offline", b"a")
-    await broker.sleeper(b"deleted", b"a")
+    await broker.offline_session(b"offline", b"a")
+    await broker.offline_session(b"deleted", b"a")
     await broker.subscriber(b"online", b"$share/g/a")
     await broker.connect(b"clean", clean=True)
     await broker.core.forget(b"deleted")
@@ -78,7 +78,7 @@ async def test_counts_leave_out_groups_and_deleted_sessions(broker):
 
 async def test_a_large_fleet_is_counted_in_bounded_steps(broker, records_read):
     for number in range(20):
-        await broker.sleeper(b"device-%02d" % number, b"a")
+        await broker.offline_session(b"device-%02d" % number, b"a")
     steps = [await session_counts(broker.core) for _ in range(4)]
     assert [(one["offline"], one["counted_ms"] > 0, one["is_counting"]) for one in steps] == [
         (8, False, True),

@@ -29,9 +29,9 @@ async def told(broker: Broker, client_id: str) -> dict[str, Any]:
 async def test_what_waits_is_counted_by_topic(durable_broker: Broker) -> None:
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True)
-    await broker.sleeper(b"all", (b"#", 1))
+    await broker.offline_session(b"all", (b"#", 1))
     await publisher.deliver(b"a/1", b"before")
-    await broker.sleeper(b"dev", (b"a/#", 1), (b"b", 0))
+    await broker.offline_session(b"dev", (b"a/#", 1), (b"b", 0))
     broker.clock.advance(ms=5_000)
     for topic in (b"a/1", b"other", b"a/2", b"b", b"a/1"):
         await publisher.deliver(topic, b"12345")
@@ -67,7 +67,7 @@ async def test_a_large_backlog_is_counted_whole(
 ) -> None:
     broker = durable_broker
     monkeypatch.setattr("broker_ext.admin.session_backlog.READ_MAX", 10)
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", *(b"%d" % n for n in range(1500)))
     row = await told(broker, "dev")
@@ -95,15 +95,15 @@ async def test_the_most_urgent_come_first(durable_broker: Broker) -> None:
 async def test_who_loses_messages_next_is_told_for_each_cause() -> None:
     async with running(max_age_s=90_000.0, max_held_messages=3) as broker:
         publisher = await broker.connect(b"p", clean=True)
-        await broker.sleeper(b"old", b"a")
-        await broker.sleeper(b"idle", b"b")
+        await broker.offline_session(b"old", b"a")
+        await broker.offline_session(b"idle", b"b")
         await publisher.deliver(b"a", b"1")
         assert (await losses(broker.core))["next"]["client_id"] == ""
         broker.clock.advance(ms=71_000_000)
         client = await broker.connect(b"leaving", version=5, expiry=3_600)
         await client.subscribe(b"c")
         await client.disconnect()
-        await broker.sleeper(b"full", b"d")
+        await broker.offline_session(b"full", b"d")
         await publisher.deliver(b"c", b"1")
         await publisher.deliver(b"d", b"1", b"2", b"3", b"4")
         assert (await losses(broker.core))["next"]["client_id"] == ""
@@ -140,7 +140,7 @@ async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker)
     """What came since is counted, and what has expired or was delivered is not."""
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True, version=5)
-    await broker.sleeper(b"dev", b"a", b"short")
+    await broker.offline_session(b"dev", b"a", b"short")
 
     async def waits() -> int:
         await broker.core.committer.drain()
@@ -164,7 +164,7 @@ async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker)
 
 
 async def test_they_are_told_while_the_store_cannot_write(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
     gate = broker.store.hang_submit()
@@ -214,10 +214,10 @@ async def test_what_a_client_would_be_told_is_what_it_is_told(
 ) -> None:
     async with running(**settings) as broker:
         publisher = await broker.connect(b"p", clean=True)
-        await broker.sleeper(b"all", b"a")
+        await broker.offline_session(b"all", b"a")
         await publisher.deliver(b"a", b"1")
         await publisher.deliver(b"a", b"2")
-        await broker.sleeper(b"dev", b"a")
+        await broker.offline_session(b"dev", b"a")
         for payload in (b"3", b"4", b"5"):
             await publisher.deliver(b"a", payload)
         await broker.core.committer.drain()
@@ -234,7 +234,7 @@ async def test_what_a_client_would_be_told_is_what_it_is_told(
 
 
 async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     assert await broker.core.forget(b"dev")
     now = (await told(broker, "dev"))["now"]
     assert now["session_present"] is False
@@ -245,9 +245,9 @@ async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: B
 
 
 async def test_a_repeated_report_is_not_described_as_another_reset(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     assert await broker.core.forget(b"dev")
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     now = (await told(broker, "dev"))["now"]
     assert (now["code"], now["session_present"]) == (410, False)
     assert now["text"].startswith("is kept, but the client gets Session Present 0 again")

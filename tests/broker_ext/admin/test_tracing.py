@@ -18,14 +18,14 @@ from tests.support.retention import run_retention
 async def test_each_subscriber_is_told_apart(durable_broker: Broker) -> None:
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True)
-    await broker.sleeper(b"away", b"a/#")
+    await broker.offline_session(b"away", b"a/#")
     had = await broker.subscriber(b"had", b"+/1")
     slow = await broker.subscriber(b"slow", b"a/1")
-    await broker.sleeper(b"other", b"b")
+    await broker.offline_session(b"other", b"b")
     await publisher.deliver(b"a/1", b"1")
     await had.publishes(1)
     await slow.next(Publish)
-    await broker.sleeper(b"late", b"a/1")
+    await broker.offline_session(b"late", b"a/1")
     told = await traced(broker, "a/1")
     assert told["message"]["offset"] == 1
     assert told["message"]["payload_bytes"] == 1
@@ -50,7 +50,7 @@ async def test_each_subscriber_is_told_apart(durable_broker: Broker) -> None:
 
 async def test_a_message_is_found_by_its_time(durable_broker: Broker) -> None:
     broker = durable_broker
-    await broker.sleeper(b"dev", b"#")
+    await broker.offline_session(b"dev", b"#")
     publisher = await broker.connect(b"p", clean=True)
     times = []
     for _ in range(5):
@@ -70,7 +70,7 @@ async def test_a_message_is_found_by_its_time(durable_broker: Broker) -> None:
 async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
     async with running(max_messages=1, on_history_pruned="skip") as broker:
         had = await broker.subscriber(b"had", b"a")
-        await broker.sleeper(b"dev", b"a")
+        await broker.offline_session(b"dev", b"a")
         publisher = await broker.connect(b"p", clean=True)
         for payload in (b"1", b"2"):
             await publisher.deliver(b"a", payload)
@@ -115,7 +115,7 @@ async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Bro
 async def test_what_is_given_up_is_not_called_delivered() -> None:
     rules = {"last": {"keep": "latest"}}
     async with running(filters=_rules(rules)) as broker:
-        await broker.sleeper(b"dev", b"#")
+        await broker.offline_session(b"dev", b"#")
         publisher = await broker.connect(b"p", clean=True, version=5)
         publisher.publish(b"short", properties=Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)]))
         for payload in (b"1", b"2"):
@@ -150,7 +150,7 @@ async def test_a_dead_letter_is_told() -> None:
 
 
 async def test_a_group_has_its_name(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"$share/g/a")
+    await broker.offline_session(b"dev", b"$share/g/a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
     assert outcomes(await traced(broker, "a")) == {"$share/g/a": "waits"}
@@ -165,8 +165,8 @@ async def test_what_cannot_be_traced_is_refused(broker: Broker) -> None:
 
 async def test_a_message_is_found_by_its_time_between_deleted_ones(durable_broker):
     broker = durable_broker
-    await broker.sleeper(b"dev", b"a")
-    await broker.sleeper(b"gone", b"b")
+    await broker.offline_session(b"dev", b"a")
+    await broker.offline_session(b"gone", b"b")
     publisher = await broker.connect(b"p", clean=True)
     times = []
     for _ in range(4):

@@ -21,7 +21,7 @@ async def test_inbound_messages_wait_while_the_backlog_drains(remote, disk, usag
     async with gateway(remote, OUT, IN, backend=disk, inflight=1) as edge:
         hub = await remote.accept(subscribes=True)
         await connected(edge)
-        await edge.sleeper(b"valve", b"in/#")
+        await edge.offline_session(b"valve", b"in/#")
         await publish(edge, b"out/a", b"1", b"2", b"3")
         usage.free = 0
         await edge.core._expire()
@@ -51,7 +51,7 @@ async def test_inbound_messages_wait_while_the_backlog_drains(remote, disk, usag
 @pytest.mark.parametrize("dup", [8, 0])
 async def test_values_that_wait_for_space_are_not_taken_for_their_copy(remote, disk, usage, dup):
     async with gateway(remote, IN, backend=disk) as edge:
-        await edge.sleeper(b"valve", (b"in/#", 2))
+        await edge.offline_session(b"valve", (b"in/#", 2))
         hub = await remote.accept()
         fetch = await hub.next(Subscribe)
         usage.free = 0
@@ -74,7 +74,7 @@ async def test_a_large_inbound_backlog_does_not_stop_the_drain(remote, disk, usa
     async with gateway(remote, OUT, IN, backend=disk) as edge:
         hub = await remote.accept(subscribes=True)
         await connected(edge)
-        await edge.sleeper(b"valve", b"in/#")
+        await edge.offline_session(b"valve", b"in/#")
         await publish(edge, b"out/a", b"backlog")
         sent = await hub.next(Publish)
         usage.free = 0

@@ -35,7 +35,7 @@ from tests.support.waiting import until
 @pytest.mark.promise("P1", "P11")
 async def test_on_a_full_disk_an_inbound_message_is_neither_acknowledged_nor_refused(remote):
     async with gateway(remote, IN) as edge:
-        await edge.sleeper(b"device", b"in/#")
+        await edge.offline_session(b"device", b"in/#")
         end = await remote.accept(subscribes=True)
         await connected(edge)
         edge.store.fill()
@@ -53,7 +53,7 @@ async def test_on_a_full_disk_an_inbound_message_is_neither_acknowledged_nor_ref
 async def test_qos_2_resumes_where_it_was_in_both_directions(remote, disk):
     both = {"pattern": "#", "direction": "both", "qos": 2}
     async with gateway(remote, both, backend=disk) as edge:
-        await edge.sleeper(b"device", b"in")
+        await edge.offline_session(b"device", b"in")
         end = await remote.accept(subscribes=True)
         await publish(edge, b"out", b"1", b"2", qos=2)
         first, second = await end.next(Publish), await end.next(Publish)
@@ -92,7 +92,7 @@ async def test_a_pubrec_that_is_repeated_on_resume_cancels_the_retransmission(re
 async def test_a_packet_id_of_a_lost_remote_session_hides_no_new_message(remote, present, dup):
     """With Session Present 1, the CONNACK that said 0 was lost."""
     async with gateway(remote, IN) as edge:
-        await edge.sleeper(b"device", b"in")
+        await edge.offline_session(b"device", b"in")
         end = await remote.accept(subscribes=True)
         end.publish(b"in", b"old", 2, packet_id=1)
         await end.next(Pubrec)
@@ -143,7 +143,7 @@ async def test_an_unchecked_resume_is_recorded_once(remote):
 async def test_at_the_cap_an_offline_bridge_skips_and_no_bystander_loses(remote, disk, queue_qos0):
     offline = {"bridges": bridged(free_port()), "queue_qos0": queue_qos0}
     async with running(disk, max_messages=100, **offline) as edge:
-        await edge.sleeper(b"device", b"own")
+        await edge.offline_session(b"device", b"own")
         await publish(edge, b"own", b"the oldest of all")
         for number in range(120):
             await publish(edge, b"out/a", b"%d" % number)
@@ -199,7 +199,7 @@ async def test_a_refused_subscription_is_trouble_and_outbound_messages_still_cro
 
 async def test_a_message_that_no_pattern_takes_is_acknowledged_and_counted(remote):
     async with gateway(remote) as edge:
-        await edge.sleeper(b"device", b"#")
+        await edge.offline_session(b"device", b"#")
         end = await remote.dialled()
         end.send(Connack(False), Publish(2, b"elsewhere", 4, b"x"))
         assert await end.next(Puback) == Puback(4)

@@ -30,7 +30,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 
 
-class Site:
+class Deployment:
     """A gateway, its hub, and the link between them."""
 
     def __init__(self, edge, hub, uplink):
@@ -59,14 +59,14 @@ class Site:
 
 
 @asynccontextmanager
-async def site(hub, qos=1, direction="both", **options):
+async def deployment(hub, qos=1, direction="both", **options):
     uplink = Uplink(free_port(), hub.port, 0)
     await uplink.restore()
     pattern = {"pattern": "#", "direction": direction, "qos": qos}
     try:
         async with gateway(uplink, pattern, client_id="edge", **options) as edge:
             await connected(edge)
-            yield Site(edge, hub, uplink)
+            yield Deployment(edge, hub, uplink)
     finally:
         uplink.cut()
 
@@ -96,7 +96,7 @@ async def retain(broker, qos=1, **values):
     ids=str,
 )
 async def test_changes_and_deletions_of_an_outage_reach_the_other_end(broker, qos, mishap, options):
-    async with site(broker, qos, **options) as both:
+    async with deployment(broker, qos, **options) as both:
         await retain(both.edge, a=b"old", b=b"old", c=b"old")
         await retain(broker, d=b"old", e=b"old", f=b"old", same=b"same")
         await both.settle()
@@ -122,8 +122,8 @@ async def test_changes_and_deletions_of_an_outage_reach_the_other_end(broker, qo
     ("ours", "theirs"), [(b"ours", b"theirs"), (b"", b"theirs"), (b"ours", b"")]
 )
 async def test_a_change_of_an_outage_outlasts_a_queued_remote_one(broker, version, ours, theirs):
-    async with site(broker, version=version) as both:
-        await both.edge.sleeper(b"device", b"a")
+    async with deployment(broker, version=version) as both:
+        await both.edge.offline_session(b"device", b"a")
         await both.settle()
         async with both.outage():
             await publish(broker, b"backlog", *150 * [b"x"])
@@ -138,8 +138,8 @@ async def test_a_change_of_an_outage_outlasts_a_queued_remote_one(broker, versio
 
 @pytest.mark.parametrize("version", [4, 5])
 async def test_an_immediate_answer_is_delivered_once_retained_and_not_sent_back(broker, version):
-    async with site(broker, version=version) as both:
-        await both.edge.sleeper(b"device", b"a")
+    async with deployment(broker, version=version) as both:
+        await both.edge.offline_session(b"device", b"a")
         await both.settle()
         await retain(both.edge, a=b"asked", b=b"asked")
         await until(lambda: bridge(both.edge).metrics.sent == 2)
@@ -154,7 +154,7 @@ async def test_an_immediate_answer_is_delivered_once_retained_and_not_sent_back(
 
 
 async def test_a_second_conflict_while_a_topic_is_read_has_it_read_again(broker):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await both.settle()
         metrics = bridge(both.edge).metrics
         for number in (1, 2):
@@ -169,8 +169,8 @@ async def test_a_second_conflict_while_a_topic_is_read_has_it_read_again(broker)
 
 @pytest.mark.parametrize("switches_back", [False, True])
 async def test_a_familiar_payload_is_delivered_while_its_topic_is_read(broker, switches_back):
-    async with site(broker) as both:
-        await both.edge.sleeper(b"device", b"a")
+    async with deployment(broker) as both:
+        await both.edge.offline_session(b"device", b"a")
         await both.settle()
         up = bridge(both.edge)
         await retain(both.edge, a=b"ON")
@@ -186,7 +186,7 @@ async def test_a_familiar_payload_is_delivered_while_its_topic_is_read(broker, s
 
 
 async def test_a_message_ahead_of_a_download_is_delivered_on_a_changed_topic(broker):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await both.settle()
         up = bridge(both.edge)
         await retain(both.edge, a=b"ON")
@@ -200,8 +200,8 @@ async def test_a_message_ahead_of_a_download_is_delivered_on_a_changed_topic(bro
 
 @pytest.mark.parametrize(("version", "ours"), [(4, b"closed"), (5, b"closed"), (5, b"")])
 async def test_a_busy_link_soon_corrects_the_losing_value(broker, monkeypatch, version, ours):
-    async with site(broker, version=version) as both:
-        await both.edge.sleeper(b"device", b"a")
+    async with deployment(broker, version=version) as both:
+        await both.edge.offline_session(b"device", b"a")
         await both.settle()
         monkeypatch.setattr("broker_ext.bridges.syncing.QUIET_MESSAGES_MAX", 0)
         async with both.outage():
@@ -221,7 +221,7 @@ async def test_a_busy_link_soon_corrects_the_losing_value(broker, monkeypatch, v
 
 @pytest.mark.parametrize("is_reading", [False, True])
 async def test_a_restart_leaves_neither_a_conflict_nor_its_subscription(broker, is_reading):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await both.settle()
         await retain(both.edge, a=b"ours")
         await until(lambda: bridge(both.edge).metrics.sent)
@@ -236,7 +236,7 @@ async def test_a_restart_leaves_neither_a_conflict_nor_its_subscription(broker, 
 
 
 async def test_values_that_pass_each_other_on_the_link_end_as_one(broker):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await both.settle()
         for end, payload in ((both.edge, b"ours"), (broker, b"theirs")):
             end.core.router.publish(b"a", payload, 1, retain=True)
@@ -248,8 +248,8 @@ async def test_values_that_pass_each_other_on_the_link_end_as_one(broker):
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("version", [4, 5])
 async def test_a_download_repeats_no_message_and_swallows_no_repetition(broker, version):
-    async with site(broker, 2, version=version) as both:
-        await both.edge.sleeper(b"device", (b"a", 2))
+    async with deployment(broker, 2, version=version) as both:
+        await both.edge.offline_session(b"device", (b"a", 2))
         await both.settle()
         await retain(broker, 2, a=b"on")
         await both.settle()
@@ -262,7 +262,7 @@ async def test_a_download_repeats_no_message_and_swallows_no_repetition(broker, 
 
 
 async def test_a_hub_that_has_lost_everything_gets_our_values_and_deletes_none(broker):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await retain(both.edge, ours=b"1")
         await retain(broker, theirs=b"2")
         await both.settle()
@@ -287,7 +287,7 @@ async def test_a_hub_that_has_lost_everything_gets_our_values_and_deletes_none(b
 )
 async def test_when_a_connection_downloads(broker, options, qos, downloads):
     """The first two connections resume the session, and the third finds it lost."""
-    async with site(broker, 1, "in", **options) as both:
+    async with deployment(broker, 1, "in", **options) as both:
         await both.settle()
         await retain(broker, qos, a=b"x")
         await both.settle()
@@ -313,7 +313,7 @@ async def test_only_the_pattern_with_an_unqueued_change_is_downloaded(broker, tm
 
 async def test_a_hub_with_too_many_values_to_search_is_downloaded(broker, monkeypatch):
     monkeypatch.setattr("broker_ext.connections.dialling_bridge.SEARCHED_MAX", 2)
-    async with site(broker, 1, "in") as both:
+    async with deployment(broker, 1, "in") as both:
         await retain(broker, a=b"x", b=b"x", c=b"x", d=b"x")
         await both.settle()
         async with both.outage():
@@ -323,7 +323,7 @@ async def test_a_hub_with_too_many_values_to_search_is_downloaded(broker, monkey
 
 @pytest.mark.promise("P5")
 async def test_a_copy_is_recognised_however_late_it_comes(broker):
-    async with site(broker, 2, "in") as both:
+    async with deployment(broker, 2, "in") as both:
         await retain(broker, 2, a=b"x")
         await both.settle()
         async with both.outage():
@@ -340,7 +340,7 @@ async def test_a_copy_is_recognised_however_late_it_comes(broker):
 async def test_a_repeated_command_with_qos_1_arrives_if_the_download_has_left_it_out(remote):
     """RabbitMQ sends no retained message to a subscription with a wildcard."""
     async with gateway(remote, IN) as edge:
-        await edge.sleeper(b"device", b"in/#")
+        await edge.offline_session(b"device", b"in/#")
         edge.core.retained.keep(b"in/door", b"open", 1, SESSION)
         end = await remote.accept(subscribes=True)
         await connected(edge)
@@ -351,7 +351,7 @@ async def test_a_repeated_command_with_qos_1_arrives_if_the_download_has_left_it
 
 
 async def test_after_a_lost_session_only_missing_own_values_are_sent_again(broker):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await retain(both.edge, ours=b"1", kept=b"3")
         await retain(broker, theirs=b"2")
         await both.settle()
@@ -427,7 +427,7 @@ async def test_connections_that_end_before_their_suback_lose_no_change(remote):
 
 
 async def test_a_value_that_an_operator_deletes_is_deleted_at_the_hub(broker):
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await retain(broker, a=b"x")
         await both.settle()
         await both.edge.core.router.retain_and_wait(b"a", b"", 0)
@@ -444,7 +444,7 @@ async def card(hub, path, *patterns):
     backend = OnDisk("sqlite", path)
     try:
         async with gateway(uplink, *patterns, client_id="edge", backend=backend) as edge:
-            both = Site(edge, hub, uplink)
+            both = Deployment(edge, hub, uplink)
             await both.settle()
             yield both
     finally:
@@ -496,7 +496,7 @@ async def test_the_changes_in_a_backup_replace_only_older_values(
         both.uplink, pattern, client_id="edge", backend=OnDisk("sqlite", data)
     ) as edge:
         await retain(edge, d=b"after the restore")
-    await broker.sleeper(b"backend", b"a")
+    await broker.offline_session(b"backend", b"a")
     async with card(broker, data, pattern) as both:
         await both.settle()
         assert both.values() == 2 * [wanted | {b"d": b"after the restore"}]
@@ -504,11 +504,11 @@ async def test_the_changes_in_a_backup_replace_only_older_values(
 
 
 async def test_a_new_card_gets_the_values_of_the_old_one_and_no_echo(broker):
-    async with site(broker) as old:
+    async with deployment(broker) as old:
         await retain(old.edge, ours=b"1")
         await retain(broker, theirs=b"2")
         await old.settle()
-    async with site(broker) as both:
+    async with deployment(broker) as both:
         await both.settle()
         await both.settle()
         async with both.outage():
@@ -522,7 +522,7 @@ async def test_a_new_card_gets_the_values_of_the_old_one_and_no_echo(broker):
 
 async def test_during_a_download_a_replaced_value_is_skipped_and_an_answer_is_not(remote):
     async with gateway(remote, {"pattern": "#", "direction": "both"}) as edge:
-        await edge.sleeper(b"device", b"#")
+        await edge.offline_session(b"device", b"#")
         edge.core.retained.keep(b"a", b"old", 1, SESSION)
         end = await remote.accept(subscribes=True)
         await connected(edge)
@@ -536,8 +536,8 @@ async def test_during_a_download_a_replaced_value_is_skipped_and_an_answer_is_no
 
 @pytest.mark.promise("P5")
 async def test_a_message_that_passes_the_subscribe_of_a_download_arrives_once(broker):
-    async with site(broker, 2, "in") as both:
-        await both.edge.sleeper(b"device", (b"#", 2))
+    async with deployment(broker, 2, "in") as both:
+        await both.edge.offline_session(b"device", (b"#", 2))
         await retain(broker, 2, a=b"1")
         await both.settle()
         for topic, payload in [(b"a", b"2"), (b"b", b"3")]:
@@ -576,7 +576,7 @@ async def test_a_deletion_that_is_lost_is_sent_again_although_an_earlier_one_has
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_download_that_is_cut_repeats_no_message(remote, restarts):
     async with gateway(remote, IN) as edge:
-        await edge.sleeper(b"device", (b"in/#", 2))
+        await edge.offline_session(b"device", (b"in/#", 2))
         await retain(edge, 2, **{"in/a": b"1", "in/b": b"2"})
         end = await remote.accept(subscribes=True)
         if restarts:
@@ -595,10 +595,10 @@ async def test_a_download_that_is_cut_repeats_no_message(remote, restarts):
 
 @pytest.mark.promise("P5")
 async def test_a_remote_broker_that_clears_retain_doubles_no_value_and_deletes_none(broker):
-    async with site(broker, 2, version=4, try_private=False) as both:
+    async with deployment(broker, 2, version=4, try_private=False) as both:
         await retain(both.edge, 2, ours=b"1")
         await both.settle()
-        await both.edge.sleeper(b"device", (b"command", 2))
+        await both.edge.offline_session(b"device", (b"command", 2))
         await retain(broker, 2, command=b"open", ours=b"")
         await both.settle()
         async with both.outage():
@@ -612,7 +612,7 @@ async def test_a_remote_broker_that_clears_retain_doubles_no_value_and_deletes_n
 @pytest.mark.parametrize("is_session_lost", [False, True])
 async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, is_session_lost):
     """That of an earlier release, or of an import."""
-    async with site(broker, version=4, try_private=False) as both:
+    async with deployment(broker, version=4, try_private=False) as both:
         await retain(both.edge, a=b"old", b=b"old", c=b"old")
         await both.settle()
         async with both.outage():
@@ -629,7 +629,7 @@ async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, 
 
 @pytest.mark.parametrize("version", [4, 5])
 async def test_a_value_that_mosquitto_had_sent_back_survives_the_import(broker, version):
-    async with site(broker, version=version) as both:
+    async with deployment(broker, version=version) as both:
         await retain(broker, a=b"theirs")
         await both.settle()
         async with both.outage():
@@ -678,7 +678,7 @@ async def test_a_value_that_this_broker_has_no_room_for_is_not_deleted_at_the_hu
     bridges = bridged(broker.port, {"pattern": "#"})
     async with running(bridges=bridges, max_retained_messages=1) as edge:
         await retain(edge, a=b"1", b=b"2")
-        await Site(edge, broker, None).settle()
+        await Deployment(edge, broker, None).settle()
         assert set(broker.core.retained.messages) == {b"a", b"b"}
 
 
@@ -686,8 +686,8 @@ async def test_a_value_that_this_broker_has_no_room_for_is_not_deleted_at_the_hu
 async def test_a_download_does_not_repeat_a_value_that_this_broker_has_no_room_for(broker):
     bridges = bridged(broker.port, {"pattern": "#", "direction": "in", "qos": 2}, version=4)
     async with running(bridges=bridges, max_retained_messages=1) as edge:
-        await edge.sleeper(b"device", (b"#", 2))
-        both = Site(edge, broker, None)
+        await edge.offline_session(b"device", (b"#", 2))
+        both = Deployment(edge, broker, None)
         await both.settle()
         await retain(broker, 2, a=b"1", b=b"2")
         await both.settle()

@@ -64,8 +64,8 @@ def test_calls_of_the_admin_api() -> None:
     options = {"broker_ext.DurableSessionPlugin": {"access": {"password_file": "passwd"}}}
     Path("broker.yaml").write_text(yaml.safe_dump({"plugins": options}))
     with serving(*ANYWHERE, "--admin", "127.0.0.1:0", "--config", "broker.yaml") as broker:
-        site = re.findall(r"http://\S+", broker.line)[0]
-        sh(text.replace("http://127.0.0.1:8080", site).replace("curl", "curl -f"))
+        dashboard = re.findall(r"http://\S+", broker.line)[0]
+        sh(text.replace("http://127.0.0.1:8080", dashboard).replace("curl", "curl -f"))
     assert Path("passwd").read_text().startswith("sensor-7:")
 
 

@@ -1,4 +1,4 @@
-"""The crash campaign on a cluster: owners and members of the engine die, and the judge decides by
+"""The crash campaign on a cluster: owners and members of the engine die, and the oracle decides by
 what clients saw. ``python -m tests.broker_ext.cluster.campaign [SEED [KILLS]]``."""
 
 from __future__ import annotations

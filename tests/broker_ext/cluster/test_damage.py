@@ -17,7 +17,7 @@ from storage.api.errors import ReplicaMismatch, StoreUnavailable
 from storage.log import jetstream
 from storage.log.jetstream import JetStream, connect
 from tests.storage.harness import message
-from tests.storage.log.shared import SharedLog, Site, equal
+from tests.storage.log.shared import Host, SharedLog, equal
 from tests.support.ports import free_port
 from tests.support.processes import IN_MOUNT_NAMESPACE
 
@@ -34,7 +34,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatsServers]:
         yield found
 
 
-class Sites:
+class Hosts:
     """Nodes in this process, over a log that real servers have."""
 
     def __init__(self, servers: NatsServers, folder: Path) -> None:
@@ -44,18 +44,18 @@ class Sites:
         self.log: JetStream
         """To look at it from outside."""
         self._folder = folder
-        self._sites: dict[str, Site] = {}
+        self._hosts: dict[str, Host] = {}
 
-    async def join(self, name: str, heartbeat_s: float = 0.2) -> Site:
+    async def join(self, name: str, heartbeat_s: float = 0.2) -> Host:
         """Start a node, perhaps once more. It may own the log some time."""
-        site = self._sites.setdefault(name, Site(name, self._folder, SharedLog()))
-        site.heartbeat_s = heartbeat_s
-        site.start(await connect(self.servers.servers, self.cell))
-        return site
+        host = self._hosts.setdefault(name, Host(name, self._folder, SharedLog()))
+        host.heartbeat_s = heartbeat_s
+        host.start(await connect(self.servers.servers, self.cell))
+        return host
 
     async def stop(self) -> None:
-        for site in self._sites.values():
-            await site.stop()
+        for host in self._hosts.values():
+            await host.stop()
         await self.log.close()
 
     async def settled(self) -> str:
@@ -69,11 +69,11 @@ class Sites:
 
 
 @pytest.fixture
-async def sites(
+async def hosts(
     servers: NatsServers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Sites]:
+) -> AsyncIterator[Hosts]:
     monkeypatch.setattr(jetstream, "LOG_BYTES_MAX", 8 << 20)  # which the servers keep free for it
-    found = Sites(servers, tmp_path)
+    found = Hosts(servers, tmp_path)
     found.log = await connect(servers.servers, found.cell)
     yield found
     await found.stop()
@@ -81,36 +81,36 @@ async def sites(
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 async def test_a_flipped_bit_in_the_file_of_a_server_is_no_gap(
-    is_leader: bool, sites: Sites, servers: NatsServers
+    is_leader: bool, hosts: Hosts, servers: NatsServers
 ) -> None:
-    one = await sites.join("one")
+    one = await hosts.join("one")
     await one.opening
     for _ in range(30):
         await one.database.append(message(payload=bytes(1000)))
-    leader = int((await sites.settled())[-1])
+    leader = int((await hosts.settled())[-1])
     number = leader if is_leader else (leader + 1) % 3
     servers.kill(number)
-    (file,) = (servers._folder / f"nats-{number}").rglob(f"{sites.stream}/msgs/1.blk")
+    (file,) = (servers._folder / f"nats-{number}").rglob(f"{hosts.stream}/msgs/1.blk")
     flipped = bytearray(file.read_bytes())
     flipped[len(flipped) // 2] ^= 1
     file.write_bytes(flipped)
     servers.start(number)
     await one.database.append(message())
-    await sites.settled()
-    await equal(one, await sites.join("two"))
+    await hosts.settled()
+    await equal(one, await hosts.join("two"))
 
 
 async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
-    sites: Sites,
+    hosts: Hosts,
 ) -> None:
-    one = await sites.join("one", heartbeat_s=0.05)
+    one = await hosts.join("one", heartbeat_s=0.05)
     await one.opening
     await one.database.append(message())
-    two = await sites.join("two")
+    two = await hosts.join("two")
     await equal(one, two)
     await two.stop()
-    await sites.log.links.clients()[0].jsm().delete_stream(sites.stream)
-    two = await sites.join("two", heartbeat_s=0.05)  # makes a stream
+    await hosts.log.links.clients()[0].jsm().delete_stream(hosts.stream)
+    two = await hosts.join("two", heartbeat_s=0.05)  # makes a stream
     with pytest.raises(ReplicaMismatch, match="the log ends with 0"):
         await two.opening
     while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
@@ -119,52 +119,52 @@ async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
 
 
 async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(
-    sites: Sites, monkeypatch: pytest.MonkeyPatch
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = await sites.join("one")
+    one = await hosts.join("one")
     await one.opening
-    two = await sites.join("two")
+    two = await hosts.join("two")
     await equal(one, two)
     await two.stop()
     await one.database.append_each(*[message()] * 5)
-    await sites.log.links.clients()[0].jsm().purge_stream(sites.stream, keep=2)
+    await hosts.log.links.clients()[0].jsm().purge_stream(hosts.stream, keep=2)
     # only the leader is known to have purged by now
     monkeypatch.setattr(JetStream, "read_on", JetStream._read_from_leader)
     with pytest.raises(ReplicaMismatch, match="its last record is 1, and the log begins with 5"):
-        await (await sites.join("two")).opening
+        await (await hosts.join("two")).opening
 
 
-async def test_of_two_standbys_that_claim_at_once_one_wins(sites: Sites) -> None:
-    one = await sites.join("one")
+async def test_of_two_standbys_that_claim_at_once_one_wins(hosts: Hosts) -> None:
+    one = await hosts.join("one")
     await one.opening
-    others = [await sites.join(name) for name in ("two", "three")]
+    others = [await hosts.join(name) for name in ("two", "three")]
     await one.database.append(message())
     await equal(one, *others)
     await one.stop()  # it says that it leaves, and both hear it in the same moment
-    await asyncio.wait([site.opening for site in others], return_when=asyncio.FIRST_COMPLETED)
-    first, second = sorted(others, key=lambda site: not site.opening.done())
+    await asyncio.wait([host.opening for host in others], return_when=asyncio.FIRST_COMPLETED)
+    first, second = sorted(others, key=lambda host: not host.opening.done())
     await first.database.append(message())
     await equal(first, second)
     assert not first.leadership_lost
 
 
 async def test_an_owner_whose_disk_is_full_when_the_log_has_a_record_takes_it_later(
-    sites: Sites, servers: NatsServers, tmp_path: Path
+    hosts: Hosts, servers: NatsServers, tmp_path: Path
 ) -> None:
     small = tmp_path / "small"
     small.mkdir()
     mount = f"mount -t tmpfs -o size=40m tmpfs {small} && exec"
     if await asyncio.to_thread(subprocess.call, [*IN_MOUNT_NAMESPACE, f"{mount} true"]):
         pytest.skip("no file system can be mounted here")
-    program = f"{sys.executable} -m tests.broker_ext.cluster.full {','.join(servers.servers)}"
+    program = f"{sys.executable} -m tests.broker_ext.cluster.full_disk {','.join(servers.servers)}"
     done = await asyncio.to_thread(
         subprocess.run,
-        [*IN_MOUNT_NAMESPACE, f"{mount} {program} {sites.cell} {small}"],
+        [*IN_MOUNT_NAMESPACE, f"{mount} {program} {hosts.cell} {small}"],
         capture_output=True,
         check=False,
         timeout=40,
     )
     assert (done.returncode, done.stdout) == (0, b"full\n"), done.stderr.decode()
-    two = await sites.join("two")
+    two = await hosts.join("two")
     await two.opening
     assert [len(entry.payload) for entry in await two.database.history()] == [1 << 20]

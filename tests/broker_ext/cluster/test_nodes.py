@@ -69,9 +69,9 @@ async def shows(nodes: Nodes, node: str, path: str, *texts: str) -> None:
 
     async def is_shown() -> bool:
         log = (nodes.folder / f"{node}.log").read_text()
-        if not (sites := re.findall(r"the dashboard is at (\S+)", log)):
+        if not (urls := re.findall(r"the dashboard is at (\S+)", log)):
             return False
-        async with aiohttp.ClientSession() as session, session.get(sites[-1] + path) as answer:
+        async with aiohttp.ClientSession() as session, session.get(urls[-1] + path) as answer:
             body = await answer.text()
         return answer.status == 200 and all(text in body for text in texts)
 
@@ -180,8 +180,11 @@ async def test_on_a_stuck_log_qos0_flows_health_fails_and_a_node_stops(tmp_path:
             client.publish(b"state", name, 0, retain=True)
             assert await client.payloads(len(expected)) == expected
             client._writer.close()
-        site = re.findall(r"the dashboard is at (\S+)", log.read_text())[-1]
-        async with aiohttp.ClientSession() as session, session.get(site + "/health/ready") as ready:
+        dashboard = re.findall(r"the dashboard is at (\S+)", log.read_text())[-1]
+        async with (
+            aiohttp.ClientSession() as session,
+            session.get(dashboard + "/health/ready") as ready,
+        ):
             assert (ready.status, "takes no records" in await ready.text()) == (503, True)
         nodes.engine.kill(2)
         nodes.send(signal.SIGTERM)

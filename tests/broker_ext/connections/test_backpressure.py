@@ -13,7 +13,7 @@ BUDGET = 400_000
 
 
 async def fleet(broker, count, **options):
-    await broker.sleeper(b"archive", b"up")
+    await broker.offline_session(b"archive", b"up")
     clients = [await broker.connect(b"%d" % n, clean=True, **options) for n in range(count)]
     return clients, [broker.session(b"%d" % n).peer for n in range(count)]
 

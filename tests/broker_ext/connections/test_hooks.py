@@ -41,7 +41,7 @@ async def test_messages_arrive_in_order_and_without_what_is_not_permitted(
 async def test_a_backlog_arrives_in_order_and_without_what_is_not_permitted(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     for n in range(1200):
         publisher.publish(b"secret" if n % 2 else b"a", b"%d" % n)
@@ -57,7 +57,7 @@ async def test_a_backlog_arrives_in_order_and_without_what_is_not_permitted(
 async def test_a_message_that_may_not_be_published_is_acknowledged_and_dropped(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p")
     publisher.publish(b"forbidden", b"1", 1, packet_id=1)
     publisher.publish(b"forbidden", b"2", 2, packet_id=2)

@@ -145,7 +145,7 @@ async def test_clean_start_and_expiry_are_two_things(broker: Broker) -> None:
 
 
 async def test_a_session_of_one_version_is_resumed_by_the_other(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub")
     for version in (5, 4, 5):
         await publisher.deliver(b"t", b"%d" % version)
@@ -285,7 +285,7 @@ async def test_an_expiry_is_that_of_the_last_connection(broker: Broker) -> None:
 
 async def pruned(broker: Broker) -> None:
     """An offline session that lost what it had not had."""
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *(b"%d" % i for i in range(10)))
     await publisher.disconnect()
@@ -324,7 +324,7 @@ async def test_who_wants_no_problem_information_is_still_told_of_a_reset() -> No
 
 
 async def test_another_generation_is_told_in_a_reason_string(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     await broker.stop()
     faults.restore(broker.store.inner, "f" * 32)  # type: ignore[arg-type]
     await broker.start(on_generation_change="reset")
@@ -342,7 +342,7 @@ async def test_another_generation_is_told_in_a_reason_string(broker: Broker) -> 
 async def test_a_refusal_during_the_replay_is_told_in_a_reason_string_with_0x83(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *(b"%d" % i for i in range(10)))
     await broker.restart()

@@ -30,7 +30,7 @@ async def test_0x10_a_publisher_is_told_that_there_are_no_matching_subscribers(
 ) -> None:
     sender = await broker.connect(b"p", clean=clean, version=5)
     assert await told(sender, b"t", qos) == NO_MATCHING
-    await broker.sleeper(b"s", b"t")
+    await broker.offline_session(b"s", b"t")
     assert await told(sender, b"t", qos) == 0
     assert await told(sender, b"u", qos) == NO_MATCHING
     await sender.subscribe((b"own", 1 | 0x04))  # No Local
@@ -66,7 +66,7 @@ async def test_0x97_a_message_that_cannot_be_retained_is_refused_whole() -> None
 
 
 async def test_0x97_a_full_disk_is_told_where_it_can_be_told_at_once(broker: Broker) -> None:
-    await broker.sleeper(b"s", (b"t", 2))
+    await broker.offline_session(b"s", (b"t", 2))
     first = await broker.connect(b"p1", clean=True, version=5)
     second = await broker.connect(b"p2", clean=True, version=5)
     old = await broker.connect(b"p3", clean=True)
@@ -89,7 +89,7 @@ async def test_0x97_a_full_disk_is_told_where_it_can_be_told_at_once(broker: Bro
 
 
 async def test_a_disk_that_fails_otherwise_is_waited_for(broker: Broker) -> None:
-    await broker.sleeper(b"s", b"t")
+    await broker.offline_session(b"s", b"t")
     first = await broker.connect(b"p1", clean=True, version=5)
     second = await broker.connect(b"p2", clean=True, version=5)
     broker.store.fail_submit(StoreUnavailable("I/O error"), times=1_000)
@@ -102,7 +102,7 @@ async def test_a_disk_that_fails_otherwise_is_waited_for(broker: Broker) -> None
 
 
 async def test_a_refused_packet_id_is_free(broker: Broker) -> None:
-    await broker.sleeper(b"s", (b"t", 2))
+    await broker.offline_session(b"s", (b"t", 2))
     sender = await broker.connect(b"p", version=5)
     filler = await broker.connect(b"f", clean=True)
     broker.store.fail_submit(StoreFull("no space"), times=1_000)

@@ -29,7 +29,7 @@ def spooling(tmp_path):
     async def run(**options):
         async with running(commit_bytes_max=BUDGET, data=str(tmp_path), **options) as broker:
             spool = broker.core.connection_set.spool
-            await broker.sleeper(b"archive", b"up")
+            await broker.offline_session(b"archive", b"up")
             yield broker, spool
         assert (spool.files, spool.free_bytes) == (0, 2 * BUDGET)
         assert not any(spool.used_bytes.values())

@@ -38,7 +38,7 @@ def rates(**options):
 async def limited(options=None, **settings):
     rate_limit = rates(**options or {"messages_per_second": RATE})
     async with running(rate_limit=rate_limit, **settings) as broker:
-        await broker.sleeper(b"backend", b"m")
+        await broker.offline_session(b"backend", b"m")
         yield broker
 
 

@@ -232,7 +232,7 @@ async def test_a_client_that_reads_its_answers_late_gets_them_all(broker: Broker
 
 @pytest.mark.usefixtures("_small")
 async def test_answers_that_wait_for_a_commit_are_bounded(broker: Broker) -> None:
-    await broker.sleeper(b"s", b"stored")
+    await broker.offline_session(b"s", b"stored")
     client = await broker.connect(b"c", clean=True)
     gate = broker.store.hang_submit()
     client.publish(b"stored", b"")

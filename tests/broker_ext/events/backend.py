@@ -11,7 +11,7 @@ OPTIONS = {"events": True, "receipts": ("cmd/#",)}
 
 async def listen(broker, topic_filter=b"$events/#"):
     """Make the backend's session, which stays offline until ``heard``."""
-    await broker.sleeper(b"backend", (topic_filter, 2))
+    await broker.offline_session(b"backend", (topic_filter, 2))
 
 
 async def settled(broker):

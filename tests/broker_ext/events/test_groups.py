@@ -41,7 +41,7 @@ async def test_jobs_from_memory_have_receipts_from_a_persistent_member(broker, t
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_a_job_for_a_member_with_qos0(broker, is_stored):
     if is_stored:
-        await broker.sleeper(b"offline", GROUP)
+        await broker.offline_session(b"offline", GROUP)
     worker = await broker.subscriber(b"worker", (GROUP, 0), clean=True)
     await send(broker, b"cmd/jobs", b"1")
     assert (await worker.next(Publish)).qos == 0
@@ -60,7 +60,7 @@ async def test_a_group_has_qos0_while_all_its_members_have(broker):
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("end", ["expired", "session_ended"])
 async def test_a_job_that_a_worker_has_had_was_in_flight(broker, end, restarts):
-    await broker.sleeper(b"offline", GROUP)
+    await broker.offline_session(b"offline", GROUP)
     worker = await broker.subscriber(b"worker", GROUP, clean=True)
     await send(broker, b"cmd/jobs", b"1", expiry=5)
     await worker.next(Publish)
@@ -79,7 +79,7 @@ async def test_a_job_in_memory_ends_with_the_broker_although_its_group_stays(bro
     worker = await broker.subscriber(b"worker", GROUP, clean=True)
     await send(broker, b"cmd/jobs", b"1")
     await worker.next(Publish)
-    await broker.sleeper(b"offline", GROUP)
+    await broker.offline_session(b"offline", GROUP)
     await broker.restart()
     assert await drops(broker) == [(GROUP.decode(), b"1", "session_ended", True)]
 

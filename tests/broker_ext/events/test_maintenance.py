@@ -60,7 +60,7 @@ async def test_receipts_that_an_older_owner_may_not_have_published_become_one_ga
 ):
     async with running(files, **OPTIONS) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", topic)
+        await broker.offline_session(b"dev", topic)
         await send(broker, topic, b"queued")
         record = (await broker.store.snapshot(b"dev")).consumer
         last_batch = Batch([], [Discard(record.id, record.incarnation)], broker.clock.now_ms())
@@ -79,7 +79,7 @@ async def test_a_repair_repeats_no_receipt_of_an_expired_message_that_stays(tmp_
     files, options = Files("sqlite", tmp_path / "data"), OPTIONS | {"retain_for_s": 3600.0}
     async with running(files, **options) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", b"1", expiry=5)
         broker.clock.advance(ms=6000)
         await run_retention(broker.core)

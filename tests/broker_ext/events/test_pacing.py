@@ -17,7 +17,7 @@ RECEIPTS = {"receipts": ("cmd/#",)}
 
 
 @pytest.fixture(autouse=True)
-def _impatient(monkeypatch):
+def _short_timeouts(monkeypatch):
     monkeypatch.setattr(reports, "STALL_S", 0.01)
     monkeypatch.setattr(reports, "QUOTA_RETRY_S", 0.01)
 
@@ -59,7 +59,7 @@ async def test_receipts_of_expired_messages_wait_for_no_read(files, monkeypatch,
     )  # less than all rounds together
     async with running(files, **RECEIPTS) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         backend = await broker.connect(b"backend")
         reads, read_report = [], REPORTS.read
         monkeypatch.setattr(REPORTS, "read", lambda *args: reads.append(1) or read_report(*args))
@@ -77,8 +77,8 @@ async def test_a_message_expires_behind_the_backlog_of_a_returning_fleet(files, 
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 1)
     async with running(files, **RECEIPTS, max_inflight=2) as broker:
         await listen(broker)
-        await broker.sleeper(b"slow", b"news")
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"slow", b"news")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"news", *numbers(20))
         await send(broker, b"cmd/dev", b"1", expiry=5)
         slow = await broker.connect(b"slow")
@@ -91,10 +91,10 @@ async def test_a_message_expires_behind_the_backlog_of_a_returning_fleet(files, 
 async def test_a_dropped_backlog_that_waits_keeps_no_later_message(files, waits_s):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/all", b"+/all")
+        await broker.offline_session(b"dev", b"cmd/all", b"+/all")
         await send(broker, b"cmd/all", *numbers(15))
         await broker.core.forget(b"dev")
-        await broker.sleeper(b"other", b"+/all")
+        await broker.offline_session(b"other", b"+/all")
         await send(broker, b"news/all", *numbers(12))
         await compact(broker, waits_s)
         other = await broker.connect(b"other")
@@ -111,9 +111,9 @@ async def test_a_dropped_backlog_that_waits_keeps_no_later_message(files, waits_
 
 async def test_an_abandoned_reader_does_not_keep_receipts_from_another(files):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
-        await broker.sleeper(b"abandoned", b"$events/#")
+        await broker.offline_session(b"abandoned", b"$events/#")
         backend = await broker.subscriber(b"backend", b"$events/#")
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", *numbers(15))
         await broker.core.forget(b"dev")
         await read(backend, 10)
@@ -127,10 +127,10 @@ async def test_an_abandoned_reader_does_not_keep_receipts_from_another(files):
 async def test_offline_readers_share_one_deadline(files, lead):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
         for name in numbers(3):
-            await broker.sleeper(name, b"$events/#", b"news")
+            await broker.offline_session(name, b"$events/#", b"news")
             await send(broker, b"news", *numbers(lead))
         backend = await broker.subscriber(b"backend", b"$events/#")
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", *numbers(13))
         await broker.core.forget(b"dev")
         await read(backend, 10 - 3 * lead)
@@ -142,15 +142,15 @@ async def test_offline_readers_share_one_deadline(files, lead):
 
 async def test_a_reader_that_has_just_left_is_waited_for_beside_an_abandoned_reader(files):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
-        await broker.sleeper(b"abandoned", b"$events/#")
+        await broker.offline_session(b"abandoned", b"$events/#")
         backend = await broker.subscriber(b"backend", b"$events/#")
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", *numbers(15))
         await broker.core.forget(b"dev")
         await read(backend, 10)
         await settled(broker)
         broker.clock.advance(ms=50_000)
-        await broker.sleeper(b"restarting", b"$events/#", b"news")
+        await broker.offline_session(b"restarting", b"$events/#", b"news")
         await send(broker, b"news", *numbers(8))
         broker.clock.advance(ms=11_000)
         await read(backend, 2)
@@ -163,7 +163,7 @@ async def test_empty_backlogs_do_not_queue_in_front_of_receipts(files, monkeypat
     monkeypatch.setattr(reports, "DUE_MAX", 3)
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", *numbers(15))
         await broker.core.forget(b"dev")  # five receipts have to wait
         caller = await broker.connect(b"caller")
@@ -180,8 +180,8 @@ async def test_empty_backlogs_do_not_queue_in_front_of_receipts(files, monkeypat
 async def test_a_backlog_whose_receipts_do_not_fit_the_history_has_one_gap(files):
     async with running(files, **RECEIPTS, max_messages=80) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
-        await broker.sleeper(b"bystander", b"other")
+        await broker.offline_session(b"dev", b"cmd/dev")
+        await broker.offline_session(b"bystander", b"other")
         await send(broker, b"other", b"kept")
         await send(broker, b"cmd/dev", *numbers(80))
         await compact(broker, 1)
@@ -198,7 +198,7 @@ async def test_too_many_reports_that_wait_have_one_gap(files, monkeypatch):
     async with running(files, **RECEIPTS, max_held_messages=8) as broker:
         await listen(broker)
         for name in numbers(3):
-            await broker.sleeper(name, b"cmd/all")
+            await broker.offline_session(name, b"cmd/all")
         await send(broker, b"cmd/all", *numbers(5))
         for name in numbers(3):
             await broker.core.forget(name)

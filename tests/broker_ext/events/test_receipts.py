@@ -133,7 +133,7 @@ async def test_a_clean_session_with_a_full_queue_ends(broker):
 )
 async def test_a_deleted_session_has_receipts_for_its_whole_backlog(broker, end, reason):
     device = await broker.subscriber(b"dev", b"cmd/#", b"cmd/dev", b"other", version=5, expiry=9)
-    await broker.sleeper(b"bystander", b"cmd/dev")
+    await broker.offline_session(b"bystander", b"cmd/dev")
     await send(broker, b"cmd/dev", b"sent")
     await device.cut()
     await send(broker, b"cmd/dev", *numbers(600))
@@ -153,7 +153,7 @@ async def test_a_deleted_session_has_receipts_for_its_whole_backlog(broker, end,
 
 
 async def test_a_command_that_comes_while_the_deletion_is_committed_has_its_receipt(broker):
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     sender = await broker.connect(b"sender", clean=True)
     await settled(broker)
     gate = broker.store.hang_submit()
@@ -288,10 +288,10 @@ async def test_a_command_expires_behind_one_that_is_not_acknowledged(broker, cle
 @pytest.mark.parametrize("first", ["compaction", "session"])
 async def test_an_expired_command_has_one_receipt_for_each_who_waited(broker, first):
     online = await broker.subscriber(b"online", b"cmd/all")
-    await broker.sleeper(b"gone", b"cmd/all")
-    await broker.sleeper(b"late", b"cmd/+", b"cmd/all")
+    await broker.offline_session(b"gone", b"cmd/all")
+    await broker.offline_session(b"late", b"cmd/+", b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
-    await broker.sleeper(b"new", b"cmd/all")
+    await broker.offline_session(b"new", b"cmd/all")
     await online.publishes(1)
     await online.quiet()
     await settled(broker)
@@ -309,7 +309,7 @@ async def test_an_expired_command_has_one_receipt_for_each_who_waited(broker, fi
 
 
 async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monkeypatch):
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await send(broker, b"cmd/dev", b"2", expiry=5)
     publish_receipt = receipt_pages.ReceiptPages._dropped
@@ -329,7 +329,7 @@ async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monk
 async def test_a_crash_repeats_no_receipt_of_an_expired_broadcast(broker, commits, monkeypatch):
     monkeypatch.setattr(receipt_pages, "PAGE", 50)
     for name in numbers(70):
-        await broker.sleeper(name, b"cmd/all")
+        await broker.offline_session(name, b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
     await compact(broker, 1)
     await settled(broker)
@@ -348,7 +348,7 @@ async def test_a_crash_repeats_no_receipt_of_an_expired_broadcast(broker, commit
 @with_options(filters=(FilterRule(b"cmd/#", keep_latest=True),))
 @pytest.mark.parametrize("compacts", [False, True])
 async def test_a_superseded_command(broker, compacts):
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1", b"2")
     if compacts:
         await compact(broker, 10)
@@ -367,7 +367,7 @@ async def test_the_receipt_of_a_superseded_command_does_not_wait_for_retain_for(
     broker, monkeypatch, is_one_block
 ):
     monkeypatch.setattr(stale, "EXPIRING_MAX", 2)
-    await broker.sleeper(b"dev", b"cmd/state")
+    await broker.offline_session(b"dev", b"cmd/state")
     for payload in numbers(6):
         broker.core.router.publish(b"cmd/state", payload, 1)
         if not is_one_block:
@@ -383,7 +383,7 @@ async def test_the_receipt_of_a_superseded_command_does_not_wait_for_retain_for(
 
 @with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),), retain_for_s=3600)
 async def test_paused_publishers_do_not_wait_for_receipts_that_free_no_space(broker):
-    await broker.sleeper(b"dev", b"cmd/state")
+    await broker.offline_session(b"dev", b"cmd/state")
     await send(broker, b"cmd/state", b"1", b"2")
     compaction = broker.core.retention.compaction
     compaction.admit(Admission.PAUSED)
@@ -397,7 +397,7 @@ async def test_paused_publishers_do_not_wait_for_receipts_that_free_no_space(bro
 @with_options(retain_for_s=3600)
 @pytest.mark.parametrize("then", ["returns", "restart", "forget"])
 async def test_expiry_bounds_the_wait_although_the_message_stays(broker, then):
-    await broker.sleeper(b"offline", b"cmd/all")
+    await broker.offline_session(b"offline", b"cmd/all")
     slow = await broker.subscriber(b"slow", b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
     packet = await slow.next(Publish)
@@ -418,7 +418,7 @@ async def test_expiry_bounds_the_wait_although_the_message_stays(broker, then):
 @with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),), retain_for_s=3600)
 @pytest.mark.parametrize("then", ["restart", "clean"])
 async def test_a_cursor_that_goes_back_repeats_no_receipt(broker, then):
-    await broker.sleeper(b"dev", b"cmd/#")
+    await broker.offline_session(b"dev", b"cmd/#")
     await send(broker, b"cmd/dev", b"0", b"1")
     await send(broker, b"cmd/state", b"2", b"3")
     device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
@@ -441,7 +441,7 @@ async def test_subscribers_that_change_while_a_broadcast_is_ended_have_one_recei
 ):
     monkeypatch.setattr(stale, "SUBSCRIBERS_MAX", 1)
     for name in numbers(5):
-        await broker.sleeper(name, b"cmd/all")
+        await broker.offline_session(name, b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
     await settled(broker)
     broker.clock.advance(ms=6000)
@@ -503,7 +503,7 @@ async def test_max_age_has_receipts_for_what_it_deletes_and_for_the_rest(broker)
 @with_options(max_age_s=100, on_history_pruned="skip")
 @pytest.mark.parametrize("is_online", [False, True])
 async def test_a_queued_command_that_max_age_has_deleted_is_not_sent(broker, is_online):
-    await broker.sleeper(b"dev", b"cmd/dev", b"other")
+    await broker.offline_session(b"dev", b"cmd/dev", b"other")
     if is_online:
         device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
         await send(broker, b"other", b"blocks")
@@ -557,7 +557,7 @@ async def test_a_command_in_flight_that_a_limit_deletes_has_one_end(broker, then
 @with_options(max_age_s=100, on_history_pruned="skip")
 @pytest.mark.parametrize("ahead", [0, 10])
 async def test_a_command_that_was_read_and_then_deleted_has_one_end(broker, ahead):
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1", b"2")
     device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
     subscriber = broker.session(b"dev").subscriber
@@ -578,7 +578,7 @@ async def test_a_command_that_was_read_and_then_deleted_has_one_end(broker, ahea
 
 @with_options(max_age_s=100, on_history_pruned="skip")
 async def test_a_claim_that_a_limit_overtakes_on_a_full_disk_is_not_sent(broker):
-    await broker.sleeper(b"dev", b"cmd/dev", b"other")
+    await broker.offline_session(b"dev", b"cmd/dev", b"other")
     device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
     await send(broker, b"other", b"blocks")
     await send(broker, b"cmd/dev", b"1")
@@ -603,7 +603,7 @@ async def test_a_claim_that_a_limit_overtakes_on_a_full_disk_is_not_sent(broker)
 async def test_a_limit_that_deletes_a_dropped_backlog_as_it_is_read_repeats_no_receipt(
     broker, monkeypatch
 ):
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await heard(broker)
     await compact(broker, 60)
@@ -624,7 +624,7 @@ async def test_a_limit_that_deletes_a_dropped_backlog_as_it_is_read_repeats_no_r
 
 @with_options(max_age_s=100, filters=(FilterRule(b"cmd/state", keep_latest=True),))
 async def test_max_age_resets_no_session_for_a_command_that_was_just_superseded(broker):
-    await broker.sleeper(b"dev", b"cmd/state")
+    await broker.offline_session(b"dev", b"cmd/state")
     await send(broker, b"cmd/state", b"old")
     await heard(broker)
     await compact(broker, 99)
@@ -637,7 +637,7 @@ async def test_max_age_resets_no_session_for_a_command_that_was_just_superseded(
 
 @with_options(filters=(FilterRule(b"cmd/state", keep_latest=True),))
 async def test_a_superseded_command_is_not_sent_when_its_successor_is_gone(broker):
-    await broker.sleeper(b"dev", b"cmd/state")
+    await broker.offline_session(b"dev", b"cmd/state")
     await send(broker, b"cmd/state", b"old")
     old = broker.core.router.last_logged([b"cmd/state"])
     await send(broker, b"cmd/state", b"new")
@@ -672,7 +672,7 @@ async def test_stale_messages_are_not_counted_again_when_their_subscriber_return
     broker, topic, drops
 ):
     for name in (b"one", b"two"):
-        await broker.sleeper(name, topic)
+        await broker.offline_session(name, topic)
     await send(broker, topic, b"1")
     first = broker.core.router.last_logged([topic])
     await send(broker, topic, b"2", b"3")
@@ -699,7 +699,7 @@ async def test_a_slow_clean_session_gets_the_latest(broker, name):
 
 @pytest.mark.parametrize("first", [0, NO_LOCAL])
 async def test_a_change_of_no_local_brings_no_own_message_and_each_has_one_receipt(broker, first):
-    await broker.sleeper(b"other", b"cmd/dev")
+    await broker.offline_session(b"other", b"cmd/dev")
     device = await broker.subscriber(
         b"dev", (b"cmd/dev", 1 | first), version=5, properties=ONE_AT_A_TIME
     )
@@ -747,8 +747,8 @@ async def test_trace_knows_what_was_unsubscribed_after_the_client_has_subscribed
 
 @with_options(max_bytes=2_000_000)
 async def test_a_dropped_backlog_costs_no_bystander_its_session(broker):
-    await broker.sleeper(b"dev", b"cmd/dev")
-    await broker.sleeper(b"bystander", b"cmd/other")
+    await broker.offline_session(b"dev", b"cmd/dev")
+    await broker.offline_session(b"bystander", b"cmd/other")
     await send(broker, b"cmd/other", *numbers(4), payload=bytes(100_000))
     await send(broker, b"cmd/dev", *numbers(16), payload=bytes(100_000))
     await compact(broker, 1)
@@ -757,7 +757,7 @@ async def test_a_dropped_backlog_costs_no_bystander_its_session(broker):
 
 
 async def test_on_a_full_disk_a_deletion_makes_room_and_says_that_receipts_are_missing(broker):
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     sender = await broker.connect(b"sender", clean=True)
     await settled(broker)

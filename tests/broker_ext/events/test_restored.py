@@ -12,7 +12,7 @@ from tests.support.mqtt import running
 async def test_a_message_from_a_backup_may_have_been_sent(tmp_path, restarts, at_backup):
     async with running(BACKENDS["sqlite"](tmp_path), **at_backup) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", b"old")
         await broker.stop()
         broker.backend.back_up()

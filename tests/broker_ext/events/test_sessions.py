@@ -61,7 +61,7 @@ async def test_a_takeover_ends_the_older_connection_first(broker):
 async def test_after_a_crash_each_connected_has_one_disconnected(disk, clean):
     async with running(disk, **OPTIONS) as broker:
         await listen(broker)
-        await broker.sleeper(b"watcher", b"wills")
+        await broker.offline_session(b"watcher", b"wills")
         await heard(broker)
         await broker.connect(b"dev", clean=clean, will=will(b"wills"))
         await broker.crash_and_restart()
@@ -189,7 +189,7 @@ async def test_attempts_do_not_pile_up_while_the_store_cannot_write(broker):
 async def test_a_reset_says_why_and_how_many_messages_before_the_next_connected(files):
     async with running(files, **OPTIONS, max_held_messages=20) as broker:
         await listen(broker, b"$events/+/dev")
-        await broker.sleeper(b"dev", b"other")
+        await broker.offline_session(b"dev", b"other")
         await send(broker, b"other", *[b"x"] * 21)
         await run_retention(broker.core)
         await broker.connect(b"dev")
@@ -220,7 +220,7 @@ async def test_the_notice_of_a_session_expires_without_an_event(broker):
 
 
 async def test_a_clean_start_ends_the_session(broker):
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     await broker.connect(b"dev", clean=True)
     assert kinds(await heard(broker))[2:] == [("ended", "clean-start"), ("connected", "transient")]
 
@@ -228,11 +228,11 @@ async def test_a_clean_start_ends_the_session(broker):
 async def test_a_session_that_is_deleted_while_the_broker_is_down_is_published_at_start(disk):
     async with running(disk, **OPTIONS) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", b"1")
         others = [b"%d" % number for number in range(20)]  # their events take some time
         for name in others:
-            await broker.sleeper(name, b"other")
+            await broker.offline_session(name, b"other")
         await broker.stop()
         store = disk.start()
         opened = await store.open(now_ms=broker.clock.now_ms())
@@ -280,7 +280,7 @@ async def test_a_client_cannot_publish_an_event(broker):
 async def test_switched_off_nothing_is_published_or_stored(broker):
     await broker.restart(events=False)
     await heard(broker)
-    await broker.sleeper(b"dev", b"cmd/dev")
+    await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await broker.core.forget(b"dev")
     assert await heard(broker) == []
@@ -290,7 +290,7 @@ async def test_switched_off_nothing_is_published_or_stored(broker):
 async def test_receipts_need_no_events(files):
     async with running(files, receipts=("cmd/#",)) as broker:
         await listen(broker)
-        await broker.sleeper(b"dev", b"cmd/dev")
+        await broker.offline_session(b"dev", b"cmd/dev")
         await send(broker, b"cmd/dev", b"1")
         await broker.core.forget(b"dev")
         assert kinds(await heard(broker)) == [("dropped", "session_reset")]

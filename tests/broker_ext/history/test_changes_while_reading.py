@@ -12,8 +12,8 @@ async def test_delivery_goes_on_when_a_change_was_saved_during_a_read(
     broker: Broker, change: str
 ) -> None:
     """The read is thrown away, since it asked with the old filters; another one has to follow."""
-    await broker.sleeper(b"device", b"a")
-    await broker.sleeper(b"other", b"b")
+    await broker.offline_session(b"device", b"a")
+    await broker.offline_session(b"other", b"b")
     sensor = await broker.connect()
     await sensor.deliver(b"b", b"not for the device")
     await broker.restart()

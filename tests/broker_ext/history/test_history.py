@@ -103,7 +103,7 @@ async def test_a_position_that_nothing_kept_is_refused(keeper: Broker) -> None:
 
 
 async def test_a_filter_that_is_kept_only_since_later_is_refused_before(broker: Broker) -> None:
-    await broker.sleeper(b"somebody", b"kept/a")
+    await broker.offline_session(b"somebody", b"kept/a")
     await publish(broker, b"kept/a", b"1")
     early = Position(broker.core.history.generation, 0)
     await broker.restart(history_filters=KEPT)

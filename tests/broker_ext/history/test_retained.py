@@ -108,7 +108,7 @@ async def test_retained_messages_come_after_what_was_published_before_the_subscr
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"c", (b"t", 1))
+    await broker.offline_session(b"c", (b"t", 1))
     await retain(broker, *((b"t", b"%d" % number) for number in range(300)))
     publisher = await broker.connect(b"p", clean=True)
     client = await broker.connect(b"c")

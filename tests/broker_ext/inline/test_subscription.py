@@ -106,7 +106,7 @@ async def test_the_backlog_of_a_slow_program_stays_in_the_store(broker):
 @pytest.mark.parametrize("last_topic", [b"s/1", b"other"])
 async def test_a_pruned_backlog_is_raised_once(disk, policy, in_flight, last_topic):
     async with running(disk, max_messages=2, on_history_pruned=policy) as broker:
-        await broker.sleeper(b"device", b"other")
+        await broker.offline_session(b"device", b"other")
         async with subscribe(broker) as messages:
             await publish(broker, *range(8))
             await take(messages, in_flight, ack=False)

@@ -77,7 +77,7 @@ async def test_a_refusal_says_who_and_why(broker: Broker) -> None:
 
 async def test_what_takes_a_session_away_is_told() -> None:
     async with running(max_messages=1, retain_for_s=0) as broker:
-        await broker.sleeper(b"dev", b"a")
+        await broker.offline_session(b"dev", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1")
         await publisher.deliver(b"a", b"2")

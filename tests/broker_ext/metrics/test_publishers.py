@@ -5,8 +5,8 @@ import pytest
 from broker_ext.admin.losses import losses
 from broker_ext.admin.problems import problems
 from broker_ext.metrics.publishers import COUNTED_MAX, PERIOD_MS, PERIODS, Publishers
-from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
 
@@ -50,7 +50,7 @@ async def test_problems_lists_those_with_most_messages_or_bytes_of_the_last_minu
 )
 async def test_a_loss_names_who_filled_that_backlog_also_after_a_restart(disk, limit, topic_filter):
     async with running(disk, **{limit: 50}) as broker:
-        await broker.sleeper(b"backend", topic_filter)
+        await broker.offline_session(b"backend", topic_filter)
         viewer, camera = await broker.subscriber(b"viewer", b"video"), await broker.connect(b"cam")
         for _ in range(3):
             await camera.deliver(b"video", *[b"frame"] * 40)
@@ -69,7 +69,7 @@ async def test_a_loss_names_who_filled_that_backlog_also_after_a_restart(disk, l
 @pytest.mark.parametrize("topic_filter", [b"meters/#", b"$share/g/meters/#"])
 async def test_a_loss_names_a_publisher_of_another_shard(tmp_path, topic_filter):
     async with sharded(tmp_path, max_messages=50) as shards:
-        await shards.sleeper(0, topic_filter)
+        await shards.offline_session(0, topic_filter)
         runaway = await shards.connect(1)
         await runaway.deliver(b"meters/2", *[b"22"] * 100)
         await shards.settle()

@@ -15,10 +15,10 @@ async def fill(broker):
     backend = await broker.connect(b"backend", clean=True, version=5)
     backend.publish(b"state", b"on", retain=True)
     await backend.next(Puback)
-    await broker.sleeper(b"odd", *ODD_TOPICS)
-    await broker.sleeper(b"full", b"bulk")
+    await broker.offline_session(b"odd", *ODD_TOPICS)
+    await broker.offline_session(b"full", b"bulk")
     await backend.deliver(b"bulk", *(b"%d" % number for number in range(QUEUE_MAX)))
-    await broker.sleeper(b"late", b"bulk", (b"meter", 2))
+    await broker.offline_session(b"late", b"bulk", (b"meter", 2))
     await backend.deliver(b"bulk", b"dropped for full")
     for topic in ODD_TOPICS:
         await backend.deliver(topic, b"\xff\x00")

@@ -21,7 +21,7 @@ def pytest_asyncio_loop_factories(
     """The script of amqtt runs a broker on asyncio's loop, `serve` on uvloop. So what has to do
     with the sockets of clients is tested on both."""
     loops = {"asyncio": asyncio.new_event_loop}
-    if item.path.stem in {"test_listeners", "test_passing_on"}:
+    if item.path.stem in {"test_listeners", "test_standby_forwarding"}:
         loops["uvloop"] = uvloop.new_event_loop
     return loops
 

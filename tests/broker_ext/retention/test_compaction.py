@@ -18,7 +18,7 @@ from tests.support.mqtt import running
 async def test_traffic_of_many_times_max_bytes_resets_nobody(backend, monkeypatch):
     monkeypatch.setattr(compaction, "STEP_BYTES_MIN", 10_000)
     async with running(backend, max_bytes=100_000, prune_interval_s=3600) as broker:
-        await broker.sleeper(b"device", b"f/1/cmd/#")
+        await broker.offline_session(b"device", b"f/1/cmd/#")
         await publish(broker, b"f/1/cmd/set", 1)
         reader = await broker.subscriber(b"backend", b"f/+/up")
         gateway = await broker.connect(b"gateway")
@@ -52,8 +52,8 @@ async def test_publishers_wait_at_max_bytes_while_retention_is_behind(backend, m
 @pytest.mark.parametrize("option", ["max_messages", "max_held_messages"])
 async def test_a_session_that_caught_up_since_it_was_counted_is_not_reset(backend, option):
     async with running(backend, **{option: 20}) as broker:
-        await broker.sleeper(b"hog", b"b")
-        await broker.sleeper(b"backend", b"a")
+        await broker.offline_session(b"hog", b"b")
+        await broker.offline_session(b"backend", b"a")
         await publish(broker, b"a", 60)
         await publish(broker, b"b", 25)
         backlogs, has_caught_up = broker.store.backlogs, False
@@ -95,8 +95,8 @@ async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypat
     monkeypatch.setattr(compaction, many, 1)
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 1)
     async with running(backend, max_inflight=2) as broker:
-        await broker.sleeper(b"slow", b"a")
-        await broker.sleeper(b"fast", b"b")
+        await broker.offline_session(b"slow", b"a")
+        await broker.offline_session(b"fast", b"b")
         for topic in (b"a", b"b") * 10:
             broker.core.router.publish(topic, b"x", 1)
         await broker.core.committer.drain()
@@ -121,7 +121,7 @@ async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypat
 async def test_readers_hear_of_a_deletion_although_its_run_is_cancelled(backend, monkeypatch):
     options = {"max_age_s": 100, "receipts": ("a",), "prune_interval_s": 3600}
     async with running(backend, on_history_pruned="skip", **options) as broker:
-        await broker.sleeper(b"device", b"a")
+        await broker.offline_session(b"device", b"a")
         await publish(broker, b"a", 1)
         broker.clock.advance(ms=200_000)
         committer = broker.core.committer

@@ -10,7 +10,7 @@ DEVICES = 120
 
 
 async def overfill(broker):
-    await asyncio.gather(*(broker.sleeper(b"%d" % n, b"all") for n in range(DEVICES)))
+    await asyncio.gather(*(broker.offline_session(b"%d" % n, b"all") for n in range(DEVICES)))
     await (await broker.connect(b"backend", clean=True)).deliver(b"all", bytes(200_000))
 
 

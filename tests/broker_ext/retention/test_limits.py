@@ -86,7 +86,7 @@ async def test_retain_for_keeps_what_every_session_has(backend: Backend) -> None
 
 async def test_retain_for_deletes_nothing_that_a_session_needs(backend: Backend) -> None:
     async with running(backend, retain_for_s=1.0) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, 100, 100)
         broker.clock.advance(ms=10_000_000)
         await prune(broker)
@@ -101,7 +101,7 @@ async def test_retain_for_deletes_nothing_that_a_session_needs(backend: Backend)
 async def test_a_session_without_durable_filters_holds_nothing(backend: Backend) -> None:
     async with running(backend) as broker:
         await (await broker.connect(b"empty")).disconnect()
-        await broker.sleeper(b"qos0", (b"#", 0))
+        await broker.offline_session(b"qos0", (b"#", 0))
         client = await broker.subscriber(b"c", b"a")
         await publish(broker, 100)
         await client.publishes(1)
@@ -134,7 +134,7 @@ async def test_a_session_holds_nothing_that_is_older_than_its_subscriptions(
 @pytest.mark.case("HK-17")
 async def test_a_session_that_expires_takes_what_only_it_held(backend: Backend) -> None:
     async with running(backend, session_expiry_interval_s=60) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, 100, 100)
         await prune(broker)
         assert await kept(broker) == [0, 1]
@@ -148,12 +148,12 @@ async def test_a_session_that_expires_takes_what_only_it_held(backend: Backend) 
 
 
 # -------------------------------------------------------------------------------- hard caps
-# Where sessions skip gaps the oldest goes, whoever needs it; else see test_caps.
+# Where sessions skip gaps the oldest goes, whoever needs it; else see test_limits.
 
 
 async def test_max_messages_keeps_the_newest(backend: Backend) -> None:
     async with running(backend, max_messages=3, on_history_pruned="skip") as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, *[100] * 3)
         await prune(broker)
         assert await kept(broker) == [0, 1, 2]
@@ -167,7 +167,7 @@ async def test_max_messages_keeps_the_newest(backend: Backend) -> None:
 async def test_max_messages_is_exact_within_a_commit(backend: Backend) -> None:
     """Many messages of one commit are one block; what is above the cap in it is kept."""
     async with running(backend, max_messages=3, on_history_pruned="skip") as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", *[b"%c" % n for n in range(10)])
         await prune(broker)
@@ -176,7 +176,7 @@ async def test_max_messages_is_exact_within_a_commit(backend: Backend) -> None:
 
 async def test_max_age_deletes_by_the_time_of_the_commit(backend: Backend) -> None:
     async with running(backend, max_age_s=60.0) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, 100)
         broker.clock.advance(ms=1000)
         await publish(broker, 101)
@@ -206,7 +206,7 @@ async def test_max_bytes_deletes_the_oldest_and_no_more_than_it_must(
     backend: Backend, sizes: list[int], left: list[int]
 ) -> None:
     async with running(backend, max_bytes=49_500, on_history_pruned="skip") as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, *sizes)
         await prune(broker)
         assert await kept(broker) == left
@@ -219,7 +219,7 @@ async def test_a_cap_that_is_not_reached_deletes_nothing(backend: Backend) -> No
     async with running(
         backend, max_messages=10, max_bytes=100_000, max_age_s=60.0, retain_for_s=1.0
     ) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, *[1000] * 10)
         broker.clock.advance(ms=59_000)
         await prune(broker)
@@ -230,7 +230,7 @@ async def test_caps_pass_retain_for(backend: Backend) -> None:
     async with running(
         backend, max_messages=2, retain_for_s=1e6, on_history_pruned="skip"
     ) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         await publish(broker, *[100] * 5)
         await prune(broker)
         assert await kept(broker) == [3, 4]
@@ -244,7 +244,7 @@ async def test_pruning_goes_by_small_commits_beside_traffic(
 ) -> None:
     monkeypatch.setattr(compaction, "PRUNE_BLOCKS_MAX", 4)
     async with running(backend, max_messages=1, on_history_pruned="skip") as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         publisher = await publish(broker, *[100] * 40)
         before = len(broker.store.batches)
         pruning = asyncio.ensure_future(run_retention(broker.core))
@@ -267,8 +267,8 @@ async def test_pruning_goes_by_small_commits_beside_traffic(
 async def test_floor_and_marks_move_with_what_is_deleted(backend: Backend) -> None:
     """A crash after any of the commits of a prune leaves a store that knows what it lost."""
     async with running(backend, max_messages=1) as broker:
-        await broker.sleeper(b"c", b"a")
-        await broker.sleeper(b"d", b"b")
+        await broker.offline_session(b"c", b"a")
+        await broker.offline_session(b"d", b"b")
         publisher = await publish(broker, *[100] * 10)
         await publisher.deliver(b"b", b"last")
         for through in range(1, 11):
@@ -289,7 +289,7 @@ async def test_floor_and_marks_move_with_what_is_deleted(backend: Backend) -> No
 async def test_space_comes_back(backend: Backend) -> None:
     """What was deleted is used again: the history's bytes on disk stand still."""
     async with running(backend, max_messages=5) as broker:
-        await broker.sleeper(b"c", b"a")
+        await broker.offline_session(b"c", b"a")
         peak = 0
         for _ in range(10):
             await publish(broker, *[10_000] * 5)

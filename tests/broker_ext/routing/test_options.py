@@ -197,7 +197,7 @@ async def test_no_local_holds_for_the_backlog_and_after_a_restart(
     broker = durable_broker
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t/#", 1 | NO_LOCAL))
-    await broker.sleeper(b"witness", b"t/#")
+    await broker.offline_session(b"witness", b"t/#")
     await client.deliver(b"t/own", b"m", b"m")
     await client.disconnect()
     sender = await publisher(broker)

@@ -151,7 +151,7 @@ async def test_an_expired_message_of_the_backlog_is_not_delivered(
     durable_broker: Broker, restart: bool
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"s", (b"t", 2))
+    await broker.offline_session(b"s", (b"t", 2))
     sender = await publisher(broker)
     for qos in (1, 2):
         sender.publish(b"t", b"short", qos, properties=expiring(1))
@@ -216,7 +216,7 @@ async def test_what_may_have_been_sent_before_it_expired_is_sent_again(broker: B
 async def test_a_session_is_not_reset_for_what_had_expired_when_it_was_pruned() -> None:
     for seconds, present in ((1, True), (100, False)):
         async with running(max_messages=2, prune_interval_s=1.0) as broker:
-            await broker.sleeper(b"s", b"t/#")
+            await broker.offline_session(b"s", b"t/#")
             sender = await publisher(broker)
             for number in range(10):
                 sender.publish(b"t/%d" % number, b"short", properties=expiring(seconds))
@@ -235,12 +235,12 @@ async def test_an_expired_message_is_not_delivered_though_the_clock_was_set_back
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"s", b"t")
+    await broker.offline_session(b"s", b"t")
     sender = await publisher(broker)
     sender.publish(b"t", b"short", properties=expiring(10))
     await sender.next(Puback)
     broker.clock.advance(ms=10_000)
-    await broker.sleeper(b"other", b"u")  # a commit, so that the store has seen the time
+    await broker.offline_session(b"other", b"u")  # a commit, so that the store has seen the time
     await broker.stop()
     broker.clock.jump(ms=-31_536_000_000)
     await broker.start()
@@ -285,7 +285,7 @@ async def test_replacing_a_retained_message_for_ever_keeps_no_deadlines(broker: 
 
 
 async def test_the_time_of_a_will_runs_from_its_publication(broker: Broker) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     message = will(b"w")._replace(properties=expiring(10))
     client = await broker.connect(b"c", version=5, will=message)
     broker.clock.advance(ms=60_000)

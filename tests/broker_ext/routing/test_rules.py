@@ -108,7 +108,7 @@ async def test_an_offline_client_gets_the_last_value_of_each_topic(
     latest: Broker, restarts: str
 ) -> None:
     """Also when nothing of it is in memory any more."""
-    await latest.sleeper(b"dash", b"dash/#", b"log")
+    await latest.offline_session(b"dash", b"dash/#", b"log")
     await values(latest, b"dash/1", 1, 300)
     await values(latest, b"log", 1, 3)
     await values(latest, b"dash/2", 1, 200)
@@ -171,7 +171,7 @@ async def test_others_who_have_the_topic_in_a_wider_filter_get_the_last_value(
     latest: Broker,
 ) -> None:
     """A rule is of the topic, not of the subscription."""
-    await latest.sleeper(b"all", b"#")
+    await latest.offline_session(b"all", b"#")
     await values(latest, b"dash/1", 1, 20)
     client = await latest.connect(b"all")
     assert await client.payloads(1) == [b"20"]
@@ -179,7 +179,7 @@ async def test_others_who_have_the_topic_in_a_wider_filter_get_the_last_value(
 
 async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest: Broker) -> None:
     """A crash in the middle of catching up loses no last value."""
-    await latest.sleeper(b"dash", b"dash/#")
+    await latest.offline_session(b"dash", b"dash/#")
     for topic in range(30):
         await values(latest, b"dash/%d" % topic, 1, 10)
     client = await latest.connect(b"dash")
@@ -197,7 +197,7 @@ async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest:
 
 async def test_a_last_value_that_was_pruned_is_told(disk: Backend) -> None:
     async with running(disk, filters=LATEST, max_age_s=60.0) as broker:
-        await broker.sleeper(b"dash", b"dash/#")
+        await broker.offline_session(b"dash", b"dash/#")
         await values(broker, b"dash/1", 1, 20)
         await broker.core.committer.drain()
         broker.clock.advance(ms=61_000)
@@ -229,7 +229,7 @@ async def test_what_waited_too_long_is_not_delivered(disk: Backend, version: int
 async def test_a_deadline_of_the_publisher_that_is_sooner_stays(disk: Backend) -> None:
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
-        await broker.sleeper(b"dash", b"#")
+        await broker.offline_session(b"dash", b"#")
         publish = broker.core.router.publish
         now_ms = broker.clock.now_ms()
         publish(b"dash/1", b"soon", 1, expires_ms=now_ms + 10_000)
@@ -242,7 +242,7 @@ async def test_a_deadline_of_the_publisher_that_is_sooner_stays(disk: Backend) -
 async def test_a_retained_message_is_kept_whatever_the_rule_says(disk: Backend) -> None:
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
-        await broker.sleeper(b"dash", b"#")
+        await broker.offline_session(b"dash", b"#")
         broker.core.router.publish(b"dash/1", b"on", 1, retain=True)
         await broker.core.committer.drain()
         broker.clock.advance(ms=1000 * 100)
@@ -282,7 +282,7 @@ async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
     strict: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     """What was in flight beside it is not."""
-    await strict.sleeper(b"dev", b"t")
+    await strict.offline_session(b"dev", b"t")
     await (await strict.connect()).deliver(b"t", b"a", POISON, b"b")
     for _ in range(3):
         await cut_with(await strict.connect(b"dev"), POISON)
@@ -298,7 +298,7 @@ async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
 
 async def test_what_was_not_sent_has_no_attempt(disk: Backend) -> None:
     async with running(disk, max_delivery_attempts=2, max_inflight=1) as broker:
-        await broker.sleeper(b"dev", b"t")
+        await broker.offline_session(b"dev", b"t")
         await (await broker.connect()).deliver(b"t", POISON, b"next")
         for _ in range(2):
             await cut_with(await broker.connect(b"dev"), POISON)
@@ -308,7 +308,7 @@ async def test_what_was_not_sent_has_no_attempt(disk: Backend) -> None:
 
 @pytest.mark.parametrize("stop", ["restart", "crash_and_restart"])
 async def test_attempts_are_counted_over_restarts_and_crashes(strict: Broker, stop: str) -> None:
-    await strict.sleeper(b"dev", b"t")
+    await strict.offline_session(b"dev", b"t")
     await (await strict.connect()).deliver(b"t", POISON, b"b")
     for _ in range(3):
         await cut_with(await strict.connect(b"dev"), POISON)
@@ -319,7 +319,7 @@ async def test_attempts_are_counted_over_restarts_and_crashes(strict: Broker, st
 
 
 async def test_without_the_option_it_is_delivered_for_ever(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     await (await broker.connect()).deliver(b"t", POISON)
     for _ in range(6):
         client = await broker.connect(b"dev")
@@ -366,7 +366,7 @@ async def test_attempts_count_whichever_member_had_the_message(
     strict: Broker, clean: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Durable members and transient ones; the group goes on behind it."""
-    await strict.sleeper(b"away", (GROUP, 1))
+    await strict.offline_session(b"away", (GROUP, 1))
     publisher = await strict.connect()
     await publisher.deliver(b"t", POISON, b"next")
     for name in (b"one", b"two", b"three"):
@@ -388,7 +388,7 @@ async def test_attempts_of_a_group_are_counted_over_restarts(
     strict: Broker, qos: int, stop: str
 ) -> None:
     """Also of a message with QoS 2, which waits for the member that had it."""
-    await strict.sleeper(b"dev", (GROUP, qos))
+    await strict.offline_session(b"dev", (GROUP, qos))
     await (await strict.connect()).deliver(b"t", POISON, b"next", qos=qos)
     for _ in range(3):
         await cut_with(await strict.connect(b"dev"), POISON)

@@ -207,7 +207,7 @@ async def test_an_undecided_topic_waits_for_the_grace_period(broker, acl, monkey
 
 
 async def test_two_short_outages_a_day_apart_drop_nothing(broker, acl):
-    await broker.sleeper(b"c", b"a/#")
+    await broker.offline_session(b"c", b"a/#")
     await acl.publish(*topics(b"a", 5))
     acl.denied = (b"a",)
     await (await broker.connect(b"c")).disconnect()
@@ -221,7 +221,7 @@ async def test_two_short_outages_a_day_apart_drop_nothing(broker, acl):
 
 
 async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, acl):
-    await broker.sleeper(b"c", b"a/#")
+    await broker.offline_session(b"c", b"a/#")
     await acl.publish(*[b"a/1"] * 50)
     acl.denied = (b"a/#",)
     client = await broker.subscriber(b"c", b"a/1")
@@ -236,7 +236,7 @@ async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, acl)
 async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypatch, granted, qos):
     async with running(queue_qos0=False) as broker:
         acl = Acl(broker, monkeypatch)
-        await broker.sleeper(b"c", (b"a/#", granted), b"a/1")
+        await broker.offline_session(b"c", (b"a/#", granted), b"a/1")
         acl.denied = (b"a/#",)
         for connections in (1, 2):
             client = await broker.connect(b"c")
@@ -264,7 +264,7 @@ async def hung(monkeypatch):
 
 
 async def test_a_hung_request_pauses_only_its_own_subscription(broker, acl, monkeypatch, hung):
-    await broker.sleeper(b"c", b"a", b"b")
+    await broker.offline_session(b"c", b"a", b"b")
     await acl.publish(b"a", b"b")
     hangs_s = [10, 5]  # of the first recheck, and of the CONNECT
 

@@ -16,7 +16,7 @@ from tests.support.mqtt import Broker
 async def test_no_acknowledgement_before_the_commit_that_holds_the_message(
     broker: Broker, qos: int, answer: type[Puback | Pubrec]
 ) -> None:
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
     gate = broker.store.hang_submit()
     publisher.publish(b"a", b"1", qos, packet_id=7)
@@ -60,7 +60,7 @@ async def test_a_message_that_nobody_durable_wants_costs_no_commit(broker: Broke
 async def test_acknowledgements_leave_in_the_order_of_what_they_acknowledge(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", b"stored/#")
+    await broker.offline_session(b"s", b"stored/#")
     publisher = await broker.connect(b"p", clean=True)
     gate = broker.store.hang_submit()
     publisher.publish(b"stored/1", packet_id=1)
@@ -74,7 +74,7 @@ async def test_acknowledgements_leave_in_the_order_of_what_they_acknowledge(
 
 
 async def test_messages_of_one_chunk_share_one_commit(broker: Broker) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     before = len(broker.store.batches)
     publisher.send(*(Publish(2, b"a", n, b"") for n in range(1, 201)))
@@ -85,7 +85,7 @@ async def test_messages_of_one_chunk_share_one_commit(broker: Broker) -> None:
 
 async def test_a_message_is_stored_once_however_many_sleep(broker: Broker) -> None:
     for n in range(5):
-        await broker.sleeper(b"s%d" % n, b"a/#", b"a/+")
+        await broker.offline_session(b"s%d" % n, b"a/#", b"a/+")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a/b", b"1")
     assert await broker.history() == [b"1"]
@@ -115,7 +115,7 @@ async def test_no_delivery_before_the_commit_of_entry_claim_and_cursor(
 
 @pytest.mark.promise("P2")
 async def test_a_backlog_is_not_delivered_before_its_claim_is_committed(broker: Broker) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1", b"2")
     subscriber = await broker.dial()
@@ -267,7 +267,7 @@ async def test_overlapping_filters_deliver_once_at_the_highest_qos(
 async def test_overlapping_filters_deliver_a_backlog_once_at_the_highest_qos(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", (b"a/#", 1), (b"a/+", 2), (b"a/b", 0))
+    await broker.offline_session(b"s", (b"a/#", 1), (b"a/+", 2), (b"a/b", 0))
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a/b", b"1", qos=2)
     await publisher.deliver(b"a/b/c", b"2", qos=2)
@@ -279,7 +279,7 @@ async def test_overlapping_filters_deliver_a_backlog_once_at_the_highest_qos(
 
 @pytest.mark.promise("P10")
 async def test_a_queued_message_is_not_a_retained_one(broker: Broker) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"a", b"1", 1, retain=True)
     await publisher.next(Puback)

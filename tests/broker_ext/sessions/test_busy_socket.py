@@ -97,7 +97,7 @@ async def test_slow_devices_share_one_payload(durable_broker, way):
     if way == "retained":
         hub.publish(b"firmware", firmware, 1, retain=True)
         await hub.next(Puback)
-    subscribe = broker.sleeper if way == "queued" else broker.subscriber
+    subscribe = broker.offline_session if way == "queued" else broker.subscriber
     devices = [await subscribe(name, b"firmware") for name in names]
     if way != "retained":
         await hub.deliver(b"firmware", firmware)

@@ -27,7 +27,7 @@ async def test_a_backlog_outlives_a_denial_while_other_subscriptions_flow(
     durable_broker, monkeypatch
 ):
     broker, acl = durable_broker, Acl(durable_broker, monkeypatch)
-    await broker.sleeper(b"c", b"a/#", b"b/#")
+    await broker.offline_session(b"c", b"a/#", b"b/#")
     await acl.publish(*topics(b"a", 1500), b"b/queued")
     acl.denied = (b"a",)
     client = await broker.connect(b"c")
@@ -68,7 +68,7 @@ async def test_an_outage_in_the_middle_of_a_connection_loses_nothing(broker, acl
 
 
 async def test_qos_0_of_a_paused_subscription_stays_in_its_backlog(broker, acl):
-    await broker.sleeper(b"c", b"a/#", b"b")
+    await broker.offline_session(b"c", b"a/#", b"b")
     await acl.publish(b"a/0", b"b", qos=0)
     await acl.publish(b"a/1")
     acl.denied = (b"a",)
@@ -81,7 +81,7 @@ async def test_qos_0_of_a_paused_subscription_stays_in_its_backlog(broker, acl):
 
 @pytest.mark.promise("P18")
 async def test_a_paused_subscription_does_not_repeat_what_one_with_qos_0_had(broker, acl):
-    await broker.sleeper(b"c", b"a/#", (b"+/0", 0))
+    await broker.offline_session(b"c", b"a/#", (b"+/0", 0))
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
     await acl.publish(b"a/0", qos=0)
@@ -92,7 +92,7 @@ async def test_a_paused_subscription_does_not_repeat_what_one_with_qos_0_had(bro
 
 
 async def test_an_overlapping_qos_0_filter_costs_a_paused_subscription_no_other_topic(broker, acl):
-    await broker.sleeper(b"c", b"a/#", (b"+/0", 0))
+    await broker.offline_session(b"c", b"a/#", (b"+/0", 0))
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
     await acl.publish(b"a/0", b"a/1", qos=0)
@@ -109,7 +109,7 @@ async def test_qos_0_is_not_repeated_behind_the_backlog_of_a_resumed_subscriptio
 ):
     async with running(disk, max_inflight=1) as broker:
         acl = Acl(broker, monkeypatch)
-        await broker.sleeper(b"c", b"a/#", (b"+/0", 0))
+        await broker.offline_session(b"c", b"a/#", (b"+/0", 0))
         await acl.publish(*topics(b"a/queued", 5))
         acl.denied = (b"a/#",)
         client = await broker.connect(b"c")
@@ -182,7 +182,7 @@ async def test_retained_messages_that_were_due_wait_too(monkeypatch):
 
 @pytest.mark.promise("P10")
 async def test_what_an_overlapping_subscription_has_delivered_does_not_come_again(broker, acl):
-    await broker.sleeper(b"c", b"a/#", b"a/1")
+    await broker.offline_session(b"c", b"a/#", b"a/1")
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
     await acl.publish(*topics(b"a", 3))
@@ -194,7 +194,7 @@ async def test_what_an_overlapping_subscription_has_delivered_does_not_come_agai
 
 
 async def test_operators_see_the_backlog_that_a_denied_subscription_will_receive(broker, acl):
-    await broker.sleeper(b"c", b"a/#", b"a/1")
+    await broker.offline_session(b"c", b"a/#", b"a/1")
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
     await acl.publish(*topics(b"a", 3))
@@ -237,7 +237,7 @@ async def test_after_the_grace_period_the_backlog_is_a_recorded_loss(durable_bro
 
 
 async def test_a_server_in_trouble_is_asked_less_and_less(broker, acl):
-    await broker.sleeper(b"c", b"a/#")
+    await broker.offline_session(b"c", b"a/#")
     acl.denied = (b"a",)
     await broker.connect(b"c")
     acl.questions = 0
@@ -297,7 +297,7 @@ async def test_random_outages_and_crashes_deliver_all_once_and_in_order(disk, mo
 
 async def test_a_feed_does_not_move_past_messages_during_an_outage(broker, monkeypatch):
     acl = Acl(broker, monkeypatch)
-    await broker.sleeper(b"keeper", b"a/#")
+    await broker.offline_session(b"keeper", b"a/#")
     client = await broker.connect(b"c", version=5, clean=True)
     assert await client.subscribe(b"a/#", properties=last(0)) == b"\1"
     session = broker.session(b"c")

@@ -11,7 +11,7 @@ COUNT = 40
 
 async def downgraded(broker):
     """A device with two messages in flight and a backlog, which has subscribed with QoS 0."""
-    await broker.sleeper(b"device", b"t")
+    await broker.offline_session(b"device", b"t")
     publisher = await broker.connect(b"publisher", clean=True)
     await publisher.deliver(b"t", *(b"%d" % number for number in range(COUNT)))
     device = await broker.connect(b"device")

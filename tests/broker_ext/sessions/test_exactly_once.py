@@ -63,7 +63,7 @@ async def finish_publishing(client: Client, *, received: bool) -> None:
 async def test_a_qos_2_message_of_a_publisher_is_taken_once(
     broker: Broker, how: str, step: str
 ) -> None:
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p")
     hang = broker.store.hang_submit
     gate = hang() if step == "publish under way" else None
@@ -109,7 +109,7 @@ async def send_unreleased(client, packet_id, topic, payload, **more):
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("how", ENDS)
 async def test_a_restarted_publisher_reuses_its_unreleased_packet_ids(broker, how):
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     client = await broker.connect(b"p")
     for packet_id in range(1, 6):
         await send_unreleased(client, packet_id, b"a", b"%d" % packet_id)
@@ -127,7 +127,7 @@ async def test_a_restarted_publisher_reuses_its_unreleased_packet_ids(broker, ho
 
 
 async def test_a_fingerprint_whose_key_is_lost_causes_no_duplicate(broker):
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     stored = set()
     for key in b"a" * 32, b"b" * 32:
         await broker.core.committer.apply(FINGERPRINT_KEY.put(key))
@@ -147,7 +147,7 @@ async def finish_publishing_another(client: Client) -> None:
 
 
 async def test_a_repeated_publish_is_answered_and_not_taken_again(broker: Broker) -> None:
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p")
     gate = broker.store.hang_submit()
     for _ in range(3):
@@ -163,7 +163,7 @@ async def test_a_repeated_publish_is_answered_and_not_taken_again(broker: Broker
 async def test_an_id_that_is_released_and_used_again_in_one_commit_is_durable(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p")
     publisher.publish(b"a", b"1", 2, packet_id=5)
     await publisher.next(Pubrec)
@@ -178,7 +178,7 @@ async def test_an_id_that_is_released_and_used_again_in_one_commit_is_durable(
 
 
 async def test_a_transient_publisher_is_taken_once_within_its_connection(broker: Broker) -> None:
-    await broker.sleeper(b"s", (b"#", 2))
+    await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"a", b"1", 2, packet_id=5)
     publisher.publish(b"a", b"1", 2, packet_id=5, dup=True)
@@ -321,7 +321,7 @@ async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
 async def test_what_waited_behind_the_window_comes_without_dup(broker: Broker, how: str) -> None:
     await broker.stop()
     await broker.start(max_inflight=2)
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     payloads = [b"%d" % n for n in range(20)]
     await publisher.deliver(b"a", *payloads)
@@ -344,7 +344,7 @@ async def test_a_client_that_comes_and_goes_misses_nothing_and_gets_nothing_sett
     broker: Broker, how: str, count: int
 ) -> None:
     """Acknowledged in part, out of order, over several connections."""
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     payloads = [b"%d" % n for n in range(count)]
     await publisher.deliver(b"a", *payloads)
@@ -410,7 +410,7 @@ async def test_after_a_restore_no_new_message_has_a_packet_id_that_its_client_re
 ) -> None:
     """The client has received a message that the backup does not know, and waits for its PUBREL:
     another message with that id would be a repetition to it."""
-    await broker.sleeper(b"dev", (b"t", 2))
+    await broker.offline_session(b"dev", (b"t", 2))
     await broker.stop()
     broker.backend.back_up()
     await broker.start()

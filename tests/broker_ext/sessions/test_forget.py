@@ -21,7 +21,7 @@ async def forgotten(broker: Broker, **which: Any) -> int:
 
 async def test_an_offline_session_is_gone_and_its_client_is_told(durable_broker: Broker) -> None:
     broker = durable_broker
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"old")
     assert await forgotten(broker, client_id="dev") == 1

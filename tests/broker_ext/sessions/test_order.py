@@ -63,7 +63,7 @@ async def test_live_messages_keep_their_order(monkeypatch, window, clean, checks
 
 @pytest.mark.parametrize("granted", [0, 1])
 async def test_a_member_of_a_group_with_send_quota_gets_them_in_order(broker, granted):
-    await broker.sleeper(b"offline", b"$share/g/t")
+    await broker.offline_session(b"offline", b"$share/g/t")
     member = await broker.subscriber(b"c", (b"$share/g/t", granted))
     sent = await publish_mixed(broker, 80)
     assert await member.payloads(80) == sent
@@ -72,7 +72,7 @@ async def test_a_member_of_a_group_with_send_quota_gets_them_in_order(broker, gr
 async def test_a_backlog_keeps_its_order_and_live_messages_follow_it(disk, monkeypatch):
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 8)
     async with running(disk, max_inflight=3) as broker:
-        await broker.sleeper(b"c", b"t")
+        await broker.offline_session(b"c", b"t")
         sent = await publish_mixed(broker, 100)
         await broker.restart()
         client = await broker.connect(b"c")
@@ -83,7 +83,7 @@ async def test_a_backlog_keeps_its_order_and_live_messages_follow_it(disk, monke
 async def test_a_fleet_reads_nothing_from_the_store_that_is_in_memory(broker):
     names = [b"%d" % n for n in range(8)]
     for name in names:
-        await broker.sleeper(name, b"t")
+        await broker.offline_session(name, b"t")
     sent = await publish_mixed(broker, 300)
     for client in await asyncio.gather(*map(broker.connect, names)):
         assert await client.payloads(300) == sent
@@ -99,7 +99,7 @@ async def test_only_the_first_read_of_a_connection_in_a_crowd_is_small(disk, mon
         return read(self, query, is_first=is_first)
 
     async with running(disk) as broker:
-        await broker.sleeper(b"c", b"t")
+        await broker.offline_session(b"c", b"t")
         sent = await publish_mixed(broker, 30)
         await broker.restart()
         monkeypatch.setattr(readers.WaitingReaders, "read", noting)
@@ -110,7 +110,7 @@ async def test_only_the_first_read_of_a_connection_in_a_crowd_is_small(disk, mon
 
 async def test_queued_qos_0_that_waited_for_its_turn_comes_with_the_next_connection():
     async with running(max_inflight=1) as broker:
-        await broker.sleeper(b"c", b"t")
+        await broker.offline_session(b"c", b"t")
         publisher = await broker.connect(clean=True)
         for n, qos in enumerate((0, 1, 1, 0, 1)):
             await publisher.deliver(b"t", b"%d" % n, qos=qos)
@@ -170,7 +170,7 @@ async def test_a_turn_of_the_loop_that_takes_long_is_no_stall():
 async def test_to_wait_for_its_turn_to_read_is_no_stall(disk, others_are_served):
     async with running(disk, queue_qos0=False) as broker:
         for name in (b"c", b"other"):
-            await broker.sleeper(name, b"t")
+            await broker.offline_session(name, b"t")
         await (await broker.connect(clean=True)).deliver(b"t", b"queued")
         await broker.restart()
         read, turn = broker.store.read, asyncio.Event()
@@ -197,7 +197,7 @@ async def test_to_wait_for_its_turn_to_read_is_no_stall(disk, others_are_served)
 
 async def test_queued_qos_0_keeps_its_place_when_claims_are_given_back(monkeypatch):
     async with running(max_inflight=1) as broker:
-        await broker.sleeper(b"c", b"t")
+        await broker.offline_session(b"c", b"t")
         publisher = await broker.connect(clean=True)
         for n, qos in enumerate((1, 1, 0)):
             await publisher.deliver(b"t", b"%d" % n, qos=qos)

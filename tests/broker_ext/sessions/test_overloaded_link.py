@@ -60,7 +60,7 @@ async def test_a_command_without_send_quota_does_not_hold_up_qos_0():
 
 
 async def test_stored_qos_0_keeps_its_place_and_the_client_is_listed(broker):
-    await broker.sleeper(b"forgotten", b"#")
+    await broker.offline_session(b"forgotten", b"#")
     device, source = await flooded(broker, 0)
     await source.deliver(b"c/valve", b"open")
     for ms, expected in (DELAYED_MS // 2, []), (DELAYED_MS, ["qos0_backlog"]):
@@ -73,7 +73,7 @@ async def test_stored_qos_0_keeps_its_place_and_the_client_is_listed(broker):
 
 
 async def test_a_subscription_with_qos_0_lets_commands_pass_beside_an_offline_session(broker):
-    await broker.sleeper(b"forgotten", b"#")
+    await broker.offline_session(b"forgotten", b"#")
     device, source = await flooded(broker, sender.OVERLOAD_CHECKS, readings_qos=0)
     await source.deliver(b"c/valve", b"open")
     await resume(broker)

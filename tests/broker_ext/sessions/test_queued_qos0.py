@@ -53,7 +53,7 @@ async def test_an_offline_client_gets_it_once_with_qos_0(
     durable_broker: Broker, qos: int, restart: str
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"dev", (b"t/+", qos))
+    await broker.offline_session(b"dev", (b"t/+", qos))
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, *numbered(3), topic=b"t/1")
     await publisher.deliver(b"t/1", b"sure", qos=1)
@@ -78,7 +78,9 @@ async def test_who_is_here_costs_no_disk_and_gets_it_once(broker: Broker) -> Non
     await publish(publisher, *numbered(5))
     assert told(await device.publishes(5)) == at_most_once(*numbered(5))
     assert await broker.history() == []
-    await broker.sleeper(b"other", b"t")  # now it is written, and this one has it from memory
+    await broker.offline_session(
+        b"other", b"t"
+    )  # now it is written, and this one has it from memory
     await publish(publisher, *numbered(5))
     assert told(await device.publishes(5)) == at_most_once(*numbered(5))
     assert await broker.history() == numbered(5)
@@ -91,7 +93,7 @@ async def test_who_is_here_costs_no_disk_and_gets_it_once(broker: Broker) -> Non
 @pytest.mark.promise("P18")
 async def test_stored_qos_0_keeps_its_place_behind_a_stalled_client() -> None:
     async with running(max_inflight=1) as broker:
-        await broker.sleeper(b"other", b"t")
+        await broker.offline_session(b"other", b"t")
         device = await broker.subscriber(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         await publisher.deliver(b"t", *numbered(3), qos=1)
@@ -111,8 +113,8 @@ async def test_a_subscription_that_overlaps_one_with_qos_0_neither_loses_nor_rep
 ) -> None:
     """While the new one is being saved, and its session is not through with what it missed."""
     async with running(max_inflight=1) as broker:
-        await broker.sleeper(b"other", b"t/1")
-        await broker.sleeper(b"dev", b"x", (b"t/+", 0))
+        await broker.offline_session(b"other", b"t/1")
+        await broker.offline_session(b"dev", b"x", (b"t/+", 0))
         publisher = await broker.connect(b"pub", clean=True)
         await publisher.deliver(b"x", *numbered(3))
         await publish(publisher, b"queued", topic=b"x")
@@ -146,7 +148,7 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"other", b"t")  # so that all of it is written
+    await broker.offline_session(b"other", b"t")  # so that all of it is written
     device = await broker.subscriber(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"had")
@@ -169,7 +171,7 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
 @pytest.mark.parametrize("subscribes", [False, True])
 async def test_a_crash_leaves_what_waits_behind_a_full_window(disk, *, subscribes: bool) -> None:
     async with running(disk, max_inflight=2) as broker:
-        await broker.sleeper(b"dev", b"t", (b"zero", 0))
+        await broker.offline_session(b"dev", b"t", (b"zero", 0))
         publisher = await broker.connect(b"pub", clean=True)
         for payload in numbered(20):
             await publish(publisher, payload)
@@ -189,8 +191,8 @@ async def test_a_crash_leaves_what_waits_behind_a_full_window(disk, *, subscribe
 
 @pytest.mark.promise("P18")
 async def test_a_backlog_is_sent_after_the_commit_of_the_cursor(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"t")
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"other", b"t")
+    await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"queued")
     await broker.core.committer.drain()
@@ -214,7 +216,7 @@ async def test_a_backlog_is_sent_after_the_commit_of_the_cursor(broker: Broker) 
 
 
 async def test_a_take_over_neither_loses_nor_repeats(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"t")
+    await broker.offline_session(b"other", b"t")
     device = await broker.subscriber(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     got: list[object] = []
@@ -230,7 +232,7 @@ async def test_a_take_over_neither_loses_nor_repeats(broker: Broker) -> None:
 
 async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broker) -> None:
     """At most once is no leave to throw it away."""
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish_large(publisher)
     device = await broker.connect(b"dev")
@@ -251,7 +253,7 @@ async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broke
 
 async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -> None:
     """P12: no more of it is in memory than what fills a socket."""
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish_large(publisher)
     device = await broker.connect(b"dev")
@@ -272,7 +274,7 @@ async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -
 async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
     """P11: what was promised does not wait for what was not."""
     async with running(commit_bytes_max=100_000) as broker:
-        await broker.sleeper(b"dev", b"t")
+        await broker.offline_session(b"dev", b"t")
         here = await broker.subscriber(b"here", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         broker.store.fill()
@@ -293,7 +295,7 @@ async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
 async def test_a_busy_store_slows_its_publishers_down_and_drops_nothing(size, count):
     async with running(commit_bytes_max=100_000) as broker:
         names = numbered(20)
-        await broker.sleeper(b"dev", b"#")
+        await broker.offline_session(b"dev", b"#")
         publishers = [await broker.connect(name, clean=True) for name in names]
         peers = [broker.session(name).peer for name in names]
         gate = broker.store.hang_submit()
@@ -314,8 +316,8 @@ async def test_a_busy_store_slows_its_publishers_down_and_drops_nothing(size, co
 @pytest.mark.parametrize("size", [50, 2000, 50_000])
 async def test_a_publisher_may_leave_and_return_while_the_store_is_busy(size):
     async with running(commit_bytes_max=100_000) as broker:
-        await broker.sleeper(b"dev", b"t")
-        await broker.sleeper(b"archive", b"up")
+        await broker.offline_session(b"dev", b"t")
+        await broker.offline_session(b"archive", b"up")
         sensor = await broker.connect(b"sensor", clean=True)
         camera = await broker.connect(b"camera", clean=True)
         gate = broker.store.hang_submit()
@@ -341,7 +343,7 @@ async def test_while_a_commit_hangs_it_flows_and_is_not_kept(size, monkeypatch):
     monkeypatch.setattr("storage.commit.stall.STALL_S", 0.05)
     async with running(commit_bytes_max=100_000) as broker:
         committer = broker.core.committer
-        await broker.sleeper(b"dev", b"t", b"up")
+        await broker.offline_session(b"dev", b"t", b"up")
         here = await broker.subscriber(b"here", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         camera = await broker.connect(b"camera", clean=True)
@@ -362,7 +364,7 @@ async def test_while_a_commit_hangs_it_flows_and_is_not_kept(size, monkeypatch):
 
 @pytest.mark.promise("P12")
 async def test_a_plugin_that_cannot_be_paused_does_not_fill_the_memory(broker):
-    await broker.sleeper(b"dev", b"t")
+    await broker.offline_session(b"dev", b"t")
     broker.store.hang_submit()
     payload = bytes(1 << 20)
     for _ in range(60):
@@ -374,7 +376,7 @@ async def test_a_plugin_that_cannot_be_paused_does_not_fill_the_memory(broker):
 @pytest.mark.promise("P18")
 async def test_pruned_it_is_missed_by_nobody() -> None:
     async with running(max_messages=5) as broker:
-        await broker.sleeper(b"dev", b"t")
+        await broker.offline_session(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         await publish(publisher, *numbered(50))
         await broker.core.committer.drain()
@@ -390,7 +392,7 @@ async def test_it_supersedes_nothing_that_was_promised(*, restart: bool) -> None
     """``keep: latest``: it may be lost, and then the message before it would be, too."""
     rules = (FilterRule(b"t", keep_latest=True),)
     async with running(filters=rules) as broker:
-        await broker.sleeper(b"dev", b"t")
+        await broker.offline_session(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         await publish(publisher, b"before")
         await publisher.deliver(b"t", b"old", b"sure")
@@ -409,7 +411,7 @@ async def test_it_supersedes_nothing_that_was_promised(*, restart: bool) -> None
 async def test_it_expires() -> None:
     rules = (FilterRule(b"short", expire_after_ms=5000),)
     async with running(filters=rules) as broker:
-        await broker.sleeper(b"dev", b"#")
+        await broker.offline_session(b"dev", b"#")
         publisher = await broker.connect(b"pub", clean=True, version=5)
         soon = Properties(((Property.MESSAGE_EXPIRY_INTERVAL, 3),))
         publisher.publish(b"own", b"over", 0, properties=soon)
@@ -424,7 +426,7 @@ async def test_it_expires() -> None:
 
 
 async def test_it_is_kept_for_what_is_subscribed_with_qos_1_or_2_only(broker: Broker) -> None:
-    await broker.sleeper(b"dev", (b"zero", 0), (b"one", 1))
+    await broker.offline_session(b"dev", (b"zero", 0), (b"one", 1))
     publisher = await broker.connect(b"pub", clean=True)
     for topic in (b"zero", b"one", b"none", b"$SYS/x"):
         broker.core.router.publish(topic, topic, 0)
@@ -437,8 +439,8 @@ async def test_it_is_kept_for_what_is_subscribed_with_qos_1_or_2_only(broker: Br
 
 
 async def test_a_subscription_brings_nothing_that_is_older(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"#")
-    await broker.sleeper(b"dev", b"a")
+    await broker.offline_session(b"other", b"#")
+    await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"a", topic=b"a")
     await publish(publisher, b"b", topic=b"b")
@@ -461,7 +463,7 @@ async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:
         async with broker.core.history.subscribe("t") as reader:
             await publish(publisher, b"lost")
             assert await broker.history() == []
-            await broker.sleeper(b"dev", b"t")
+            await broker.offline_session(b"dev", b"t")
             await publish(publisher, b"kept")
             assert await broker.history() == [b"kept"]
             await publisher.deliver(b"t", b"sure")
@@ -472,7 +474,7 @@ async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:
 
 
 async def test_topic_plugins_are_asked(broker: Broker) -> None:
-    await broker.sleeper(b"dev", b"#")
+    await broker.offline_session(b"dev", b"#")
     publisher = await broker.connect(b"pub", clean=True)
     for topic in (b"open", b"secret"):
         await publish(publisher, topic, topic=topic)
@@ -505,7 +507,7 @@ async def test_what_a_subscription_asks_for_holds_for_it(broker: Broker) -> None
 
 async def test_switched_off_it_is_as_if_it_had_not_been() -> None:
     async with running(queue_qos0=False) as broker:
-        await broker.sleeper(b"dev", b"t")
+        await broker.offline_session(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
         await publish(publisher, b"lost")
         assert await broker.history() == []
@@ -521,7 +523,7 @@ async def test_switched_off_it_is_as_if_it_had_not_been() -> None:
 
 
 async def test_a_live_session_saves_its_position_with_each_stored_message(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"t")
+    await broker.offline_session(b"other", b"t")
     device = await broker.subscriber(b"dev", b"t")
     for offset, qos_levels in ((1, [0]), (3, [0, 1]), (4, [0]), (7, [0, 0, 0])):
         for qos in qos_levels:
@@ -535,7 +537,7 @@ async def test_a_live_session_saves_its_position_with_each_stored_message(broker
 
 @pytest.mark.promise("P18")
 async def test_a_position_is_not_undone_by_an_earlier_write_of_its_commit(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"t")
+    await broker.offline_session(b"other", b"t")
     device = await broker.subscriber(b"dev", b"t")
     record = broker.session(b"dev").client.record
     broker.core.router.publish(b"t", b"first", 0)
@@ -549,7 +551,7 @@ async def test_a_position_is_not_undone_by_an_earlier_write_of_its_commit(broker
 
 @pytest.mark.promise("P3")
 async def test_a_session_ends_if_the_store_refuses_its_position(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"t")
+    await broker.offline_session(b"other", b"t")
     await broker.subscriber(b"dev", b"t")
     client = broker.session(b"dev").client
     await broker.core.committer.apply(Acquire(b"dev", bytes(16), b"", broker.clock.now_ms()))
@@ -563,7 +565,7 @@ async def test_a_session_ends_if_the_store_refuses_its_position(broker: Broker) 
 async def test_live_qos_0_does_not_overtake_stored_qos_0(monkeypatch, commands, queued_bytes):
     monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 0.001)
     async with running(max_inflight=1, max_queued_bytes=queued_bytes) as broker:
-        await broker.sleeper(b"other", b"t")
+        await broker.offline_session(b"other", b"t")
         device = await broker.subscriber(b"dev", b"t", b"cmd")
         publisher = await broker.connect(b"pub", clean=True)
         await publisher.deliver(b"cmd", *numbered(commands))

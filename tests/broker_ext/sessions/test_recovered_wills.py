@@ -110,7 +110,7 @@ async def test_wills_that_are_not_published_are_events_too(broker):
 
 
 async def test_a_will_that_is_not_recovered_is_no_event(broker):
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await (await delayed(broker)).cut()
     pass_time(broker, 30)
     assert await broker.history() == [b"gone"]

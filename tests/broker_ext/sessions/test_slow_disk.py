@@ -15,7 +15,7 @@ FRAMES = [b"%02d" % n * 50_000 for n in range(15)]
 async def during_a_commit(seconds):
     """A broker with an offline session, whose running commit has taken so long."""
     async with running(commit_bytes_max=1_000_000) as broker:
-        await broker.sleeper(b"forgotten", b"#")
+        await broker.offline_session(b"forgotten", b"#")
         viewer = await broker.subscriber(b"viewer", b"live/#", clean=True)
         camera = await broker.connect(b"camera", clean=True)
         await broker.settled()

@@ -203,7 +203,7 @@ async def test_a_subscription_in_memory_is_in_force_as_soon_as_it_is_read(
 async def test_what_follows_a_malformed_packet_is_not_read_and_what_precedes_it_is_done(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"s", b"#")
+    await broker.offline_session(b"s", b"#")
     client = await broker.connect(b"c")
     gate = broker.store.hang_submit()
     client.send(Subscribe(1, (SubscribeFilter(b"a", 1),)), Publish(2, b"a", 2, b"before"))
@@ -252,7 +252,7 @@ async def test_subscribing_again_during_a_replay_loses_nothing_and_repeats_nothi
 ) -> None:
     await broker.stop()
     await broker.start(max_inflight=10)
-    await broker.sleeper(b"c", b"a")
+    await broker.offline_session(b"c", b"a")
     publisher = await broker.connect(b"p", clean=True)
     payloads = [b"%d" % n for n in range(1000)]
     await publisher.deliver(b"a", *payloads)
@@ -271,8 +271,8 @@ async def test_subscribing_again_during_a_replay_loses_nothing_and_repeats_nothi
 
 
 async def test_a_new_filter_gets_nothing_from_before_it_was_subscribed(broker: Broker) -> None:
-    await broker.sleeper(b"other", b"b")
-    await broker.sleeper(b"c", b"a")
+    await broker.offline_session(b"other", b"b")
+    await broker.offline_session(b"c", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"b", b"old")
     await publisher.deliver(b"a", b"1")
@@ -288,7 +288,7 @@ async def test_a_new_filter_gets_nothing_from_before_it_was_subscribed(broker: B
 
 
 async def test_a_filter_that_was_removed_and_added_again_starts_again(broker: Broker) -> None:
-    await broker.sleeper(b"c", b"a", b"b")
+    await broker.offline_session(b"c", b"a", b"b")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
     await publisher.deliver(b"b", b"2")
@@ -344,8 +344,8 @@ async def test_a_session_may_have_ten_thousand_filters(broker: Broker) -> None:
 
 async def test_the_router_counts_the_same_after_a_restart(durable_broker: Broker) -> None:
     broker = durable_broker
-    await broker.sleeper(b"1", (b"a", 1), (b"b", 2), (b"c", 0))
-    await broker.sleeper(b"2", (b"a", 2), (b"b", 0))
+    await broker.offline_session(b"1", (b"a", 1), (b"b", 2), (b"c", 0))
+    await broker.offline_session(b"2", (b"a", 2), (b"b", 0))
     assert counted(broker, b"a", b"b", b"c") == [2, 1, 0]
     await broker.restart()
     assert counted(broker, b"a", b"b", b"c") == [2, 1, 0]
@@ -624,7 +624,7 @@ async def test_a_message_is_not_delivered_by_the_old_qos_0_and_by_the_new_subscr
     broker: Broker, *, is_saved: bool
 ) -> None:
     """What is published while the new one is being saved."""
-    await broker.sleeper(b"other", (b"t/#", 2))
+    await broker.offline_session(b"other", (b"t/#", 2))
     client = await broker.subscriber(b"c", (b"t/+", 0))
     publisher = await broker.connect(b"p", clean=True)
     gate = broker.store.hang_submit()

@@ -166,7 +166,7 @@ async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
 async def test_a_client_that_leaves_while_its_session_is_loaded_leaves_it_as_it_was(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"c", b"#")
+    await broker.offline_session(b"c", b"#")
     gate = broker.store.hang_submit()
     client = await broker.dial()
     client.send(client.connect_packet(b"c", will=will(b"w")))
@@ -209,7 +209,7 @@ async def test_packets_behind_a_connect_wait_for_it_and_are_handled_in_order(
 async def test_a_clean_start_deletes_what_was_stored_before_it_is_answered(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"c", b"a", b"b")
+    await broker.offline_session(b"c", b"a", b"b")
     gate = broker.store.hang_submit()
     client = await broker.dial()
     client.send(client.connect_packet(b"c", clean=True))
@@ -229,7 +229,7 @@ async def test_a_clean_start_deletes_what_was_stored_before_it_is_answered(
 async def test_a_connect_that_cannot_be_stored_is_refused_and_changes_nothing(
     broker: Broker, clean: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await broker.sleeper(b"c", b"a")
+    await broker.offline_session(b"c", b"a")
     before = await broker.snapshot(b"c")
     broker.store.fail_submit(StoreUnavailable("I/O error"))
     client = await broker.dial()
@@ -245,7 +245,7 @@ async def test_a_connect_that_cannot_be_stored_is_refused_and_changes_nothing(
 
 
 async def test_a_connect_while_the_store_cannot_be_read_is_refused(broker: Broker) -> None:
-    await broker.sleeper(b"c", b"a")
+    await broker.offline_session(b"c", b"a")
     broker.store.fail_read(StoreUnavailable("I/O error"))
     client = await broker.dial()
     assert (await client.connect(b"c", clean=True)).reason == UNAVAILABLE

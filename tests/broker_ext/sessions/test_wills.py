@@ -90,7 +90,7 @@ async def test_a_retained_will_is_retained(broker: Broker) -> None:
 
 @pytest.mark.promise("P9")
 async def test_a_will_and_its_deletion_share_one_commit(broker: Broker) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await broker.connect(b"c", will=will(b"w"))
     before = len(broker.store.batches)
     await client.cut()
@@ -125,7 +125,7 @@ async def test_the_will_of_an_older_incarnation_does_not_touch_the_newer_one(
 async def test_after_a_crash_a_will_is_published_once_the_time_to_return_is_over(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     for name in (b"1", b"2"):
         await broker.connect(name, will=will(b"w", name))
     await broker.crash_and_restart()
@@ -162,7 +162,7 @@ async def test_who_came_back_is_told_when_the_will_that_waited_is_gone(broker: B
 async def test_after_a_crash_during_the_time_to_return_the_will_is_still_there(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await broker.connect(b"1", will=will(b"w"))
     await broker.crash_and_restart()
     await broker.crash_and_restart()
@@ -184,7 +184,7 @@ async def test_wills_after_a_crash_are_deleted_where_so_configured(broker: Broke
 
 async def test_a_stop_keeps_wills_as_a_crash_does(durable_broker: Broker) -> None:
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await broker.connect(b"1", will=will(b"w"))
     await broker.restart()
     assert await wills(broker) == [b"gone"]
@@ -202,7 +202,7 @@ async def test_a_stop_keeps_wills_as_a_crash_does(durable_broker: Broker) -> Non
 @pytest.mark.parametrize("restart", [False, True])
 async def test_a_will_waits_for_its_delay(durable_broker: Broker, restart: bool) -> None:
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker)
     await client.cut()
     pass_time(broker, 20)
@@ -223,7 +223,7 @@ async def test_a_client_that_returns_within_the_delay_cancels_its_will(
     durable_broker: Broker, restart: bool
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker)
     await client.cut()
     pass_time(broker, 29)
@@ -238,7 +238,7 @@ async def test_a_client_that_returns_within_the_delay_cancels_its_will(
 
 async def test_a_takeover_cancels_a_will_that_would_wait(broker: Broker) -> None:
     """[MQTT5-3.1.3-9]: a new connection to this session before the delay is over."""
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     first = await delayed(broker)
     second = await delayed(broker)
     await first.closed()
@@ -254,7 +254,7 @@ async def test_a_takeover_cancels_a_will_that_would_wait(broker: Broker) -> None
 async def test_a_clean_start_ends_the_session_and_publishes_the_will(
     broker: Broker, connected: bool
 ) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker)
     if not connected:
         await client.cut()
@@ -265,7 +265,7 @@ async def test_a_clean_start_ends_the_session_and_publishes_the_will(
 
 @pytest.mark.parametrize("expiry", [0, 10])
 async def test_a_will_waits_no_longer_than_its_session_is_kept(broker: Broker, expiry: int) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker, expiry=expiry)
     await client.cut()
     if expiry:
@@ -278,7 +278,7 @@ async def test_a_will_waits_no_longer_than_its_session_is_kept(broker: Broker, e
 async def test_a_will_of_a_session_that_expired_is_published_by_who_finds_it_so(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker, expiry=10)
     await client.cut()
     broker.clock.advance(ms=10_000)
@@ -287,7 +287,7 @@ async def test_a_will_of_a_session_that_expired_is_published_by_who_finds_it_so(
 
 
 async def test_a_session_that_expires_after_a_crash_publishes_its_will(broker: Broker) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await delayed(broker, 1_000, expiry=20)
     await broker.crash_and_restart(will_recovery_delay_s=1)
     broker.recover_wills()
@@ -299,7 +299,7 @@ async def test_a_session_that_expires_after_a_crash_publishes_its_will(broker: B
 
 
 async def test_disconnect_with_will_publishes_it_after_the_delay(broker: Broker) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker)
     await client.disconnect(4, Properties(((Property.SESSION_EXPIRY_INTERVAL, 10),)))
     pass_time(broker, 9)
@@ -316,7 +316,7 @@ async def test_the_delay_of_a_connection_that_died_with_the_broker_begins_at_the
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await delayed(broker)
     for _ in range(3):
         await broker.crash_and_restart(will_recovery_delay_s=1)
@@ -331,7 +331,7 @@ async def test_the_delay_of_a_connection_that_died_with_the_broker_begins_at_the
 async def test_a_will_that_was_due_while_the_broker_was_offline_waits_for_its_client(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker)
     await client.cut()
     await broker.stop()
@@ -388,7 +388,7 @@ async def test_wills_that_crashes_left_of_one_client_are_published_in_their_orde
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await broker.connect(b"c", clean=True, will=will(b"w", b"1"))
     await broker.crash_and_restart()
     for payload in (b"2", b"3"):
@@ -406,7 +406,7 @@ async def test_a_will_waits_no_longer_than_the_next_one_of_its_client(
 ) -> None:
     """Whatever its delay: who was to come back within it was there."""
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await delayed(broker, 3000)
     if dies_first:
         await broker.crash_and_restart()
@@ -424,7 +424,7 @@ async def test_a_will_waits_no_longer_than_the_next_one_of_its_client(
 async def test_a_client_is_answered_after_its_last_will_is_published(broker: Broker) -> None:
     """However slow a topic plugin is: "offline" never follows the "online" of the next connection.
     Other clients do not wait."""
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     answer = asyncio.Event()
     asked: list[bytes] = []
 
@@ -469,7 +469,7 @@ async def test_a_connect_whose_will_cannot_be_stored_is_refused_and_has_none(
 async def test_a_will_of_a_time_when_the_store_fails_is_published_when_it_is_over(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await broker.connect(b"c", will=will(b"w"))
     broker.store.fail_submit(StoreUnavailable("I/O error"), times=2)
     await client.cut()
@@ -478,7 +478,7 @@ async def test_a_will_of_a_time_when_the_store_fails_is_published_when_it_is_ove
 
 
 async def test_a_will_that_cannot_be_read_is_published_when_it_can(broker: Broker) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await broker.connect(b"c", will=will(b"w"))
     broker.store.fail_read(StoreUnavailable("I/O error"))
     await client.cut()
@@ -489,7 +489,7 @@ async def test_a_will_that_cannot_be_read_is_published_when_it_can(broker: Broke
 
 
 async def test_a_client_is_refused_while_its_last_will_cannot_be_read(broker: Broker) -> None:
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     client = await broker.connect(b"c", will=will(b"w", b"offline"))
     broker.store.fail_read(StoreUnavailable("I/O error"), times=2)
     await client.cut()
@@ -504,7 +504,7 @@ async def test_a_client_is_refused_while_its_last_will_cannot_be_read(broker: Br
 async def test_a_will_is_published_only_if_the_topic_plugins_permit_it_then(
     broker: Broker,
 ) -> None:
-    await broker.sleeper(b"l", b"#")
+    await broker.offline_session(b"l", b"#")
 
     async def permits(will: Will, session: Session | None) -> bool:
         assert session is not None
@@ -521,7 +521,7 @@ async def test_a_will_is_published_only_if_the_topic_plugins_permit_it_then(
 
 async def test_nobody_is_shown_a_will_twice_over_many_crashes() -> None:
     async with running() as other:
-        await other.sleeper(b"l", (b"w", 2))
+        await other.offline_session(b"l", (b"w", 2))
         for n in range(5):
             await other.connect(b"c", will=will(b"w", b"%d" % n, 2))
             await other.crash_and_restart()
@@ -608,7 +608,7 @@ async def test_wills_that_a_start_finds_count(durable_broker: Broker) -> None:
 async def test_a_will_cannot_forge_a_topic_of_the_broker(broker: Broker, retain: bool) -> None:
     """A PUBLISH there is acknowledged and goes nowhere; a will is taken and goes nowhere."""
     topic = b"$SYS/broker/version"
-    await broker.sleeper(b"l", topic, b"$SYS/#")
+    await broker.offline_session(b"l", topic, b"$SYS/#")
     client = await broker.connect(b"c", will=will(topic, b"forged", 1, retain=retain))
     client.publish(topic, b"forged", retain=retain)
     await client.cut()
@@ -621,7 +621,7 @@ async def test_a_will_whose_session_ended_with_the_connection_does_not_wait_afte
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.sleeper(b"l", b"w")
+    await broker.offline_session(b"l", b"w")
     await delayed(broker, 1_000_000, expiry=0, clean=True)
     await broker.crash_and_restart(will_recovery_delay_s=10)
     pass_time(broker, 9)

@@ -9,8 +9,8 @@ from broker_ext.shards.coordination import giving_up, heartbeats, joining, lifec
 from broker_ext.shards.hosting import local_nats
 from broker_ext.shards.log import writer
 from broker_ext.wire import Puback
+from tests.broker_ext.shards.in_process import Shards
 from tests.broker_ext.shards.local_nats import watched
-from tests.broker_ext.shards.rig import Shards
 from tests.shards import disks
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ async def is_refused(shards):
 
 async def log_fills_the_disk_of_the_shards(shards, disk, nats):
     """Other files came after the start. The shard returns, and has lost nothing."""
-    name = await shards.sleeper(1, b"kept")
+    name = await shards.offline_session(1, b"kept")
     await shards[1].crash()
     await (await shards.connect(0)).deliver(b"kept", b"m")
     (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - (70 << 20)))

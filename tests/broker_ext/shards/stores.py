@@ -88,7 +88,7 @@ async def write_fleet(directory, kind="sqlite"):
     """Leave DEVICES offline. Each is owed a command of its own between two for all."""
     async with running(Files(kind, directory)) as broker:
         for name in DEVICES:
-            await broker.sleeper(name, b"cmd/" + name, b"cmd/all")
+            await broker.offline_session(name, b"cmd/" + name, b"cmd/all")
         backend = await broker.connect(b"backend", clean=True)
         await backend.deliver(b"cmd/all", b"first")
         for name in DEVICES:

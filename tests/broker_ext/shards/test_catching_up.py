@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from broker_ext.shards.log import pacing
-from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 
 PAYLOADS = [b"%d" % number for number in range(60)]
 SMALL = {"max_inflight": 2, "max_queued_messages": 10}

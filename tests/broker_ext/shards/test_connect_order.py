@@ -9,7 +9,7 @@ from broker_ext.shards.clients import connect_order
 from broker_ext.shards.clients.connect_order import ConnectOrder, reached_s
 from broker_ext.wire import Reason
 from storage.system.clock import SystemClock
-from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401
+from tests.broker_ext.shards.short_timers import _quick_timers, shards  # noqa: F401
 from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures

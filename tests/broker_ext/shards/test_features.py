@@ -8,8 +8,8 @@ from broker_ext.config.filters import filter_rules
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.wire import Properties, Property, Puback, Publish
 from tests.broker_ext.bridges.steps import IN, OUT, bridged, connected
-from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 from tests.broker_ext.sinks.receiver import answering
 from tests.support.mqtt import running
 from tests.support.waiting import until
@@ -91,7 +91,7 @@ async def test_a_job_that_was_sent_by_another_shard_expires_with_in_flight(tmp_p
 async def test_the_rules_of_a_topic_hold_for_the_private_copies_of_a_group(tmp_path):
     rules = filter_rules({"t/state": {"keep": "latest"}, "t/cmd": {"expire_after": 60}})
     async with sharded(tmp_path, filters=rules) as shards:
-        name, publisher = await shards.sleeper(1, GROUP), await shards.connect(0)
+        name, publisher = await shards.offline_session(1, GROUP), await shards.connect(0)
         await publisher.deliver(b"t/state", b"old", b"new")
         await publisher.deliver(b"t/cmd", b"expires")
         await shards.settle()
@@ -102,7 +102,10 @@ async def test_the_rules_of_a_topic_hold_for_the_private_copies_of_a_group(tmp_p
 
 async def test_a_limit_resets_one_session_of_a_shard_and_tells_it(tmp_path):
     async with sharded(tmp_path, max_held_messages=10) as shards:
-        hoarder, bystander = await shards.sleeper(1, b"t/#"), await shards.sleeper(1, b"t/few")
+        hoarder, bystander = (
+            await shards.offline_session(1, b"t/#"),
+            await shards.offline_session(1, b"t/few"),
+        )
         publisher = await shards.connect(0)
         await publisher.deliver(b"t/few", b"kept")
         await publisher.deliver(b"t/many", *[b"m"] * 20)

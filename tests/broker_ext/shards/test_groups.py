@@ -11,8 +11,8 @@ from broker_ext.shards.log.records import GroupMembership, RecordContents
 from broker_ext.shards.messages.group_assignment import VACATED, MembershipTable
 from broker_ext.shards.messages.outgoing import OutgoingRows
 from broker_ext.wire import Reason
-from tests.broker_ext.shards.quick import _quick_timers, impatient, patient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers, patient, shards, short_timeouts  # noqa: F401
 from tests.broker_ext.shards.steps import received
 from tests.support.waiting import until
 
@@ -61,7 +61,7 @@ async def test_each_message_goes_to_one_member_also_beside_a_plain_subscriber(sh
 
 
 async def test_a_member_gets_the_published_topic_live_from_the_history_and_again(shards):
-    name = await shards.sleeper(1, GROUP)
+    name = await shards.offline_session(1, GROUP)
     await (await shards.connect(0)).deliver(b"t/a", b"queued")
     member = await shards.connect(name)
     (first,) = await member.publishes(1, ack=False)
@@ -81,7 +81,7 @@ async def test_no_client_can_subscribe_to_private_copies(shards):
 
 
 async def test_the_backlog_of_offline_members_goes_to_the_one_that_returns(shards):
-    names = [await shards.sleeper(n, (GROUP, 2)) for n in (0, 1)]
+    names = [await shards.offline_session(n, (GROUP, 2)) for n in (0, 1)]
     await (await shards.connect(0)).deliver(b"t/a", *numbered(400), qos=2)
     member = await shards.connect(names[1])
     assert together(await gathered(shards, [member], 400)) == numbered(400)
@@ -103,9 +103,9 @@ async def test_what_a_leaving_member_has_not_acknowledged_goes_to_another_shard(
 
 
 async def test_the_last_member_of_a_shard_leaves_its_backlog_to_offline_members(shards):
-    leaving = await shards.sleeper(0, GROUP)
+    leaving = await shards.offline_session(0, GROUP)
     await (await shards.connect(0)).deliver(b"t/a", *numbered(20))
-    name = await shards.sleeper(1, GROUP)
+    name = await shards.offline_session(1, GROUP)
     await shards[0].core.forget(leaving)
     await until(lambda: GROUP not in shards[0].core.groups.groups)
     assert together(await gathered(shards, [await shards.connect(name)], 20)) == numbered(20)
@@ -121,7 +121,7 @@ async def test_a_group_ends_with_its_last_member(shards):
 
 
 async def test_a_clean_member_of_a_durable_group_loses_nothing_with_its_shard(shards):
-    name = await shards.sleeper(0, GROUP)
+    name = await shards.offline_session(0, GROUP)
     clean = await shards.subscriber(1, GROUP, clean=True)
     await (await shards.connect(0)).deliver(b"t/a", *numbered(5))
     await clean.publishes(5, ack=False)
@@ -131,7 +131,7 @@ async def test_a_clean_member_of_a_durable_group_loses_nothing_with_its_shard(sh
 
 @pytest.mark.parametrize("in_the_log", [False, True])
 async def test_a_crash_while_a_backlog_is_handed_back_neither_loses_nor_doubles(shards, in_the_log):
-    await shards.sleeper(0, (GROUP, 2))
+    await shards.offline_session(0, (GROUP, 2))
     await (await shards.connect(0)).deliver(b"t/a", *numbered(10), qos=2)
     await shards.settle()
     leaver, append, handed_back = shards[0].member, shards[0].member.stream.append, asyncio.Event()
@@ -152,7 +152,7 @@ async def test_a_crash_while_a_backlog_is_handed_back_neither_loses_nor_doubles(
 
 async def test_a_stop_while_a_backlog_is_handed_back_doubles_nothing(shards):
     """The record comes back only when the sessions have ended."""
-    await shards.sleeper(0, (GROUP, 2))
+    await shards.offline_session(0, (GROUP, 2))
     await (await shards.connect(0)).deliver(b"t/a", *numbered(10), qos=2)
     await shards.settle()
     leaver, held = shards[0], []
@@ -239,7 +239,7 @@ async def test_what_a_dead_shard_was_assigned_is_counted_if_no_member_is_left(sh
     await until(lambda: getattr(shards[1].core.metrics, DropReason.SESSION_ENDED) == 3)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_member_that_takes_nothing_keeps_only_its_window(tmp_path):
     async with sharded(tmp_path, max_inflight=4) as shards:
         stuck, working = [await shards.subscriber(n, GROUP) for n in (0, 1)]
@@ -249,7 +249,7 @@ async def test_a_member_that_takes_nothing_keeps_only_its_window(tmp_path):
         assert together([own, others]) == numbered(100)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_timeouts")
 async def test_a_shard_that_is_down_is_assigned_nothing_more(shards):
     _, member = [await shards.subscriber(n, GROUP) for n in (1, 0)]
     await shards[1].crash()
@@ -275,7 +275,7 @@ async def test_with_shared_order_topic_a_topic_stays_on_one_shard(tmp_path):
 async def test_members_that_come_and_go_over_crashes_get_each_qos2_message_once(tmp_path, seed):
     chance = random.Random(seed)  # noqa: S311
     async with sharded(tmp_path, 3) as shards:
-        names = [await shards.sleeper(n, (GROUP, 2)) for n in range(3)]
+        names = [await shards.offline_session(n, (GROUP, 2)) for n in range(3)]
         got = []
         for turn in range(8):
             await (await shards.connect(chance.randrange(3))).deliver(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
 
 
 async def test_shard_0_receives_the_messages_of_all_shards_and_others_refuse(tmp_path):

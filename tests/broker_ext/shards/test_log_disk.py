@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from broker_ext.shards.log import log_disk
-from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.steps import trimmed
 from tests.support.processes import IN_MOUNT_NAMESPACE
 

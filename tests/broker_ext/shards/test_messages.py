@@ -13,8 +13,8 @@ from broker_ext.shards.messages.outgoing import OUTGOING
 from broker_ext.wire import Properties, Property, Puback, Pubcomp, Pubrec, Pubrel, Reason, Suback
 from broker_ext.wire.home import home_of
 from storage.encryption.keys import Key, Keyring
-from tests.broker_ext.shards.quick import _quick_timers, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers, shards  # noqa: F401
 from tests.support.mqtt import will
 from tests.support.waiting import until
 
@@ -42,7 +42,7 @@ async def test_subscribers_of_all_shards_see_one_order(tmp_path):
 
 @pytest.mark.promise("P1")
 async def test_an_acknowledged_message_survives_a_crash_before_any_commit(shards):
-    name = await shards.sleeper(1, b"t")
+    name = await shards.offline_session(1, b"t")
     publisher = await shards.connect(0, clean=True)
     await shards.settle()
     for one in shards:
@@ -59,7 +59,7 @@ async def test_an_acknowledged_message_survives_a_crash_before_any_commit(shards
 
 
 async def test_a_shard_that_was_down_catches_up_once(shards):
-    name = await shards.sleeper(1, b"t")
+    name = await shards.offline_session(1, b"t")
     publisher = await shards.connect(0)
     await publisher.deliver(b"t", b"before")
     await shards.settle()
@@ -156,7 +156,7 @@ async def test_a_subscribe_gets_the_retained_message_that_another_shard_has_ackn
 
 
 async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(shards):
-    name = await shards.sleeper(1, b"t")
+    name = await shards.offline_session(1, b"t")
     large = [os.urandom(700_000), os.urandom(900_000)]
     publishers = [await shards.connect(n, clean=True) for n in (0, 1)]
     publishers[0].publish(b"t", large[0])
@@ -168,7 +168,7 @@ async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(sh
 
 
 async def test_a_position_inside_another_shards_large_message_is_continued(shards):
-    name = await shards.sleeper(1, b"t")
+    name = await shards.offline_session(1, b"t")
     large, publisher = os.urandom(700_000), await shards.connect(0, clean=True)
     stream, sent = shards[0].member.stream, []
     append = stream.append
@@ -219,7 +219,7 @@ async def test_a_replayed_online_message_does_not_supersede_the_will_of_its_devi
 
 @pytest.mark.promise("P18")
 async def test_a_replay_delivers_no_qos0_but_retains_it(shards):
-    name = await shards.sleeper(1, b"t")
+    name = await shards.offline_session(1, b"t")
     await shards[1].crash()
     publisher = await shards.connect(0)
     publisher.publish(b"t", b"zero", 0, retain=True)
@@ -273,7 +273,7 @@ async def test_a_shard_does_not_blame_the_log_for_its_own_pause(shards, monkeypa
 @pytest.mark.promise("P12")
 async def test_a_publisher_is_paused_while_too_much_waits_for_the_log(tmp_path):
     async with sharded(tmp_path, commit_bytes_max=100_000) as shards:
-        name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+        name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
         shards.nats.freeze()
         for _ in range(200):
             publisher.publish(b"t", bytes(10_000))
@@ -328,7 +328,7 @@ async def test_records_are_encrypted_and_a_shard_without_the_key_waits_for_it(tm
 
 
 async def test_a_record_and_a_row_of_release_0_3_0_are_read(shards):
-    name, stream = await shards.sleeper(1, b"t"), shards[0].member.stream
+    name, stream = await shards.offline_session(1, b"t"), shards[0].member.stream
     row_message, message = ((b"t", payload, 1, b"", 0, b"") for payload in (b"row", b"record"))
     await shards[0].core.committer.apply(OUTGOING.put([row_message], OUTGOING.prefix + b"1"))
     await shards.settle()

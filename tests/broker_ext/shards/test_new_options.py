@@ -1,13 +1,13 @@
 """A shard that is behind at a restart with other options applies the log as the others have."""
 
 from broker_ext.wire import Puback
-from tests.broker_ext.shards.quick import _quick_timers  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 
 
 async def test_lower_limits_hold_only_for_later_messages(tmp_path):
     async with sharded(tmp_path) as shards:
-        device = await shards.sleeper(1, b"#")
+        device = await shards.offline_session(1, b"#")
         await shards[1].stop()
         publisher = await shards.connect(0)
         for topic in (b"a/b/1", b"a/b/2"):

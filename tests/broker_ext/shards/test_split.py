@@ -39,7 +39,7 @@ from tests.broker_ext.shards.stores import (
     put_state,
     write_fleet,
 )
-from tests.releases.recorded import Fixture
+from tests.releases.recorded import RecordedDeployment
 from tests.storage.engine.raw import Files
 from tests.support.mqtt import running
 
@@ -87,7 +87,7 @@ async def test_the_default_limit_has_room_for_each_shards_copy_of_a_broadcast(
     monkeypatch.setattr(DiskSpace, "of", lambda _: space)
     async with running(Files("sqlite", old)) as broker:
         for index in range(4):
-            await broker.sleeper(homed(index, 4), b"all")
+            await broker.offline_session(homed(index, 4), b"all")
         backend = await broker.connect(b"backend", clean=True)
         await backend.deliver(b"all", *[bytes(50_000)] * 10)
     await split(old, 4, new)
@@ -109,17 +109,17 @@ async def read_sessions(store):
 
 @pytest.mark.parametrize("name", ["3-sqlite-topics", "12-lmdb-sealed", "13-sqlite-plain"])
 async def test_all_that_an_earlier_release_stored_is_in_one_shard(tmp_path, new, name):
-    site = Fixture(tmp_path, name)
-    keys = site.keys and tmp_path / "keys"
-    before = files_of(site.data)
-    said = await split(site.data, 3, new, *(["--key-file", keys] if keys else []))
+    deployment = RecordedDeployment(tmp_path, name)
+    keys = deployment.keys and tmp_path / "keys"
+    before = files_of(deployment.data)
+    said = await split(deployment.data, 3, new, *(["--key-file", keys] if keys else []))
     assert "unchecked" not in said
-    assert files_of(site.data) == before
+    assert files_of(deployment.data) == before
     stored = b"".join(files_of(new).values())
     assert (b"exactly once" in stored) == name.endswith("plain")
     assert (b"firmware/" in stored) != name.endswith("topics")
 
-    async with opened(site.data, keys) as (store, found):
+    async with opened(deployment.data, keys) as (store, found):
         sessions, wills = await read_sessions(store), found.wills
         retained, queues = set(await store.retained()), await store.outbox.backlog()
     assert wills
@@ -141,9 +141,9 @@ async def test_a_session_that_had_lost_messages_is_still_reset_and_no_other(old,
     late, early = homed(1, 2, b"late"), homed(1, 2, b"early")
     async with running(Files("sqlite", old)) as broker:
         backend = await broker.connect(b"backend", clean=True)
-        await broker.sleeper(early, b"news")
+        await broker.offline_session(early, b"news")
         await backend.deliver(b"news", b"lost")
-        await broker.sleeper(late, b"news")
+        await broker.offline_session(late, b"news")
         await backend.deliver(b"news", b"kept")
         await broker.core.committer.apply(Prune(through=1, before_ms=0, blocks_max=10))
     await split(old, 2, new)
@@ -209,8 +209,8 @@ async def test_a_group_is_owed_its_backlog_once_and_claims_stay_with_members(tmp
     first, second = homed(1, 4), homed(3, 4)
     async with running(Files("sqlite", old)) as broker:
         backend = await broker.connect(b"backend", clean=True)
-        await broker.sleeper(homed(0, 4), b"jobs/#")  # it keeps what the group has had
-        await broker.sleeper(first, (WORKERS, 2))
+        await broker.offline_session(homed(0, 4), b"jobs/#")  # it keeps what the group has had
+        await broker.offline_session(first, (WORKERS, 2))
         member = await broker.subscriber(second, (WORKERS, 2))
         await backend.deliver(b"jobs/a", b"done")
         await member.payloads(1)
@@ -234,7 +234,7 @@ async def test_a_former_member_finishes_qos_2_and_the_group_gets_back_qos_1(old,
     staying, leaving = homed(0, 2), homed(1, 2)
     async with running(Files("sqlite", old)) as broker:
         backend = await broker.connect(b"backend", clean=True)
-        await broker.sleeper(staying, (WORKERS, 2))
+        await broker.offline_session(staying, (WORKERS, 2))
         member = await broker.subscriber(leaving, (WORKERS, 2))
         await backend.deliver(b"jobs/a", b"one")
         await backend.deliver(b"jobs/a", b"two", qos=2)
@@ -247,7 +247,7 @@ async def test_a_former_member_finishes_qos_2_and_the_group_gets_back_qos_1(old,
 
 async def test_a_topic_that_has_no_room_for_the_groups_prefix_is_refused(old, new):
     async with running(Files("sqlite", old), max_topic_bytes=65_535) as broker:
-        await broker.sleeper(b"member", WORKERS)
+        await broker.offline_session(b"member", WORKERS)
         await (await broker.connect(b"backend", clean=True)).deliver(b"jobs/" + b"x" * 65_530, b"1")
     assert "is owed a topic of 65535 bytes" in await split(old, 2, new, code=1)
 
@@ -261,7 +261,7 @@ async def test_what_is_still_to_be_published_comes_once_from_the_home_of_its_cli
     async with running(Files("sqlite", old), **OPTIONS) as broker:
         await listen(broker)
         for name in (near, far):
-            await broker.sleeper(name, b"cmd/#")
+            await broker.offline_session(name, b"cmd/#")
         await send(broker, b"cmd/all", b"queued")
         online = [homed(index, 2, b"online") for index in (home, 1 - home)]
         for name in online:
@@ -296,7 +296,7 @@ async def test_a_group_that_has_passed_an_expired_message_gets_its_receipt(old, 
         patched.setattr(stale, "SUBSCRIBERS_MAX", 0)  # so the split finds it unresolved
         async with running(Files("sqlite", old), **OPTIONS) as broker:
             await listen(broker)
-            await broker.sleeper(homed(home, 2), b"$share/g/cmd/#")
+            await broker.offline_session(homed(home, 2), b"$share/g/cmd/#")
             await send(broker, b"cmd/job", b"late", expiry=5)
             broker.clock.advance(ms=6000)
             await (await broker.connect(homed(home, 2))).quiet()
@@ -434,11 +434,11 @@ async def test_a_damaged_store_and_a_replica_are_refused(old, new, space, key, r
 
 
 async def test_an_encrypted_store_needs_its_keys(tmp_path, new):
-    site = Fixture(tmp_path, "13-sqlite-sealed")
-    assert "is missing" in await split(site.data, 2, new, code=1)
-    await command("upgrade", "--data", site.data, "--key-file", site.keys)
-    assert "--key-file" in await split(site.data, 2, new, code=1)
-    await split(site.data, 2, new, "--key-file", site.keys)
+    deployment = RecordedDeployment(tmp_path, "13-sqlite-sealed")
+    assert "is missing" in await split(deployment.data, 2, new, code=1)
+    await command("upgrade", "--data", deployment.data, "--key-file", deployment.keys)
+    assert "--key-file" in await split(deployment.data, 2, new, code=1)
+    await split(deployment.data, 2, new, "--key-file", deployment.keys)
 
 
 @pytest.mark.campaign

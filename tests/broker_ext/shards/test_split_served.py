@@ -15,7 +15,7 @@ from tests.broker_ext.cluster.nodes import ROOT
 from tests.broker_ext.shards.served import served
 from tests.broker_ext.shards.stores import command, files_of, homed
 from tests.releases import traffic
-from tests.releases.recorded import Fixture
+from tests.releases.recorded import RecordedDeployment
 from tests.support import processes
 from tests.support.remote import Remote
 
@@ -26,7 +26,7 @@ WORKERS = b"$share/workers/jobs"
 MEMBERS = [homed(index, 4, b"worker") for index in (1, 2, 3)]
 
 
-class ShardedFixture(Fixture):
+class SplitDeployment(RecordedDeployment):
     async def _is_listening(self):
         log = (self.folder / "log").read_text()
         assert self._process.poll() is None, log
@@ -34,11 +34,13 @@ class ShardedFixture(Fixture):
 
 
 async def test_clients_resume_in_the_middle_of_their_exchanges(tmp_path):
-    site, shards = ShardedFixture(tmp_path, "13-lmdb-topics"), tmp_path / "shards"
-    await command("split", "--data", site.data, "--key-file", site.keys, "--shards", 4, shards)
-    site.data = shards
-    async with site.serving(shards=4, on_generation_change="reset"):
-        await traffic.come_back(site, site.packet_ids)
+    deployment, shards = SplitDeployment(tmp_path, "13-lmdb-topics"), tmp_path / "shards"
+    await command(
+        "split", "--data", deployment.data, "--key-file", deployment.keys, "--shards", 4, shards
+    )
+    deployment.data = shards
+    async with deployment.serving(shards=4, on_generation_change="reset"):
+        await traffic.come_back(deployment, deployment.packet_ids)
 
 
 @pytest.fixture
@@ -64,14 +66,14 @@ class Devices:
         self.owed = {b"device-%d" % index: [] for index in range(number)}
         self.jobs = []
 
-    async def subscribe(self, site):
+    async def subscribe(self, deployment):
         for name in self.owed:
-            await site.sleeper(name, (b"cmd/" + name, 2), b"cmd/all", version=5)
+            await deployment.offline_session(name, (b"cmd/" + name, 2), b"cmd/all", version=5)
         for name in MEMBERS:
-            await site.sleeper(name, (WORKERS, 2), version=5)
+            await deployment.offline_session(name, (WORKERS, 2), version=5)
 
-    async def publish(self, site, label):
-        backend = await site.connect(b"backend", clean=True)
+    async def publish(self, deployment, label):
+        backend = await deployment.connect(b"backend", clean=True)
         await backend.deliver(b"cmd/all", label)
         for name, owed in self.owed.items():
             own = [b"%s %s %d" % (label, name, number) for number in range(10)]
@@ -82,29 +84,29 @@ class Devices:
         self.jobs += jobs
         await backend.disconnect()
 
-    async def must_resume(self, site, *, is_checked):
+    async def must_resume(self, deployment, *, is_checked):
         """Everything comes once and in order, up to a last message that is published now."""
-        await (await site.connect(b"backend", clean=True)).deliver(b"cmd/all", b"end")
+        await (await deployment.connect(b"backend", clean=True)).deliver(b"cmd/all", b"end")
         for name, owed in self.owed.items():
-            device = await site.resume(name, version=5)
+            device = await deployment.resume(name, version=5)
             assert (b"409" not in repr(device.connack.properties.pairs).encode()) == is_checked
             assert await device.payloads(len(owed) + 1) == [*owed, b"end"]
             device.abort()
         # the members return one by one, so the backlog has to find the only one that is there
-        member = await site.resume(MEMBERS[-1], version=5)
+        member = await deployment.resume(MEMBERS[-1], version=5)
         got = await member.publishes(len(self.jobs))
         assert Counter(one.payload for one in got) == Counter(self.jobs)
         assert {one.topic for one in got} == {b"jobs"}
-        for other in [member, *[await site.resume(name, version=5) for name in MEMBERS[:-1]]]:
+        for other in [member, *[await deployment.resume(name, version=5) for name in MEMBERS[:-1]]]:
             assert not [one for one in await other.until_ping() if type(one) is Publish]
 
 
 @asynccontextmanager
 async def serving(data, shards):
     """Run shards, which end by SIGTERM."""
-    with served(data, shards) as broker, closing(Remote(broker.port)) as site:
-        yield site
-        site.close()
+    with served(data, shards) as broker, closing(Remote(broker.port)) as deployment:
+        yield deployment
+        deployment.close()
         assert await asyncio.to_thread(broker.stop) == 0, broker.log
 
 
@@ -114,25 +116,25 @@ async def test_a_fleet_keeps_its_backlogs_through_splits_and_a_restore(tmp_path,
     quietly = "--bind", "127.0.0.1:0", "--log-level", "error"  # nobody reads the pipe of its log
     with (
         processes.serving("--data", str(old), *quietly, start=released) as broker,
-        closing(Remote(broker.port)) as site,
+        closing(Remote(broker.port)) as deployment,
     ):
-        await devices.subscribe(site)
-        await devices.publish(site, b"released")
+        await devices.subscribe(deployment)
+        await devices.publish(deployment, b"released")
     before = files_of(old)
     await command("split", "--data", old, "--shards", 2, two)
     assert files_of(old) == before
 
-    async with serving(two, 2) as site:
-        await devices.publish(site, b"sharded")
+    async with serving(two, 2) as deployment:
+        await devices.publish(deployment, b"sharded")
         for index in range(2):  # a SUBACK says that its shard has committed all of that
-            await site.sleeper(homed(index, 2, b"barrier"), b"committed")
+            await deployment.offline_session(homed(index, 2, b"barrier"), b"committed")
         await command("backup", "--data", two, backup)
         assert "is in use" in await command("split", "--data", two, "--shards", 4, four, code=1)
     await command("split", "--data", two, "--shards", 4, four)
-    async with serving(four, 4) as site:
-        await devices.must_resume(site, is_checked=True)
+    async with serving(four, 4) as deployment:
+        await devices.must_resume(deployment, is_checked=True)
     await command("check", "--data", four)
 
     await command("restore", backup, "--data", two, "--force")
-    async with serving(two, 2) as site:
-        await devices.must_resume(site, is_checked=False)
+    async with serving(two, 2) as deployment:
+        await devices.must_resume(deployment, is_checked=False)

@@ -10,8 +10,8 @@ from broker_ext.shards.log.stream import SharedStream
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel, Reason
 from storage.api import Advance
 from storage.api.errors import StoreUnusable
-from tests.broker_ext.shards.quick import _quick_timers, disk, impatient, shards  # noqa: F401
-from tests.broker_ext.shards.rig import sharded
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers, disk, shards, short_timeouts  # noqa: F401
 from tests.broker_ext.shards.steps import resume_of, trimmed
 from tests.support.mqtt import will
 from tests.support.waiting import until
@@ -34,7 +34,7 @@ def states(shard):
 
 
 async def test_a_full_shard_starts_behind_the_log_and_serves_backlogs(disk, shards):
-    name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+    name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
     await publisher.deliver(b"t", b"stored")
     await shards.settle()
     await disk.fill(shards[1])
@@ -133,12 +133,12 @@ async def test_a_full_shard_leaves_the_messages_of_a_group_to_the_others(disk, s
 async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_backlog(
     disk, shards
 ):
-    name, publisher = await shards.sleeper(1, GROUP), await shards.connect(0)
+    name, publisher = await shards.offline_session(1, GROUP), await shards.connect(0)
     await publisher.deliver(b"t", b"stored")
     await shards.settle()
     await disk.fill(shards[1])
     await until(lambda: shards[0].member.effects.table.membership(GROUP, 1).is_stalled)
-    healthy = await shards.sleeper(0, GROUP)
+    healthy = await shards.offline_session(0, GROUP)
     own = await shards.connect(name)
     assert await own.payloads(1) == [b"stored"]
     await own.disconnect()
@@ -151,7 +151,7 @@ async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_b
 async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path, monkeypatch):
     monkeypatch.setattr(SharedStream, "trim", AsyncMock())  # a late one would make room
     async with sharded(tmp_path, log_max_bytes=1 << 20) as shards:
-        name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+        name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
         await publisher.deliver(b"t", b"stored")
         await shards.settle()
         await disk.fill(shards[1])
@@ -169,10 +169,10 @@ async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path,
         await until(lambda: shards[1].member.reader.at >= shards[0].member.writer.last)
 
 
-@pytest.mark.usefixtures("_soon_stuck", "impatient")
+@pytest.mark.usefixtures("_soon_stuck", "short_timeouts")
 async def test_a_full_shard_that_stops_all_others_can_be_given_up_while_it_runs(disk, tmp_path):
     async with sharded(tmp_path, 3, log_max_bytes=1 << 20) as shards:
-        name, publisher = await shards.sleeper(1, b"t"), await shards.connect(0)
+        name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
         await disk.fill(shards[1])
         for _ in range(20):
             publisher.publish(b"t", bytes(100_000))

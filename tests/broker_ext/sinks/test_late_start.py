@@ -11,9 +11,9 @@ from tests.support.retention import run_retention
 async def test_a_new_sink_resets_no_session_for_superseded_messages(disk):
     latest = {"filters": (FilterRule(b"alerts/#", keep_latest=True),)}
     async with answering() as receiver, running(disk, **latest) as broker:
-        await broker.sleeper(b"other", b"commands")
+        await broker.offline_session(b"other", b"commands")
         await publish(broker, b"keeps the floor low", topic=b"commands")
-        await broker.sleeper(b"device", b"alerts/#")
+        await broker.offline_session(b"device", b"alerts/#")
         await publish(broker, b"old")
         await publish(broker, b"new")
         broker.clock.advance(ms=60_000)

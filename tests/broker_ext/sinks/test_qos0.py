@@ -13,7 +13,7 @@ async def test_qos_0_is_sent_in_its_place_with_ids_of_its_own(backend):
         answering() as receiver,
         running(backend, sinks=hook(receiver, workers=1, qos0=True)) as broker,
     ):
-        await broker.sleeper(b"offline", b"alerts/#")
+        await broker.offline_session(b"offline", b"alerts/#")
         for number, qos in enumerate((0, 0, 1, 0)):
             await publish(broker, b"%d" % number, qos=qos)
         await done(broker, 4)

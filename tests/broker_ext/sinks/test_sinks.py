@@ -546,7 +546,7 @@ async def test_a_sink_that_is_no_longer_configured_skips_before_a_session_is_res
     payloads = [b"%d" % number for number in range(40)]
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
         await broker.restart(sinks=(), max_messages=32)
-        await broker.sleeper(b"device", b"cmd")
+        await broker.offline_session(b"device", b"cmd")
         await (await broker.connect(b"backend", clean=True)).deliver(b"cmd", b"open")
         await publish(broker, *payloads)
         await run_retention(broker.core)

@@ -1,15 +1,15 @@
-"""What the judge has to know of a bridge. To it, both brokers are one that is slow."""
+"""What the oracle has to know of a bridge. To it, both brokers are one that is slow."""
 
 from __future__ import annotations
 
 from math import inf
 
-from tests.simulation.judge.evidence import Finding
-from tests.simulation.judge.manual import cite
 from tests.simulation.machine import Disk
 from tests.simulation.networked.bridge_script import AT_EDGE, SHARED, STATE
 from tests.simulation.networked.remote import is_disliked
 from tests.simulation.networked.uplink import LONG_BYTES
+from tests.simulation.oracle.evidence import Finding
+from tests.simulation.oracle.manual import cite
 
 PACKET_OVERHEAD_BYTES = 40
 RETRY_S = 2

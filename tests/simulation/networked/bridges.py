@@ -141,7 +141,7 @@ class Bridged(Servers):
             self.uplink.gateway_ends()
 
     def ask(self, name, **arguments):
-        """The judge cannot know the counts of two brokers."""
+        """The oracle cannot know the counts of two brokers."""
 
     def heal(self):
         world = self.world

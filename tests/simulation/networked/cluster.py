@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from tests.simulation import swarm
 from tests.simulation.deployment import Node
 from tests.simulation.facts import Down, Stopping, Up
-from tests.simulation.judge.manual import cite
 from tests.simulation.networked import blocking, nats
 from tests.simulation.networked.servers import Servers, ServersScript, restart_process
+from tests.simulation.oracle.manual import cite
 
 WITHOUT = ("clock", "restore")
 FAULTS = {"failovers": 0.7, "pauses": 0.4, "partitions": 0.4, "log_faults": 0.3, "moves": 0.3}

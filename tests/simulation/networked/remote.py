@@ -23,7 +23,7 @@ from broker_ext.wire import (
     Unsuback,
     encode,
 )
-from tests.simulation.judge.timeline import matches
+from tests.simulation.oracle.timeline import matches
 
 ADDRESS = "hub", 1883
 BRIDGE = b"site"

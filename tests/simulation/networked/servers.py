@@ -74,7 +74,7 @@ class Servers(Deployment):
     stand_ins: what else is replaced while such a world runs, by its full name.
     options: those of all brokers, without their sections ``shards`` and ``cluster``.
     doomed: the brokers that are killed after some further commits.
-    spans: the faults so far. To the judge each is a ``Trouble``.
+    spans: the faults so far. To the oracle each is a ``Trouble``.
     """
 
     stand_ins = {}  # noqa: RUF012

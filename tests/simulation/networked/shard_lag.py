@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.simulation.judge.fates import Fates
-from tests.simulation.judge.manual import cite
-from tests.simulation.judge.timeline import GRACE_S, first_free
+from tests.simulation.oracle.manual import cite
+from tests.simulation.oracle.outcomes import DeliveryOutcomes
+from tests.simulation.oracle.timeline import GRACE_S, first_free
 
 CATCHES_UP = "catches up"
 RESTART_S = 1.0
@@ -141,13 +141,13 @@ class _Lag:
         """Whether a client may have asked for QoS 0 before its shard read a message."""
         return any(
             one.client == client and one.lowered < self._read_by(client, message.accepted)
-            for one in Fates(self._evidence).owed(message)
+            for one in DeliveryOutcomes(self._evidence).owed(message)
         )
 
     def _have_left(self, message):
         """Yield the subscribers of a message that may have left before their shards read it."""
-        fates = Fates(self._evidence)
-        for one in fates.owed(message):
+        outcomes = DeliveryOutcomes(self._evidence)
+        for one in outcomes.owed(message):
             read = self._read_by(one.client, message.accepted)
-            if min(one.removed, one.lowered) < read or fates.causes(one.client, one.asked, read):
+            if min(one.removed, one.lowered) < read or outcomes.causes(one.client, one.asked, read):
                 yield one.client

@@ -1,4 +1,4 @@
-"""What the judge has to know of shards: further promises, and the manual's exceptions."""
+"""What the oracle has to know of shards: further promises, and the manual's exceptions."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from zlib import crc32
 
 from broker_ext.wire import Connack, Reason
 from tests.simulation.facts import Copied
-from tests.simulation.judge import events, manual, sessions, wills
-from tests.simulation.judge.backlogs import SINK
-from tests.simulation.judge.evidence import Finding
-from tests.simulation.judge.fates import Fates
-from tests.simulation.judge.manual import cite
-from tests.simulation.judge.timeline import GRACE_S
 from tests.simulation.machine import Disk
 from tests.simulation.networked import shard_lag
+from tests.simulation.oracle import events, manual, sessions, wills
+from tests.simulation.oracle.backlogs import SINK
+from tests.simulation.oracle.evidence import Finding
+from tests.simulation.oracle.manual import cite
+from tests.simulation.oracle.outcomes import DeliveryOutcomes
+from tests.simulation.oracle.timeline import GRACE_S
 
 START_S = 5.0
 """A shard that can start serves within this."""
@@ -44,21 +44,21 @@ GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset"
 
 
 def findings(shards, evidence):
-    fates = Fates(evidence)
+    outcomes = DeliveryOutcomes(evidence)
     yield from _served(shards, evidence)
     yield from _present_after_giving_up(shards, evidence)
-    yield from _losses_of_groups(shards, evidence, fates)
-    yield from _jobs_beside_members(evidence, fates)
-    yield from _receipts_beside_gaps(shards, evidence, fates)
+    yield from _losses_of_groups(shards, evidence, outcomes)
+    yield from _jobs_beside_members(evidence, outcomes)
+    yield from _receipts_beside_gaps(shards, evidence, outcomes)
     yield from _full_log(shards)
     yield from _wills_over_newer_messages(shards, evidence)
     for subscription in evidence.subscriptions if evidence.time.restores else ():
         if subscription.client == "reader":  # a restored shard takes those of another one
             yield from wills._retained(evidence, subscription)
     for message in evidence.messages.values():
-        for subscription in fates.owed(message):
+        for subscription in outcomes.owed(message):
             if not (subscription.group or message.arrivals_at(subscription.client)):
-                yield from _lost(shards, fates, message, subscription)
+                yield from _lost(shards, outcomes, message, subscription)
 
 
 def _is_at_home(shards, span, client):
@@ -136,14 +136,14 @@ def _present_after_giving_up(shards, evidence):
                 yield Finding("present-with-gap", text, link.accepted, client)
 
 
-def _losses_of_groups(shards, evidence, fates):
+def _losses_of_groups(shards, evidence, outcomes):
     """A group that a give-up has taken a member from is listed among the losses."""
     for member in (one for one in evidence.subscriptions if one.group and one.qos):
         for link in evidence.links[member.client]:
             if not (link.resume.endswith(RESET) and member.granted < link.opened < member.changed):
                 continue
-            causes = fates.causes(member.client, member.asked, link.accepted)
-            was_member = not fates.causes(member.client, member.asked, member.granted)
+            causes = outcomes.causes(member.client, member.asked, link.accepted)
+            was_member = not outcomes.causes(member.client, member.asked, member.granted)
             is_lost = was_member and {cause.reason for cause in causes} == {RESET}
             if not is_lost or _may_be_listed(shards, member.group):
                 continue
@@ -152,22 +152,22 @@ def _losses_of_groups(shards, evidence, fates):
                 yield Finding("unlisted-loss", text, link.accepted, member.group)
 
 
-def _jobs_beside_members(evidence, fates):
+def _jobs_beside_members(evidence, outcomes):
     """P15: a job with QoS 1 does not end with its members while one stays, on whichever shard."""
     for event in evidence.events if not evidence.time.restores else ():
         key = base64.b64decode(event.fields.get("correlation_data") or "").decode()
         message, group = evidence.messages.get(key), event.fields.get("client_id")
         if message is None or message.qos != 1 or event.fields.get("reason") != "session_ended":
             continue
-        for one in fates.owed(message):
-            if one.group == group and not fates.ends(message, one, event.at):
+        for one in outcomes.owed(message):
+            if one.group == group and not outcomes.ends(message, one, event.at):
                 text = f"{message} ends with the members of {group}, and {one.client} is one"
                 yield Finding("group-ends-early", text, event.at, group, message)
 
 
-def _receipts_beside_gaps(shards, evidence, fates):
+def _receipts_beside_gaps(shards, evidence, outcomes):
     """The ``gap`` of a shard stands only for the receipts of that shard's clients."""
-    watcher = events.watcher(evidence, fates, "$events/#")
+    watcher = events.watcher(evidence, outcomes, "$events/#")
     gaps = [one.fields for one in evidence.events if one.fields["event"] == "gap"]
     of_shards = [one for one in gaps if "shard" in one]
     if watcher is None or not of_shards or evidence.time.ended == inf:
@@ -179,7 +179,7 @@ def _receipts_beside_gaps(shards, evidence, fates):
     read = [one for one in evidence.events if one.reader == watcher.client]
     if all(evidence.time.values("events")) and None not in excused:
         yield from events._presence(evidence, watcher, read)
-    for finding in events._Receipts(evidence, fates, watcher, read, excused).findings():
+    for finding in events._Receipts(evidence, outcomes, watcher, read, excused).findings():
         is_polled = not finding.client and finding.message.publisher in excused
         if finding.rule == "no-receipt" and not is_polled:
             yield finding
@@ -229,30 +229,30 @@ def _wills_over_newer_messages(shards, evidence):
                 yield Finding("will-over-newer", text, arrival.at, "", will)
 
 
-def _lost(shards, fates, message, subscription):
-    """The judge's exceptions for a restore and for a full queue are narrower with shards."""
-    client, evidence = subscription.client, fates.evidence
+def _lost(shards, outcomes, message, subscription):
+    """The oracle's exceptions for a restore and for a full queue are narrower with shards."""
+    client, evidence = subscription.client, outcomes.evidence
     until = evidence.served(client, message.accepted)
     if until == inf or any(_is_at_home(shards, one, client) for one in shards.restored):
         return
-    ends = fates.ends(message, subscription, until)
+    ends = outcomes.ends(message, subscription, until)
     if ends == {manual.UNCHECKED}:
         text = f"{client} never got {message}, and its shard was not restored"
         yield Finding("lost-beside-restore", text, until, client, message)
-    if ends == {manual.QUEUE_FULL} and _keeps_up(fates, message, subscription.link, until):
+    if ends == {manual.QUEUE_FULL} and _keeps_up(outcomes, message, subscription.link, until):
         text = f"{client} never got {message}, although it was faster than its publishers"
         yield Finding("overrun", text, until, client, message)
 
 
-def _keeps_up(fates, message, link, until):
+def _keeps_up(outcomes, message, link, until):
     """Whether the queue of a clean session would have had room, had its shard not lagged."""
     if link.left < until or link.spans("withholding", "deaf"):
         return False
-    if fates.time.lowest("max_queued_bytes") < inf:
+    if outcomes.time.lowest("max_queued_bytes") < inf:
         return False
     near = [
         one
-        for one in fates.takers
+        for one in outcomes.takers
         if (one.sent < message.routed + 0.2 and one.routed > message.sent - 0.2) or one.retain
     ]
     return len(near) == 1 == message.copies
@@ -340,10 +340,10 @@ def _lost_with_shard(shards, finding, evidence):
 
 def _has_died_in_memory(shards, finding, evidence):
     """Whether a message of a group without a record may have waited on a shard that was killed."""
-    message, group, fates = finding.message, finding.client, Fates(evidence)
+    message, group, outcomes = finding.message, finding.client, DeliveryOutcomes(evidence)
     if any(
-        one.group == group and one.link.expiry_s and fates.is_certain(one, message)
-        for one in fates.owed(message)
+        one.group == group and one.link.expiry_s and outcomes.is_certain(one, message)
+        for one in outcomes.owed(message)
     ):
         return False
     return any(

@@ -22,7 +22,7 @@ async def offsets(db):
     return [entry.offset for entry in await db.history()]
 
 
-async def sleeper(db, client_id, *filters):
+async def offline_session(db, client_id, *filters):
     consumer = await db.subscriber(client_id, *filters)
     await db.do(Detach(consumer.id, A, NOW_MS, qos0_after=consumer.cursor))
     return consumer

@@ -100,7 +100,7 @@ class Member:
             raise StoreUnavailable("cut off")
 
 
-class Site:
+class Host:
     """A node with its directory. ``start`` and ``crash`` it as often as you like.
 
     It beats when it is told to, so nobody takes over by himself. heartbeat_s: but by time, if it is
@@ -189,7 +189,7 @@ class _Running:
     restore = back_up
 
 
-async def rows(site: Site) -> dict[Space, dict[bytes, bytes]]:
+async def rows(host: Host) -> dict[Space, dict[bytes, bytes]]:
     """Everything that the copy of a node has."""
 
     def everything(txn: ReadTxn) -> dict[Space, dict[bytes, bytes]]:
@@ -197,18 +197,18 @@ async def rows(site: Site) -> dict[Space, dict[bytes, bytes]]:
 
     while True:
         with suppress(StoreUnavailable):  # it is not open yet
-            return await site.replica.disk._read(everything)
+            return await host.replica.disk._read(everything)
         await asyncio.sleep(MOMENT_S)
 
 
-async def equal(first: Site, *others: Site) -> None:
+async def equal(first: Host, *others: Host) -> None:
     """Wait until the others have what the owner has, and compare them row by row."""
     wanted = await rows(first)
     applied = wanted[Space.META][b"applied"]
-    for site in others:
-        while (found := await rows(site))[Space.META].get(b"applied") != applied:
-            assert not site.opening.done(), site.opening
+    for host in others:
+        while (found := await rows(host))[Space.META].get(b"applied") != applied:
+            assert not host.opening.done(), host.opening
             await first.heartbeat()
             await asyncio.sleep(MOMENT_S)
         for space in Space:
-            assert found[space] == wanted[space], (site.name, space)
+            assert found[space] == wanted[space], (host.name, space)

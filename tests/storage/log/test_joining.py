@@ -15,12 +15,12 @@ from storage.api.errors import ReplicaMismatch, StoreUnusable
 from storage.maintenance.backup import back_up, restore
 from storage.maintenance.inspect import inspect
 from tests.storage.harness import NOW_MS, message
-from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
+from tests.storage.log.shared import MOMENT_S, Host, SharedLog, equal
 
 
 async def test_a_node_joins_late_with_a_backup(tmp_path: Path) -> None:
     shared = SharedLog()
-    one, two = Site("one", tmp_path, shared), Site("two", tmp_path, shared)
+    one, two = Host("one", tmp_path, shared), Host("two", tmp_path, shared)
     one.start()
     await one.take_over()
     await one.database.append(message(), message())
@@ -41,7 +41,7 @@ async def test_a_replica_that_cannot_follow_is_not_ready_before_it_hears_an_owne
 ) -> None:
     monkeypatch.setattr("storage.log.follower.MISMATCH_CHECKS", 1)
     shared = SharedLog()
-    one, two = Site("one", tmp_path, shared), Site("two", tmp_path, shared)
+    one, two = Host("one", tmp_path, shared), Host("two", tmp_path, shared)
     one.start()
     await one.take_over()
     two.start()
@@ -65,7 +65,7 @@ async def test_a_replica_that_cannot_follow_is_not_ready_before_it_hears_an_owne
 
 async def test_a_check_compares_replicas(tmp_path: Path) -> None:
     shared = SharedLog()
-    one, two = Site("one", tmp_path, shared), Site("two", tmp_path, shared)
+    one, two = Host("one", tmp_path, shared), Host("two", tmp_path, shared)
     one.start()
     two.start()
     await one.take_over()
@@ -84,14 +84,14 @@ async def test_a_check_compares_replicas(tmp_path: Path) -> None:
     await equal(two, one)
     await one.stop()
     await two.stop()
-    found = [inspect(site.path) for site in (one, two)]
+    found = [inspect(host.path) for host in (one, two)]
     assert [(replica.applied, replica.content, replica.mints) for replica in found] == [
         (4, found[0].content, "")
     ] * 2
 
 
 async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: Path) -> None:
-    one = Site("one", tmp_path, SharedLog())
+    one = Host("one", tmp_path, SharedLog())
     one.start()
     before = await one.take_over()
     await one.database.append(message())
@@ -105,7 +105,7 @@ async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: P
     assert after.log.generation != before.log.generation
     assert after.minted == "a log begins with this store"
 
-    late = Site("late", tmp_path, one.shared)
+    late = Host("late", tmp_path, one.shared)
     late.start()
     with pytest.raises(ReplicaMismatch, match="in use already"):
         await late.opening
@@ -114,12 +114,12 @@ async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: P
     copytree(tmp_path / "second", late.path)
     late.start()
     await equal(one, late)
-    for site in (one, late):
-        await site.stop()
+    for host in (one, late):
+        await host.stop()
 
 
 async def test_a_replica_does_not_go_on_by_itself_by_mistake(tmp_path: Path) -> None:
-    one = Site("one", tmp_path, SharedLog())
+    one = Host("one", tmp_path, SharedLog())
     one.start()
     await one.take_over()
     await one.stop()

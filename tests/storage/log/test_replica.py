@@ -16,47 +16,47 @@ from storage.log.heartbeats import SILENT_HEARTBEATS, VERSION, Heartbeat, read_h
 from storage.rows.kv import WriteTxn
 from storage.rows.meta import Applied
 from tests.storage.harness import A, message
-from tests.storage.log.shared import MOMENT_S, SharedLog, Site, equal
+from tests.storage.log.shared import MOMENT_S, Host, SharedLog, equal
 from tests.storage.log.workload import play
 
 
 @pytest.fixture
-async def sites(tmp_path: Path) -> AsyncIterator[list[Site]]:
+async def hosts(tmp_path: Path) -> AsyncIterator[list[Host]]:
     """Three nodes that hear each other; the first one owns the log."""
     shared = SharedLog()
-    found = [Site(name, tmp_path, shared) for name in ("one", "two", "three")]
-    for site in found:
-        site.start()
+    found = [Host(name, tmp_path, shared) for name in ("one", "two", "three")]
+    for host in found:
+        host.start()
     await found[0].take_over()
-    for site in found:
-        await site.listens()
+    for host in found:
+        await host.listens()
     yield found
-    for site in found:
-        await site.stop()
+    for host in found:
+        await host.stop()
 
 
-async def test_every_node_has_the_same_rows(sites: list[Site]) -> None:
-    one = sites[0].database
+async def test_every_node_has_the_same_rows(hosts: list[Host]) -> None:
+    one = hosts[0].database
     consumer = await one.subscriber(b"dev", b"t", b"u")
     await one.append(*(message(b"t", bytes(3000)) for _ in range(5)))
     claim = Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 1)))
     assert await one.do(Advance(consumer.id, A, cursor=2, claims=(claim,))) is None
-    await equal(*sites)
+    await equal(*hosts)
 
 
-async def test_the_owner_knows_how_far_the_others_are(sites: list[Site]) -> None:
-    one, two, _ = sites
-    await equal(*sites)
+async def test_the_owner_knows_how_far_the_others_are(hosts: list[Host]) -> None:
+    one, two, _ = hosts
+    await equal(*hosts)
     await one.database.append(message())
     await two.heartbeat()
     assert {node.heartbeat.node: node.heartbeat.applied for node in one.replica.known()}["two"] == 1
-    await equal(*sites)
+    await equal(*hosts)
     await two.heartbeat()
     assert {node.heartbeat.node: node.heartbeat.applied for node in one.replica.known()}["two"] == 2
 
 
-async def test_another_node_takes_over_with_everything(sites: list[Site]) -> None:
-    one, two, three = sites
+async def test_another_node_takes_over_with_everything(hosts: list[Host]) -> None:
+    one, two, three = hosts
     await one.database.subscriber(b"dev", b"t")
     sent = await one.database.append(message(b"t"), message(b"t"))
     generation = (await one.replica.log()).generation
@@ -70,8 +70,8 @@ async def test_another_node_takes_over_with_everything(sites: list[Site]) -> Non
     await equal(two, one, three)
 
 
-async def test_an_owner_that_was_offline_writes_nothing_more(sites: list[Site]) -> None:
-    one, two, _ = sites
+async def test_an_owner_that_was_offline_writes_nothing_more(hosts: list[Host]) -> None:
+    one, two, _ = hosts
     await two.take_over()
     with pytest.raises(LeadershipLost):
         await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], 0))
@@ -79,8 +79,8 @@ async def test_an_owner_that_was_offline_writes_nothing_more(sites: list[Site]) 
     assert (await two.replica.log()).head == (await one.replica.log()).head == 0
 
 
-async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites):
-    one, two, _ = sites
+async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(hosts):
+    one, two, _ = hosts
     one.member.is_cut = True
     await two.take_over()
     one.member.is_cut = False
@@ -95,8 +95,8 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(sites)
 
 @pytest.mark.promise("P19")
 @pytest.mark.parametrize("hears_itself", [False, True])
-async def test_an_owner_that_was_not_heard_calls_no_client_id_free(sites, hears_itself):
-    one, two, _ = sites
+async def test_an_owner_that_was_not_heard_calls_no_client_id_free(hosts, hears_itself):
+    one, two, _ = hosts
     await two.heartbeat()
     one.member.is_cut = True
     await two.take_over()
@@ -109,8 +109,8 @@ async def test_an_owner_that_was_not_heard_calls_no_client_id_free(sites, hears_
         await one.replica.owner(b"dev")
 
 
-async def test_an_owner_confirms_once_after_a_silence_and_else_needs_no_log(sites):
-    one, two, _ = sites
+async def test_an_owner_confirms_once_after_a_silence_and_else_needs_no_log(hosts):
+    one, two, _ = hosts
     await two.heartbeat()
     before = len(one.shared.records)
     one.clock.advance(ms=int(SILENT_HEARTBEATS * one.heartbeat_s * 1000))
@@ -120,15 +120,15 @@ async def test_an_owner_confirms_once_after_a_silence_and_else_needs_no_log(site
     assert len(one.shared.records) == before + 1
 
 
-async def test_the_owner_of_an_earlier_log_ousts_nobody(sites):
-    one, two, _ = sites
+async def test_the_owner_of_an_earlier_log_ousts_nobody(hosts):
+    one, two, _ = hosts
     stale = Heartbeat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
     await two.member.heartbeat(msgspec.msgpack.encode(stale))
     assert not one.leadership_lost
 
 
-async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
-    one, two, three = sites
+async def test_of_two_that_take_over_one_wins(hosts: list[Host]) -> None:
+    one, two, three = hosts
     await one.crash()
     while not (two.opening.done() or three.opening.done()):
         await asyncio.gather(two.heartbeat(), three.heartbeat())
@@ -139,7 +139,7 @@ async def test_of_two_that_take_over_one_wins(sites: list[Site]) -> None:
 
 async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
     shared = SharedLog()
-    one, two = (Site(name, tmp_path, shared) for name in ("one", "two"))
+    one, two = (Host(name, tmp_path, shared) for name in ("one", "two"))
     one.heartbeat_s = MOMENT_S
     two.start()
     await one.start()
@@ -149,31 +149,31 @@ async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
     while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
         await asyncio.sleep(MOMENT_S)
     assert "cut off" in str(one.leadership_lost[0])
-    for site in (one, two):
-        await site.stop()
+    for host in (one, two):
+        await host.stop()
 
 
-async def test_an_owner_that_stops_is_followed_at_once(sites: list[Site]) -> None:
-    one, two, three = sites
+async def test_an_owner_that_stops_is_followed_at_once(hosts: list[Host]) -> None:
+    one, two, three = hosts
     sent = await one.database.append(message())
     await one.heartbeat()
     await one.stop()
     await asyncio.wait([two.opening, three.opening], return_when=asyncio.FIRST_COMPLETED)
-    (heir,) = [site for site in (two, three) if site.opening.done()]
+    (heir,) = [host for host in (two, three) if host.opening.done()]
     assert heir.replica.owns
     assert await heir.database.history() == sent
 
 
-async def test_what_cannot_be_applied_is_never_logged(sites: list[Site]) -> None:
-    one = sites[0]
+async def test_what_cannot_be_applied_is_never_logged(hosts: list[Host]) -> None:
+    one = hosts[0]
     before = len(one.shared.records)
     with pytest.raises(AssertionError, match="cannot follow"):
         await one.database.commit(Batch([Entry(7, b"t", b"x", 1)], [], 0))
     assert len(one.shared.records) == before
 
 
-async def test_a_commit_waits_until_the_log_answers(sites: list[Site]) -> None:
-    one = sites[0]
+async def test_a_commit_waits_until_the_log_answers(hosts: list[Host]) -> None:
+    one = hosts[0]
     one.member.is_cut = True
     writing = asyncio.ensure_future(one.database.append(message()))
     while not one.replica._is_appending:  # noqa: ASYNC110 - another thread
@@ -187,8 +187,8 @@ async def test_a_commit_waits_until_the_log_answers(sites: list[Site]) -> None:
     assert not one.replica.trouble
 
 
-async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(sites: list[Site]) -> None:
-    one, two, _ = sites
+async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(hosts: list[Host]) -> None:
+    one, two, _ = hosts
     log_it = one.replica._log_behind
 
     def fail(at: Applied, batch: Batch, txn: WriteTxn) -> None:
@@ -208,8 +208,8 @@ async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(sites: list[Sit
     await equal(two, one)
 
 
-async def test_time_goes_on_from_the_owner_whose_clock_is_ahead(sites: list[Site]) -> None:
-    one, two, _ = sites
+async def test_time_goes_on_from_the_owner_whose_clock_is_ahead(hosts: list[Host]) -> None:
+    one, two, _ = hosts
     one.clock.advance(ms=3_600_000)
     now_ms = one.clock.now_ms()
     await one.database.commit(Batch([Entry(1, b"t", b"x", 1)], [], now_ms))
@@ -218,9 +218,9 @@ async def test_time_goes_on_from_the_owner_whose_clock_is_ahead(sites: list[Site
 
 
 async def test_a_node_whose_clock_is_an_hour_ahead_takes_the_time_of_the_owner(
-    sites: list[Site],
+    hosts: list[Host],
 ) -> None:
-    one, two, _ = sites
+    one, two, _ = hosts
     now_ms = one.clock.now_ms()
     two.clock.go_on_from(now_ms + 3_600_000)
     await one.heartbeat()
@@ -230,9 +230,9 @@ async def test_a_node_whose_clock_is_an_hour_ahead_takes_the_time_of_the_owner(
 
 
 async def test_records_of_a_newer_version_are_refused(
-    sites: list[Site], monkeypatch: pytest.MonkeyPatch
+    hosts: list[Host], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two, _ = sites
+    one, two, _ = hosts
     await two.stop()
     monkeypatch.setattr(records, "FORMAT", 3)
     await one.database.append(message())
@@ -240,10 +240,10 @@ async def test_records_of_a_newer_version_are_refused(
         await two.start()
 
 
-async def test_a_replica_that_is_ahead_of_the_log_says_so(sites: list[Site]) -> None:
-    one, two, _ = sites
+async def test_a_replica_that_is_ahead_of_the_log_says_so(hosts: list[Host]) -> None:
+    one, two, _ = hosts
     await one.database.append(message())
-    await equal(*sites)
+    await equal(*hosts)
     await one.crash()
     await two.stop()
     one.shared.records.clear()
@@ -252,13 +252,13 @@ async def test_a_replica_that_is_ahead_of_the_log_says_so(sites: list[Site]) -> 
         await two.start()
 
 
-async def test_a_replica_of_an_older_log_says_so(sites: list[Site], tmp_path: Path) -> None:
+async def test_a_replica_of_an_older_log_says_so(hosts: list[Host], tmp_path: Path) -> None:
     """Another node has begun the log anew, and it is still shorter than the replica."""
-    one, two, _ = sites
+    one, two, _ = hosts
     await one.database.append(message())
-    await equal(*sites)
+    await equal(*hosts)
     await two.stop()
-    anew = Site("anew", tmp_path, SharedLog())
+    anew = Host("anew", tmp_path, SharedLog())
     anew.start()
     await anew.take_over()
     two.shared, two.heartbeat_s = anew.shared, MOMENT_S
@@ -271,7 +271,7 @@ async def test_a_replica_of_an_older_log_says_so(sites: list[Site], tmp_path: Pa
 
 
 async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
-    one = Site("one", tmp_path, SharedLog())
+    one = Host("one", tmp_path, SharedLog())
     one.heartbeat_s = MOMENT_S
     await one.start()
     await one.database.append(message())
@@ -282,8 +282,8 @@ async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
     await one.stop()
 
 
-async def test_a_damaged_record_is_not_applied(sites: list[Site]) -> None:
-    one, two, _ = sites
+async def test_a_damaged_record_is_not_applied(hosts: list[Host]) -> None:
+    one, two, _ = hosts
     await two.stop()
     await one.database.append(message())
     flipped = bytearray(one.shared.records[-1])
@@ -294,20 +294,20 @@ async def test_a_damaged_record_is_not_applied(sites: list[Site]) -> None:
 
 
 async def test_a_new_node_needs_a_replica_once_the_log_has_forgotten_its_begin(
-    sites: list[Site], tmp_path: Path
+    hosts: list[Host], tmp_path: Path
 ) -> None:
-    one = sites[0]
+    one = hosts[0]
     await one.database.append(message())
     one.shared.lost = 1
-    late = Site("late", tmp_path, one.shared)
+    late = Host("late", tmp_path, one.shared)
     late.start()
     with pytest.raises(ReplicaMismatch, match="the log begins with 2"):
         await late.take_over()
 
 
-async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(sites: list[Site]) -> None:
-    one, two, _ = sites
-    await equal(*sites)
+async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(hosts: list[Host]) -> None:
+    one, two, _ = hosts
+    await equal(*hosts)
     two.member.is_cut = True
     await one.database.append_each(message(), message())
     one.shared.lost = 2
@@ -328,12 +328,12 @@ def test_a_heartbeat_of_a_newer_version_is_read() -> None:
     assert read_heartbeat(msgspec.msgpack.encode(newer)) == heartbeat
 
 
-async def test_a_node_with_another_store_is_refused(sites: list[Site], tmp_path: Path) -> None:
-    other = Site("other", tmp_path, SharedLog())
+async def test_a_node_with_another_store_is_refused(hosts: list[Host], tmp_path: Path) -> None:
+    other = Host("other", tmp_path, SharedLog())
     other.start()
     await other.take_over()
     await other.stop()
-    other.shared = sites[0].shared
+    other.shared = hosts[0].shared
     with pytest.raises(ReplicaMismatch, match="has another record 1"):
         await other.start()
 

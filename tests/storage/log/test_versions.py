@@ -9,7 +9,7 @@ from storage.api.errors import StoreUnusable
 from storage.log.heartbeats import VERSION, Heartbeat, PeerNodes, read_heartbeat
 from storage.log.records import pack, read_head, unpack
 from storage.rows import meta
-from tests.storage.log.shared import SharedLog, Site
+from tests.storage.log.shared import Host, SharedLog
 
 RECORD_1 = bytes.fromhex(
     "0100000000000000000000000000000000006d6d6d6d6d6d6d6d2edb29e5145105b377522fbcaef331f16500"
@@ -44,7 +44,7 @@ async def test_records_of_a_newer_store_format_are_refused_by_name(tmp_path, mon
         patch.setattr(meta, "FORMAT", 99)
         shared.records += pack(api.Batch([], [], 5, [b"unknown"]), bytes(16), b"m" * 8, 4096)
     with pytest.raises(StoreUnusable, match="record 1 is of store format 99"):
-        await Site("one", tmp_path, shared).start()
+        await Host("one", tmp_path, shared).start()
 
 
 @pytest.mark.parametrize(("added", "version"), [([], 1), ([VERSION + 1, "no serial"], VERSION + 1)])
@@ -63,27 +63,27 @@ def test_a_heartbeat_counts_once_and_never_after_a_later_one():
 
 @pytest.mark.parametrize("leaves", [True, False])
 async def test_a_shard_takes_over_only_when_no_older_node_runs(tmp_path, leaves):
-    site = Site("new", tmp_path, SharedLog())
-    site.start()
-    site.replica.yields_to_older = True
-    await site.listens()
+    host = Host("new", tmp_path, SharedLog())
+    host.start()
+    host.replica.yields_to_older = True
+    await host.listens()
 
     async def hear_older_node(**fields):
         older = Heartbeat("old", b"o", 0, version=VERSION, store_format=meta.FORMAT - 1, **fields)
-        await site.member.heartbeat(msgspec.msgpack.encode(older))
+        await host.member.heartbeat(msgspec.msgpack.encode(older))
 
-    while not site.replica.is_standby:
+    while not host.replica.is_standby:
         await hear_older_node(owns=1)
-        await site.heartbeat()
-    assert site.replica.known()[0].heartbeat.trouble.endswith("have stopped: old")
+        await host.heartbeat()
+    assert host.replica.known()[0].heartbeat.trouble.endswith("have stopped: old")
 
-    while not (site.replica.trouble or site.opening.done()):  # now nobody owns the log
+    while not (host.replica.trouble or host.opening.done()):  # now nobody owns the log
         await hear_older_node()
-        await site.heartbeat()
-    assert not site.shared.records
+        await host.heartbeat()
+    assert not host.shared.records
 
     await hear_older_node(leaves=leaves)
-    assert site.replica.others.older_than(meta.FORMAT) == ([] if leaves else ["old"])
-    await site.take_over()
-    assert not site.replica.known()[0].heartbeat.trouble
-    await site.stop()
+    assert host.replica.others.older_than(meta.FORMAT) == ([] if leaves else ["old"])
+    await host.take_over()
+    assert not host.replica.known()[0].heartbeat.trouble
+    await host.stop()

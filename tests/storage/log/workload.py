@@ -10,33 +10,33 @@ import pytest
 from storage.api import Batch, Entry
 from storage.api.errors import LeadershipLost
 from tests.storage.harness import A, message
-from tests.storage.log.shared import SharedLog, Site, equal
+from tests.storage.log.shared import Host, SharedLog, equal
 
 
-async def went_on(site: Site) -> None:
+async def resume_former_owner(host: Host) -> None:
     """An owner that was stopped for a while goes on, and finds that it is none any more."""
     with pytest.raises(LeadershipLost):
-        await site.database.append(message(b"never"))
-    await site.stop()
-    site.start()
+        await host.database.append(message(b"never"))
+    await host.stop()
+    host.start()
 
 
 async def play(folder: Path, seed: int, turns: int) -> None:
     """Owners that crash or pause, over a log that loses requests and answers."""
     chance = Random(seed)  # noqa: S311 - no secret
     shared = SharedLog()
-    sites = [Site(name, folder, shared, chance) for name in ("one", "two", "three")]
+    hosts = [Host(name, folder, shared, chance) for name in ("one", "two", "three")]
     try:
-        for site in sites:
-            site.faults = 0.3
-            site.start()
+        for host in hosts:
+            host.faults = 0.3
+            host.start()
         acknowledged: list[Entry] = []
-        before: Site | None = None
+        before: Host | None = None
         for turn in range(turns):
-            owner = chance.choice([site for site in sites if site is not before])
+            owner = chance.choice([host for host in hosts if host is not before])
             await owner.take_over()
             if before is not None:
-                await went_on(before)
+                await resume_former_owner(before)
             for number in range(chance.randrange(20)):
                 entry = Entry(len(acknowledged) + 1, b"t", b"%d.%d" % (turn, number), 1)
                 await owner.database.acquire(b"dev%d" % chance.randrange(3), A)
@@ -48,13 +48,13 @@ async def play(folder: Path, seed: int, turns: int) -> None:
                 await owner.crash()
                 owner.start()
                 before = None
-        last = sites[0] if sites[0] is not before else sites[1]
+        last = hosts[0] if hosts[0] is not before else hosts[1]
         await last.take_over()
         if before is not None:
-            await went_on(before)
-        await equal(last, *(site for site in sites if site is not last))
+            await resume_former_owner(before)
+        await equal(last, *(host for host in hosts if host is not last))
         assert await last.database.history() == acknowledged
         assert await last.replica.check() == []
     finally:
-        for site in sites:
-            await site.stop()
+        for host in hosts:
+            await host.stop()

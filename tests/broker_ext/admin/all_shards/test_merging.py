@@ -22,7 +22,7 @@ QUERIES = [{}, {"state": "online"}, {"state": "offline"}, {"search": "1"}, {"sea
 
 
 async def queue(broker, client_id, messages):
-    await broker.sleeper(client_id, client_id)
+    await broker.offline_session(client_id, client_id)
     publisher = await broker.connect(clean=True)
     await publisher.deliver(client_id, *[b"x"] * messages)
     await publisher.disconnect()
@@ -32,7 +32,7 @@ async def populate(home):
     for number in range(7):
         await queue(home(b"late-%d" % number), b"late-%d" % number, 1 + number * 3 % 7)
     for number in range(14):
-        await home(b"idle-%d" % number).sleeper(b"idle-%d" % number, b"a")
+        await home(b"idle-%d" % number).offline_session(b"idle-%d" % number, b"a")
     for number in range(5):
         await home(b"here-%d" % number).connect(b"here-%d" % number)
         await home(b"clean-%d" % number).connect(b"clean-%d" % number, clean=True)
@@ -73,7 +73,7 @@ async def test_a_change_of_many_sessions_goes_through_all_shards(fleet, monkeypa
     monkeypatch.setattr("broker_ext.admin.sessions.CHANGED_MAX", 2)
     for shard, broker in enumerate(fleet.brokers):
         for name in ids_on(shard, 2 + shard):
-            await broker.sleeper(name, b"a")
+            await broker.offline_session(name, b"a")
     page, assigned = {"next": None}, 0
     while True:
         page = await fleet.ask("assign", user="alice", all_sessions=True, after=page["next"])
@@ -246,7 +246,7 @@ async def test_dead_letters_of_all_shards_are_listed_by_age_and_found_by_their_i
 async def test_a_trace_has_the_subscribers_of_every_shard_that_stored_the_topic(fleet):
     for shard, messages in ((0, 2), (2, 1)):
         broker = fleet.brokers[shard]
-        await broker.sleeper(id_on(shard), b"a")
+        await broker.offline_session(id_on(shard), b"a")
         await (await broker.connect(clean=True)).deliver(b"a", *[b"x"] * messages)
     trace = await fleet.ask("trace", topic="a")
     assert [(one["shard"], one["offset"]) for one in trace["messages"]] == [(0, 2), (2, 1)]

@@ -193,7 +193,7 @@ async def test_the_command_shows_the_shards_and_gives_one_up(fleet):
 
 
 async def test_every_command_warns_that_it_lacks_a_shard(fleet):
-    await fleet.brokers[0].sleeper(id_on(0), b"a")
+    await fleet.brokers[0].offline_session(id_on(0), b"a")
     await fleet.ask("publish", topic="a")
     await fleet.take_down(1)
     for line in (
@@ -224,7 +224,7 @@ async def test_a_broker_without_shards_says_so(broker):
 async def test_the_dashboard_names_the_shard_that_is_down(fleet, chromium, monkeypatch):
     monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0.05)
     for shard, broker in enumerate(fleet.brokers):
-        await broker.sleeper(id_on(shard), b"a")
+        await broker.offline_session(id_on(shard), b"a")
     page = Page(chromium)
     chromium.get_log("browser")
     await asyncio.to_thread(chromium.get, fleet.view.url)

@@ -26,7 +26,7 @@ async def fill(data, keyring=None):
     write_layout(data, COUNT)
     for shard in range(COUNT):
         async with running(InDirectory(shard_directory(data, shard), keyring)) as broker:
-            await broker.sleeper(id_on(shard), b"a")
+            await broker.offline_session(id_on(shard), b"a")
             await dead_letter(broker, b"t/%d" % shard)
 
 

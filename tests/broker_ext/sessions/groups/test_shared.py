@@ -315,7 +315,7 @@ async def test_where_no_packet_id_is_free_the_group_waits(
 
 
 async def test_messages_of_before_the_group_are_not_for_it(broker: Broker, version: int) -> None:
-    await broker.sleeper(b"sleeper", b"t")
+    await broker.offline_session(b"sleeper", b"t")
     publisher = await broker.connect(b"pub")
     publisher.publish(b"t", b"old", 1, retain=True)
     await publisher.next(Puback)
@@ -1150,7 +1150,7 @@ async def test_a_group_that_was_offline_gets_the_last_value_of_each_topic(
     rules = (FilterRule(b"t/#", keep_latest=True),)
     async with running(disk, filters=rules) as broker:
         name = b"$share/g/t/#"
-        await broker.sleeper(b"dev", name)
+        await broker.offline_session(b"dev", name)
         publisher = await broker.connect(b"pub")
         for n in range(10):
             await publisher.deliver(b"t/%d" % (n % 2), b"%d" % n)
@@ -1243,7 +1243,7 @@ async def test_a_group_whose_record_was_left_out_by_a_repair_begins_again(broker
 async def test_a_group_whose_record_is_damaged_begins_again_and_the_others_go_on(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await broker.sleeper(b"dev", JOBS, b"$share/h/u")
+    await broker.offline_session(b"dev", JOBS, b"$share/h/u")
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"1")
     await publisher.deliver(b"u", b"2")
@@ -1341,7 +1341,7 @@ async def test_a_member_that_a_plugin_denies_ends_no_message_of_an_offline_membe
 
     monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", withheld_max)
     broker.core.router.checks_acl = True
-    await broker.sleeper(b"worker", JOBS)
+    await broker.offline_session(b"worker", JOBS)
     publisher, other = await broker.connect(b"pub"), await broker.connect(b"other", clean=True)
     await publisher.deliver(b"t", *numbered(20))
     broker.session(b"other").peer.hooks.may_receive = may_receive

@@ -1,0 +1,208 @@
+"""The page for operators, in a real Chromium."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from urllib.parse import quote
+
+from selenium.webdriver.common.action_chains import ActionChains
+from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.remote.webdriver import WebDriver
+
+from storage.api import Prune
+from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.fake_cluster import FakeCluster
+from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.admin.steps import dead_letter
+from tests.support.mqtt import Broker, running
+
+
+async def test_it_says_who_waits_and_where_a_message_is(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    await broker.offline_session(b"gateway-3", b"plant/#")
+    await broker.subscriber(b"panel", b"plant/#")
+    publisher = await broker.connect(b"sensor", clean=True)
+    await publisher.deliver(b"plant/7/temp", b"1", b"2", b"3")
+    await broker.core.committer.drain()
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def look() -> None:
+            page.shows("No backlog is at risk.", ".verdict")
+            page.shows("largest backlog: gateway-3", ".need")
+            assert len(chromium.find_elements(By.CSS_SELECTOR, ".chart canvas")) == 4
+            page.click("gateway-3")
+            page.shows("resumes", "dialog[open]")
+            page.shows("plant/7/temp 3", "dialog[open]")
+            page.click("plant/7/temp")
+            page.shows("from sensor", "section:has(#message)")
+            page.shows("gateway-3\tqueued", "section:has(#message)")
+            page.type("what", "nowhere")
+            page.shows("the history has no message of 'nowhere'", "section:has(#message)")
+
+        await asyncio.to_thread(look)
+
+
+async def test_it_is_live(broker: Broker, tmp_path: Path, chromium: WebDriver) -> None:
+    async with opened(broker, tmp_path, chromium) as (page, _):
+        await asyncio.to_thread(page.shows, "There are none yet.")
+        await broker.offline_session(b"device-7", b"a")
+        await asyncio.to_thread(page.shows, "device-7", "table")
+        broker.core.committer.failing_since = 0.0
+        await asyncio.to_thread(page.shows, "The store cannot write.", ".verdict.loss")
+
+
+async def test_an_update_leaves_what_somebody_types(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    async with opened(broker, tmp_path, chromium, "/#message/a") as (page, _):
+
+        def type_slowly() -> None:
+            field = page.until(lambda: chromium.find_elements(By.NAME, "what"))[0]
+            page.until(lambda: field.get_property("value") == "a")
+            field.send_keys("/b")
+            broker.core.committer.failing_since = 0.0
+            page.shows("The store cannot write.", ".verdict")
+            assert field.get_property("value") == "a/b"
+
+        await asyncio.to_thread(type_slowly)
+
+
+async def test_who_loses_something_is_red(tmp_path: Path, chromium: WebDriver) -> None:
+    async with running(max_bytes=1 << 20) as broker:
+        for client in (b"device-7", b"device-8"):
+            await broker.offline_session(client, b"a")
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", b"1")
+        broker.clock.advance(ms=600_000)
+        broker.core.hour.add(broker.core.metrics, broker.clock.now_ms(), 1 << 19)
+        async with opened(broker, tmp_path, chromium) as (page, operator):
+            await asyncio.to_thread(page.shows, "loses messages in 20 min.", ".verdict.loss")
+            await asyncio.to_thread(page.shows, "resumes for 20 min", "td .loss")
+            await asyncio.to_thread(chromium.get, operator.listener.url + "/#session/device-7")
+            await asyncio.to_thread(page.shows, "Loses messages", "dialog[open]")
+            await broker.core.committer.delete(Prune(1, 0, 16))
+            await asyncio.to_thread(page.shows, "is reset", "td .loss")
+            await broker.connect(b"device-7")
+            await asyncio.to_thread(page.shows, "device-7 lost messages.", ".verdict.loss")
+
+
+async def test_a_cluster_is_shown_and_a_standby_says_who_owns_the_sessions(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    async with opened(broker, tmp_path, chromium) as (page, _):
+        await asyncio.to_thread(page.shows, "No backlog is at risk.", ".verdict")
+        assert "Nodes" not in await asyncio.to_thread(page.text, "body")
+        broker.core.cluster = FakeCluster()
+        await asyncio.to_thread(page.click, "Nodes")
+        await asyncio.to_thread(page.shows, "7 records", "section:has(#nodes)")
+        await asyncio.to_thread(page.shows, "not up to date: nats-2", "section:has(#nodes)")
+        broker.core.cluster.name = "site-2"
+        broker.core.is_loaded = False
+        await asyncio.to_thread(page.shows, "Standby. site-1 owns the sessions.", ".verdict")
+        assert "Messages" not in await asyncio.to_thread(page.text, "nav")
+
+
+async def test_a_dead_letter_is_sent_again_with_the_token(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    await dead_letter(broker, b"alerts/boiler")
+    async with opened(broker, tmp_path, chromium, "/#letters") as (page, operator):
+
+        def reissue(token: str) -> None:
+            page.click("Send again")
+            page.shows("Admin token required", "dialog[open]")
+            page.type("token", token)
+
+        await asyncio.to_thread(page.shows, "rejected", "section:has(#letters)")
+        await asyncio.to_thread(reissue, "not the token at all")
+        await asyncio.to_thread(page.shows, "Wrong token.", "dialog[open]")
+        await asyncio.to_thread(page.type, "token", operator.token)
+        await asyncio.to_thread(page.shows, "There are none.", "section:has(#letters)")
+    (record,) = await broker.store.outbox.audit(0, 10)
+    assert record.actor == b"the page"
+
+
+async def test_it_can_be_used_by_keyboard(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    await broker.offline_session(b"device-7", b"a")
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def press() -> None:
+            page.shows("device-7", "table")
+            keyboard = ActionChains(chromium)
+            for _ in range(30):
+                keyboard.send_keys(Keys.TAB).perform()
+                if chromium.switch_to.active_element.text == "device-7":
+                    break
+            keyboard.send_keys(Keys.ENTER).perform()
+            page.shows("resumes", "dialog[open]")
+            keyboard.send_keys(Keys.ESCAPE).perform()
+            page.until(lambda: not chromium.find_elements(By.CSS_SELECTOR, "dialog[open]"))
+
+        await asyncio.to_thread(press)
+
+
+async def test_names_of_unauthenticated_clients_are_text(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    topic = f"plant/{EVIL}"
+    await broker.offline_session(EVIL.encode(), topic.encode())
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(topic.encode(), b"1")
+    await dead_letter(broker, topic.encode())
+    async with opened(broker, tmp_path, chromium, f"/#message/{quote(topic)}") as (page, _):
+
+        def look() -> None:
+            page.shows(topic, "section:has(#message) strong")
+            page.click("Delivery")
+            page.shows(topic, "section:has(#letters)")
+            page.click("Sessions")
+            page.shows(EVIL, "section:has(#sessions)")
+            page.click(EVIL)
+            page.shows(topic, "dialog[open]")
+            assert chromium.title == "amqtt-durable"
+            assert not chromium.find_elements(By.CSS_SELECTOR, "img[src=x]")
+
+        await asyncio.to_thread(look)
+
+
+async def test_a_page_of_another_origin_learns_nothing(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    ask = """
+        const [url, told] = arguments;
+        Promise.allSettled([
+            fetch(url + "/api/sessions", { method: "POST" }).then((answer) => answer.text()),
+            fetch(url + "/metrics").then((answer) => answer.text()),
+        ]).then((all) => told(all.map((one) => one.status)));
+    """
+    async with admin_listener_of(broker, tmp_path) as operator:
+        for where, told in (
+            (f"{operator.listener.url}/health/live", "fulfilled"),
+            ("data:text/html,<p>another page", "rejected"),
+        ):
+            await asyncio.to_thread(chromium.get, where)
+            found = await asyncio.to_thread(
+                chromium.execute_async_script, ask, operator.listener.url
+            )
+            assert found == [told, told]
+
+
+async def test_it_fits_on_a_phone(broker: Broker, tmp_path: Path, chromium: WebDriver) -> None:
+    await broker.offline_session(b"x" * 200, b"a/" + b"y" * 200)
+    await dead_letter(broker, b"z" * 200)
+    size = {"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": True}
+    chromium.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+    try:
+        async with opened(broker, tmp_path, chromium) as (page, _):
+            for view, name in (("Overview", "x"), ("Delivery", "z"), ("Events", "x")):
+                await asyncio.to_thread(page.click, view)
+                await asyncio.to_thread(page.shows, name * 200)
+                script = "return document.documentElement.scrollWidth"
+                assert chromium.execute_script(script) == 360
+    finally:
+        chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})

@@ -1,0 +1,102 @@
+"""Finding a broken device on the dashboard, in a real Chromium."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+from selenium.webdriver.common.by import By
+
+from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.steps import refused
+from tests.broker_ext.bridges.steps import bridged
+from tests.support.mqtt import running
+
+
+async def test_a_locked_out_device_is_named_and_does_not_read_resumes(broker, tmp_path, chromium):
+    await broker.offline_session(b"device-7", b"a")
+    broker.anonymous = False
+    for client_id in (b"device-7", b"device-7", EVIL.encode()):
+        await refused(broker, client_id)
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def look():
+            page.shows("device-7 and 1 other are locked out.", ".verdict.warning")
+            page.shows("2 logins refused: not authorized", "section:has(#problems)")
+            (row,) = page.rows("section:has(#sessions)")
+            assert (row[0], row[2][:10], row[-1]) == ("device-7", "127.0.0.1:", "locked out")
+            page.click(EVIL)
+            page.shows("This client has no session.", "dialog[open]")
+            page.shows("1 login refused", "dialog[open]")
+            assert not chromium.find_elements(By.CSS_SELECTOR, "img[src=x]")
+            chromium.find_element(By.CSS_SELECTOR, "[aria-label=Close]").click()
+            page.click("Events")
+            page.shows("device-7 was refused from 127.0.0.1:", "section:has(#events)")
+
+        await asyncio.to_thread(look)
+
+
+async def test_sessions_are_counted_and_searched(broker, tmp_path, chromium):
+    for number in range(30):
+        await broker.offline_session(b"device-%02d" % number, b"a")
+    await broker.subscriber(b"worker", b"$share/pool/jobs", user=b"ann")
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def names():
+            return [row[0] for row in page.rows("section:has(#sessions)")]
+
+        def look():
+            page.shows("1 online\n30 offline", "section:has(#sessions)")
+            page.click("All sessions")
+            page.shows("$share/pool/jobs\t1 online", "section:has(#groups)")
+            page.until(lambda: len(names()) == 31)
+            page.type("search", "E-29")
+            page.until(lambda: names() == ["device-29"])
+            page.type("user", "ann")
+            page.shows("No session matches.", "section:has(#sessions)")
+            page.type("search", "r")
+            page.until(lambda: names() == ["worker"])
+
+        await asyncio.to_thread(look)
+
+
+async def test_a_test_message_is_published_traced_and_listed_as_retained(
+    broker, tmp_path, chromium
+):
+    await broker.offline_session(b"device-7", b"cmd/#")
+    async with opened(broker, tmp_path, chromium, "/#messages") as (page, operator):
+
+        def publish():
+            page.until(lambda: chromium.find_elements(By.NAME, "topic"))[0].send_keys("cmd/7?")
+            chromium.find_element(By.NAME, "retain").click()
+            page.type("payload", "open")
+            page.type("token", operator.token)
+            page.shows("stored at offset 1", "section:has(#publish)")
+            page.click("Trace it")
+            page.shows("device-7\tqueued", "section:has(#message)")
+            page.shows("cmd/7?\t1\t4 B", "section:has(#retained)")
+            page.type("filter", "other/#")
+            page.shows("No retained message matches other/#.", "section:has(#retained)")
+
+        await asyncio.to_thread(publish)
+    assert await (await broker.connect(b"device-7")).payloads(1) == [b"open"]
+
+
+async def test_a_bridge_that_is_down_shows_its_backlog_and_the_cause(tmp_path, chromium):
+    with socket.socket() as remote:  # it is bound, but does not listen
+        remote.bind(("127.0.0.1", 0))
+        port = remote.getsockname()[1]
+        async with running(bridges=bridged(port, {"pattern": "up/#"})) as broker:
+            await (await broker.connect(b"p", clean=True)).deliver(b"up/1", b"1", b"2")
+            async with opened(broker, tmp_path, chromium) as (page, _):
+
+                def look():
+                    page.shows("up cannot deliver: 2 messages queued.", ".verdict.loss")
+                    page.shows("1 online (1 clean)\n0 offline", "section:has(#sessions)")
+                    page.click("up")
+                    ((name, address, backlog, state),) = page.rows("section:has(#sinks)")
+                    assert (name, address, backlog) == ("up", f"mqtt://127.0.0.1:{port}", "2")
+                    assert state.startswith("failing for ")
+                    assert state.endswith(broker.core.bridges.bridges[0].trouble)
+
+                await asyncio.to_thread(look)

@@ -1,0 +1,57 @@
+"""``keep: latest`` after a restart, when only the store knows what is superseded."""
+
+from broker_ext.config.filters import FilterRule
+from storage.api import EndStale
+from tests.broker_ext.events.backend import OPTIONS, listen, receipts, send
+from tests.broker_ext.events.receipts import compact
+from tests.support.mqtt import running
+
+LATEST = (FilterRule(b"cmd/#", keep_latest=True),)
+
+
+async def test_command_that_is_deleted_with_its_successor_while_it_is_read(files, monkeypatch):
+    async with running(files, **OPTIONS, filters=LATEST) as broker:
+        await listen(broker)
+        await broker.offline_session(b"dev", b"cmd/+")
+        await send(broker, b"cmd/dev", b"old")
+        await send(broker, b"cmd/dev", b"new", expiry=5)
+        await send(broker, b"cmd/last", b"last")
+        await broker.restart()
+        newest = broker.core.store.newest
+
+        async def after_a_compaction(*args, **options):
+            await compact(broker, 10)
+            return await newest(*args, **options)
+
+        monkeypatch.setattr(broker.core.store, "newest", after_a_compaction)
+        device = await broker.connect(b"dev")
+        assert await device.payloads(1) == [b"last"]
+        assert ("dev", b"old", "superseded") in await receipts(broker)
+
+
+async def test_command_stays_superseded_when_a_later_rule_is_removed_again(files):
+    async with running(files, **OPTIONS) as broker:
+        await listen(broker)
+        await broker.offline_session(b"dev", b"cmd/+")
+        await send(broker, b"cmd/dev", b"old")
+        old = broker.core.router.last_logged([b"cmd/+"])
+        await send(broker, b"cmd/dev", b"new")
+        await broker.restart(**OPTIONS, filters=LATEST)
+        await broker.core.committer.apply(EndStale(superseded=[old]))  # as another reader does
+        await broker.restart(**OPTIONS, filters=())
+        assert await (await broker.connect(b"dev")).payloads(1) == [b"new"]
+        assert ("dev", b"old", "superseded") in await receipts(broker)
+
+
+async def test_removed_rule_holds_for_what_compaction_may_still_end(files):
+    async with running(files, **OPTIONS, filters=LATEST) as broker:
+        await listen(broker)
+        await broker.offline_session(b"dev", b"cmd/+")
+        await send(broker, b"cmd/dev", b"old")
+        await send(broker, b"cmd/dev", b"new")
+        await broker.restart(**OPTIONS, filters=())
+        await send(broker, b"cmd/other", b"1")
+        await send(broker, b"cmd/other", b"2")
+        device = await broker.connect(b"dev")
+        assert await device.payloads(3) == [b"new", b"1", b"2"]
+        assert ("dev", b"old", "superseded") in await receipts(broker)

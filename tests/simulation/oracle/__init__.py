@@ -1,0 +1,91 @@
+"""The oracle: what the manual promises, held against what clients and operators saw.
+
+It shares no logic with the broker. Where the facts leave open what the broker knew, it decides for
+the broker, so each finding is a broken promise. Each exception is a sentence in ``manual``.
+
+timeline    when the broker was in trouble, and which options it had
+evidence    the facts as links, messages, arrivals and subscriptions
+backlogs    the least and the most that each consumer was owed, and which limit that reaches
+outcomes    who is owed a message, and what else may have become of it
+deliveries  conservation, and what may arrive: once, and within the window
+qos0        queued QoS 0 that was never sent
+order       the order of first arrivals
+group_balancing which member of a group gets a message
+handshakes  retransmissions and packet ids
+sessions    Session Present, and the necessity of each reset
+connacks    the reason that each CONNACK gives, or leaves out
+events      receipts and presence
+wills       wills and retained messages
+stores      sessions and retained messages in a store that is opened without a broker
+operators   answers of the admin API, and webhooks
+accounts    drop counters, `sessions` and `trace` against receipts and arrivals
+access      logins that end, and rate limits
+limits      refusals for a quota, and backlogs that stay too large
+stalls      clients that wait too long for an answer
+commands    the outcomes that a ``Commander`` reports
+dead_letters    what sessions have given up
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tests.simulation import known
+from tests.simulation.oracle import (
+    access,
+    accounts,
+    commands,
+    dead_letters,
+    deliveries,
+    events,
+    group_balancing,
+    handshakes,
+    limits,
+    operators,
+    order,
+    qos0,
+    sessions,
+    stalls,
+    stores,
+    wills,
+)
+from tests.simulation.oracle.evidence import Evidence, Finding
+from tests.simulation.oracle.outcomes import DeliveryOutcomes
+
+__all__ = ["Finding", "find_violations"]
+
+RULES = (
+    deliveries,
+    qos0,
+    order,
+    group_balancing,
+    handshakes,
+    sessions,
+    events,
+    wills,
+    stores,
+    operators,
+    accounts,
+    access,
+    limits,
+    dead_letters,
+    stalls,
+    commands,
+)
+
+
+def find_violations(facts, reached=None, deployment=None):
+    """Return the findings, the earliest first.
+
+    reached: counts the rare states that the facts show.
+    deployment: has further findings and exceptions (``Deployment``).
+    """
+    evidence = Evidence(facts, Counter() if reached is None else reached)
+    outcomes = DeliveryOutcomes(evidence)
+    found = [finding for rules in RULES for finding in rules.findings(evidence, outcomes)]
+    if deployment is not None:
+        found += (one for rules in deployment.rules for one in rules.findings(evidence, outcomes))
+        found += deployment.findings(evidence)
+        found = [one for one in found if not evidence.grants(deployment.excuse(one, evidence))]
+    found = [one._replace(known=known.name_of(one, evidence)) for one in found]
+    return sorted(found, key=lambda finding: finding.at)

@@ -1,0 +1,116 @@
+"""The sentences that allow the oracle's exemptions. A test finds each sentence in its source."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+SENTENCES = []
+
+
+class Sentence(NamedTuple):
+    """A documented exception to a promise.
+
+    name: the name in the report of what was reached.
+    source: a page of the manual, or the path of a source file or of a package's README.
+    text: a part of the sentence.
+    """
+
+    name: str
+    source: str
+    text: str
+
+
+def cite(name, source, text):
+    SENTENCES.append(Sentence(name, source, text))
+    return SENTENCES[-1]
+
+
+# Why a message does not arrive. The name is the reason in its receipt.
+EXPIRED = cite("expired", "mqtt", "Expired messages are not delivered.")
+SUPERSEDED = cite("superseded", "retention", "receive only the latest message of each topic")
+SESSION_RESET = cite(
+    "session_reset", "concepts", "it begins again, without subscriptions and backlog"
+)
+SESSION_EXPIRED = cite("session_expired", "retention", "The session and its backlog are deleted.")
+SESSION_ENDED = cite("session_ended", "concepts", "lives in memory and ends with its connection")
+UNSUBSCRIBED = cite(
+    "unsubscribed", "events", "was queued for a subscription that the client removed"
+)
+RETENTION = cite("retention", "events", "was deleted by `max_age`, `max_bytes` or `max_messages`")
+REJECTED = cite("rejected", "events", "was answered with an error")
+FORBIDDEN = cite("forbidden", "acl", "A denied message is dropped")
+TOO_LARGE = cite("too_large", "events", "exceeds the subscriber's Maximum Packet Size")
+NEVER_ACKNOWLEDGED = cite(
+    "never_acknowledged", "retention", "the broker gives up after five connections"
+)
+ONLY_COUNTED = cite(
+    "given up in memory", "retention", "have clean sessions, the message is dropped"
+)
+QUEUE_FULL = cite("queue_full", "events", "found the queue of a clean session full")
+UNCHECKED = cite("restored", "devices", "Later messages and subscriptions are missing")
+
+LAST_MEMBER = cite("last member", "events", "or its shared subscription lost its last member")
+JOINS_BACKLOG = cite(
+    "QoS 0 in a backlog", "mqtt", "later messages join it and count towards its limits"
+)
+QOS0_YIELDS = cite("QoS 0 yields", "retention", "QoS 0 messages are dropped first.")
+QOS0_NOT_QUEUED = cite(
+    "QoS 0 not queued", "guarantees", "delivers QoS 0 messages only to online subscribers"
+)
+QOS0_ABOUT_TO_BE_SENT = cite(
+    "QoS 0 about to be sent",
+    "guarantees",
+    "loses the queued QoS 0 messages that were about to be sent",
+)
+
+# Why another member of a group gets a message
+MEMBER_CONGESTED = cite("member congested", "mqtt", "is skipped while its send buffer is full")
+
+# Why a CONNACK gives no reason
+REPORTS_END = cite("reports end", "guarantees", "if it loses three CONNACKs in a row")
+SESSION_MISSING = cite(
+    "session missing", "guarantees", "a session that the restored store does not contain"
+)
+NOTICE_EXPIRES = cite("notice expired", "configuration", "ten times the session's expiry interval")
+
+# Why a publisher is refused
+DISK_FULL = cite("refused for a full disk", "mqtt", "or commits fail for lack of disk space")
+
+# Why something comes again
+QOS0_SUPERSEDES = cite(
+    "QoS 0 behind the latest", "retention", "it supersedes only other QoS 0 messages"
+)
+RESENT = cite("sent twice", "devices", "If a publisher sends a message again as a new one")
+AGAIN_AFTER_RESTORE = cite("again after a restore", "devices", "earlier messages may arrive again")
+RESET_REPEATED = cite("reset repeated", "guarantees", "repeats the report in every CONNACK")
+STATE_DISCARDED = cite("state discarded", "guarantees", "may receive a QoS 2 message twice")
+IN_FLIGHT_EXPIRED = cite("expired in flight", "mqtt", "is retransmitted, even with 0 seconds left")
+
+# Why a receipt or a will is missing
+CLEAN_CRASH = cite(
+    "no receipt after a crash", "events", "or for a clean session that dies with the broker"
+)
+GAP = cite("gap", "events", "Receipts of this subscriber [may be missing]")
+WILL_DROPPED = cite(
+    "will dropped", "mqtt", "It is dropped if its client resumes the session in time"
+)
+WILL_DELETED = cite("will deleted", "mqtt", "is deleted if its client id connects in that time")
+WILL_DISCARDED = cite("will discarded", "events", "`publish_wills_after_crash` is off")
+WILL_SUPERSEDED = cite("will superseded", "mqtt", "its topic has a newer retained message.")
+
+# Why the accounts differ
+LOWER_BOUNDS = cite(
+    "lower bound",
+    "broker_ext/metrics/counters.py",
+    "counts as a single drop, as does the unread backlog",
+)
+BOTH_REASONS = cite(
+    "counted for both reasons", "broker_ext/metrics/counters.py", "counts for both reasons"
+)
+ESTIMATE = cite("estimate", "broker_ext/metrics/counters.py", "and the drop counter are estimates")
+TRACE_FORGETS = cite(
+    "trace forgets", "troubleshooting", "before the last restart may therefore be reported as"
+)
+OTHER_SUBSCRIBER = cite(
+    "pending beside another subscriber", "guarantees", "there is no receipt for the device"
+)

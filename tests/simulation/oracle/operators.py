@@ -1,0 +1,125 @@
+"""The answers that operators get, and what webhooks are sent (P17)."""
+
+from __future__ import annotations
+
+from math import inf
+
+from tests.simulation.facts import Answering
+from tests.simulation.oracle import manual
+from tests.simulation.oracle.backlogs import SINK
+from tests.simulation.oracle.evidence import Finding
+from tests.simulation.oracle.timeline import GRACE_S, matches
+
+
+def findings(evidence, outcomes):
+    for answer in evidence.answers:
+        is_calm = not evidence.time.has_trouble(answer.since - 2, answer.at)
+        if answer.status == 500 or (answer.status == 503 and is_calm):
+            yield Finding("no-answer", f"{answer.name} is answered with {answer.status}", answer.at)
+        if answer.status != 200:
+            continue
+        if answer.name == "history":
+            yield from _drained(evidence, answer)
+        rows = answer.result["sessions"] if answer.name == "sessions" else []
+        for row in [answer.result] if answer.name == "session" else rows:
+            for problem in _wrong_row(evidence, outcomes, answer, row):
+                text = f"{answer.name} says that {row['client_id']} {problem}"
+                yield Finding("wrong-count", text, answer.at, row["client_id"])
+    yield from _posted(evidence, outcomes)
+
+
+def _wrong_row(evidence, outcomes, answer, row):
+    client, time = row["client_id"], evidence.time
+    if (
+        "waits" not in row
+        or time.restores
+        or any(one.name[0] == "$" for one in evidence.subscriptions if one.client == client)
+    ):
+        return
+    since = answer.since - 3  # a list may have been counted a moment ago
+    held = [
+        one
+        for one in outcomes.backlogs.holdings.get(client, ())
+        if one.begin < answer.at and one.end > since
+    ]
+    qos0 = [
+        message
+        for message, takers in outcomes.takers.items()
+        if not message.qos and any(one.client == client for one in takers)
+        and message.sent < answer.at and evidence.served(client, message.routed) > since
+    ]  # fmt: skip
+    most = sum(one.count for one in held) + len(qos0)
+    least = [
+        one
+        for one in outcomes.backlogs.least(client, since)
+        if not evidence.links_in(client, since, answer.at)
+        and any(
+            s.qos and outcomes.is_certain(s, one.what)
+            for s in outcomes.takers[one.what]
+            if s.client == client
+        )
+    ]
+    if outcomes.causes(client, min((one.begin for one in least), default=since), answer.at):
+        least = []
+    if outcomes.backlogs.necessary(client, 0, answer.at):
+        least = []
+    evidence.reached["backlog counted"] += bool(least)
+    if not len(least) <= row["waits"] <= most:
+        yield f"is owed {row['waits']} messages; it is {len(least)} to {most}"
+    window = max((link.window for link in evidence.links[client]), default=0)
+    is_silent = all(link.is_silent for link in evidence.links[client])
+    if row.get("under_way_count", 0) > window and is_silent:
+        yield f"has {row['under_way_count']} messages in flight, with a window of {window}"
+
+
+def _drained(evidence, answer):
+    """Progress: when everybody has everything, the history is empty."""
+    time, left = evidence.time, answer.result["messages"]
+    if answer.at < time.ended - 1:
+        return
+    last = time.options(answer.at, answer.at)[-1]
+    if left > last.get("max_messages", inf) * 17 / 16 + 1:
+        yield Finding("beyond-limit", f"the history still has {left} messages", answer.at)
+    stays = (
+        last.get("retain_for", 0) > 2 or any(time.values("sinks")) or last.get("history_filters")
+    )
+    is_early = any(
+        link.opened > answer.at - 7 for links in evidence.links.values() for link in links
+    )
+    if not stays and not is_early:
+        evidence.reached["drained"] += 1
+        if left:
+            yield Finding(
+                "not-drained", f"nobody is owed the {left} messages in the history", answer.at
+            )
+
+
+def _posted(evidence, outcomes):
+    time = evidence.time
+    sinks = time.values("sinks")
+    if not all(sinks) or time.restores or time.ended == inf:
+        return
+    names = [name for sink in sinks[0].values() for name in sink["filters"]]
+    posted = {post.key.decode() for post in evidence.posts}
+    for message in evidence.messages.values():
+        is_owed = message.qos and message.has_id and message.accepted < inf
+        if is_owed and any(matches(name, message.topic) for name in names):
+            evidence.reached["posted"] += message.key in posted
+            if message.key in posted or evidence.lifetime_s(message)[0] < inf:
+                continue
+            due = _due_at_endpoint(evidence, message)
+            if not evidence.grants(
+                manual.RETENTION if outcomes.limits_on(message, SINK, due) else None
+            ):
+                yield Finding("lost", f"the webhook never got {message}", time.ended, SINK, message)
+
+
+def _due_at_endpoint(evidence, message):
+    """Return by when a webhook has certainly posted a message: soon after any that was accepted."""
+    changes = [one.at for one in evidence.of(Answering)]
+    for post in evidence.posts:
+        due = evidence.time.by(post.at)
+        is_steady = not any(post.at - GRACE_S / 4 < at < due for at in changes)
+        if post.outcome == "accepted" and post.at > message.accepted and is_steady:
+            return due
+    return evidence.time.ended

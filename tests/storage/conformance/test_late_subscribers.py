@@ -1,0 +1,17 @@
+"""A consumer that starts in the past of a filter costs its other subscribers nothing."""
+
+from storage.api import SINK_PREFIX
+from tests.storage.conformance.steps import compact, latest, offline_session, offsets
+from tests.storage.harness import message
+
+
+async def test_what_was_superseded_stays_no_loss_when_another_consumer_starts_before_it(db):
+    await db.append(message(b"t/other"))
+    await offline_session(db, b"dev", b"t/#")
+    await db.append_each(latest(b"t/1"), latest(b"t/1"))
+    await compact(db)
+    assert await offsets(db) == [3]
+    sink = await db.subscriber(SINK_PREFIX + b"hook", b"t/#", from_offset=0)
+    await db.move(sink, 0)
+    assert (await db.snapshot(SINK_PREFIX + b"hook")).loss is not None
+    assert (await db.snapshot(b"dev")).loss is None
