@@ -1,4 +1,4 @@
-"""Following the history: readers, positions, and the records of consumers."""
+"""How consumers read the history: readers, cursors, stored records and the resume check."""
 
 import broker_ext
 

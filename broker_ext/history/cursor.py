@@ -1,11 +1,14 @@
-"""The position of a consumer in the history, and the messages that come next.
+"""Feeds a consumer the messages of the history, in order and only as fast as it accepts them.
 
-    live      the consumer was offered every entry, and is offered new ones as they are stored
-    lagging   entries after ``at`` are still to be offered: from memory, or read from the store
-    paused    its subscriptions are being changed: nothing is offered
+A slow consumer must not make messages pile up in memory. So the consumer has only a position, its
+cursor, which is in one of three states:
 
-A session takes the entries with QoS 0 (``queue_qos0``) like all others, but no delivery is stored
-for them. The stored cursor alone says that they may have been sent, so each arrives at most once
+    live      The consumer is up to date. The router offers each new entry as it is stored.
+    lagging   The cursor reads the entries after ``at``, from the cache or from the store.
+    paused    The consumer's subscriptions are being changed, and no entry is offered.
+
+A session reads QoS 0 entries (``queue_qos0``) like all others, but stores no delivery for them. An
+entry that the stored cursor has passed counts as sent, so each entry arrives at most once
 [MQTT-4.3.1-1].
 """
 
@@ -34,11 +37,11 @@ class HistoryConsumer(Protocol):
         ...
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
-        """Take the next message, or return False without send quota: it is then offered again."""
+        """Accept the next message, or return False to have the message offered again later."""
         ...
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
-        """Handle the loss of a message for this consumer. Return True to resume after it."""
+        """Handle a deleted or damaged message. Return True to continue after the gap."""
         ...
 
     def failed(self, error: Exception) -> None:
@@ -57,10 +60,10 @@ class HistoryConsumer(Protocol):
 class Cursor:
     """The position of one consumer.
 
-    at: the offset up to which every entry was taken, or is not wanted.
-    retained: the retained messages that a session gets between two entries.
-    catches_up: the cursor has never been live.
-    qos0_after: entries with QoS 0 up to this offset are not offered. By default none is.
+    at: the offset up to which the consumer has accepted every matching entry.
+    retained: the retained messages of new subscriptions, which are sent between the entries.
+    catches_up: the consumer is still reading its initial backlog, and has not been live yet.
+    qos0_after: QoS 0 entries up to this offset are skipped. By default, all are skipped.
     """
 
     __slots__ = (
@@ -92,20 +95,21 @@ class Cursor:
         retained: RetainedBacklog | None = None,
         qos0_after: int = MAX_OFFSET,
     ) -> None:
-        self._ref = ref(consumer)  # weak: so a session is freed as soon as it has ended
+        self._ref = ref(consumer)  # weak, so that a session is freed as soon as it ends
         self._committer = committer
         self._at = at
         self._reader: Reader | None = None
         self._pauses = 0
         self._changes = 0
+        """Counts pauses and rewinds, which make the result of a running read obsolete."""
         self._lost_through = 0
         self._unoffered: list[Entry] = []
-        """Entries that were read and not taken yet, the next one last."""
+        """Entries that were read but not yet accepted, in reverse order."""
         self._unoffered_through = 0
         self._read_under = 0
-        """``Deletions.through`` when they were read."""
+        """``Deletions.through`` when those entries were read."""
         self._qos0_drops = 0
-        """``Deletions.qos0_drops`` when they were read."""
+        """``Deletions.qos0_drops`` when those entries were read."""
         self.live = False
         self._has_read = False
         self.retained = retained
@@ -150,11 +154,11 @@ class Cursor:
         self._changes += 1
 
     def skip_through(self, offset: int) -> None:
-        """Pass over the entries up to an offset, which are given up. The cursor is paused."""
+        """Skip the entries up to an offset. The cursor must be paused."""
         self._at = max(self._at, offset)
 
     def skip_to_end(self) -> None:
-        """Pass over all entries unread: the caller knows that none of them matches."""
+        """Skip all entries without reading them. The caller must know that no entry matches."""
         self._at = self._committer.last
 
     def pause(self) -> None:
@@ -193,7 +197,7 @@ class Cursor:
                     self._keep(near, self._committer.deletions.through)
 
     def _keep(self, matched: MatchedRange, read_under: int) -> None:
-        """Keep a range until all of it is taken: a consumer may take one entry at a time."""
+        """Buffer a range of entries, because the consumer may accept only a few at a time."""
         self._read_under = read_under
         self._unoffered, self._unoffered_through = matched.entries[::-1], matched.through
         if matched.entries:
@@ -202,9 +206,9 @@ class Cursor:
             self._at = matched.through
 
     async def _read(self, consumer: HistoryConsumer, changes: int) -> None:
-        """Read the next range from the store, offer it, and continue.
+        """Read the next range from the store, offer its entries, and continue.
 
-        changes: their number when the read was asked for. A pause may begin before the task does.
+        changes: ``_changes`` when the read was requested. A pause may begin before the task runs.
         """
         read_under = self._committer.deletions.through
         try:
@@ -229,7 +233,7 @@ class Cursor:
         return self._consumer.lost(lost)
 
     def _offer(self) -> bool:
-        """Offer the kept range, in order. Returns False if the rest has to wait."""
+        """Offer the buffered entries in order. Return False if some entries have to wait."""
         consumer, reader, matched = self._consumer, self.reader, self._unoffered
         deletions = self._committer.deletions
         if deletions.is_pending:
@@ -237,12 +241,12 @@ class Cursor:
             deletions.after(self._go_on)
             return False
         if self._read_under < matched[-1].offset <= deletions.through:
-            self._unoffered = []  # the next read finds the loss
+            self._unoffered = []  # deleted since the read; the next read reports the loss
             return True
         if self._qos0_drops != deletions.qos0_drops and any(
             not entry.qos and entry.offset > self.qos0_after for entry in matched
         ):
-            self._unoffered = []  # the next read finds what is left
+            self._unoffered = []  # QoS 0 entries were dropped since the read, so read again
             return True
         granted, options, newest, stale = (
             reader.granted,
@@ -273,6 +277,7 @@ class Cursor:
         return True
 
     def _go_on(self) -> None:
+        """End a pause, and continue to offer entries."""
         self._pauses -= 1
         if self._ref() is not None:  # else the session has ended meanwhile
             self.pump()

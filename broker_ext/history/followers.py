@@ -1,4 +1,8 @@
-"""Consumers that are not sessions: sinks, groups, and the one for ``history_filters``."""
+"""Maintains the records of consumers that the broker runs itself.
+
+Sinks, bridges, groups and ``history_filters`` have records like sessions, under reserved client
+ids. At start, these helpers find such records and bring them in line with the configuration.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ log = logging.getLogger("amqtt_durable.sinks")
 
 PAGE: Final = 1000
 UNUSED_S: Final = 7 * 86_400
-"""How long the record of a sink or a bridge stays after it has left the configuration."""
+"""How long the record of a sink or bridge is kept after its removal from the configuration."""
 
 
 async def records_of(store: Store, kind: bytes) -> AsyncIterator[Consumer]:
@@ -46,8 +50,8 @@ async def records_of(store: Store, kind: bytes) -> AsyncIterator[Consumer]:
 async def expire_unconfigured(router: Router, prefix: bytes, names: Container[str]) -> None:
     """Start the expiry of the sinks or bridges that are no longer configured. Raises StoreError.
 
-    prefix: begins the client ids of their records, such as NUL and "sink/".
-    names: the configured ones.
+    prefix: the start of their client ids, such as NUL followed by "sink/".
+    names: the names that are still configured.
     """
     committer, kind = router.committer, prefix.strip(b"\0/").decode()
     async for stored in records_of(committer.store, prefix):
@@ -63,7 +67,7 @@ async def expire_unconfigured(router: Router, prefix: bytes, names: Container[st
         try:
             await acquire(router, *owner, create=False, expiry_s=UNUSED_S, login=stored.login)
         except RecordDamaged as error:
-            # no traceback: it says nothing about the disk
+            # A traceback would not help to find damage on the disk.
             log.error("a %s cannot be read: %s; see amqtt-durable check", kind, error)  # noqa: TRY400
             continue
         await committer.apply(Detach(stored.id, incarnation, committer.clock.now_ms()))
@@ -77,8 +81,8 @@ async def expire_unconfigured(router: Router, prefix: bytes, names: Container[st
 
 
 async def _keep_following(router: Router, sink: Consumer) -> None:
-    """Keep the router from taking the record of a sink for an offline session."""
-    with suppress(RecordDamaged):  # check reports it
+    """Tell the router that a sink is not an offline session, so no QoS 0 is stored for the sink."""
+    with suppress(RecordDamaged):  # `amqtt-durable check` reports the damage
         if (snapshot := await router.committer.store.snapshot(sink.client_id)) is not None:
             filters = [one.filter for one in snapshot.subscriptions if one.qos]
             router.follow_until_deleted(sink.id, filters)

@@ -1,7 +1,9 @@
-"""Lost backlogs: sessions that are reset or deleted, gaps that are skipped, ACL grace that ends.
+"""Keeps a list of lost backlogs, so that operators can see which consumer lost messages and why.
 
-Each loss is counted and stored, so that a restart or a failover remembers it. Plugins are told of
-a reset. The client is told by the notice on its record (``history.resume``).
+A consumer loses messages when it is reset or deleted, when it skips a gap, or when a subscription
+is denied for longer than ``denial_grace``. Each loss is counted, and is stored so that the list
+survives a restart or failover. Plugins are told about resets. The client learns of a loss from the
+notice in its record (``history.resume``).
 
 A recorded gap has no size if a session skipped messages under ``on_history_pruned: skip``, or if a
 group lost messages to ``max_age``. The messages are still counted as dropped by retention.
@@ -31,7 +33,7 @@ from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 
 FILTERS_MAX: Final = 100
-"""Most filters that one loss names."""
+"""The maximum number of filters that are stored with a loss."""
 _DROPS: Final = {
     "reset": DropReason.SESSION_RESET,
     "expired": DropReason.SESSION_EXPIRED,
@@ -44,7 +46,7 @@ class Losses:
     """The losses of all consumers of a broker. Call ``load`` first.
 
     recent: the newest losses, oldest first.
-    denied: when the first grace period of an online client ends, by client id.
+    denied: for each online client with denied subscriptions, when the first grace period ends.
     on_reset: called for each reset with client id, reason, position and floor.
     """
 
@@ -95,8 +97,11 @@ class Losses:
     def gap(
         self, client_id: bytes, position: int, lost_through: int, reason: str = "history-pruned"
     ) -> None:
-        """Record a consumer that resumes after a gap. Damage counts as one dropped message; what a
-        limit has deleted is counted already."""
+        """Record that a consumer resumes after a gap.
+
+        A damaged message is counted as dropped here. Messages that a limit deleted were counted at
+        their deletion. A gap within an already recorded loss is not stored again.
+        """
         self._metrics.gaps += 1
         if reason == "damaged":
             self._metrics.drop(DropReason.DAMAGED)
@@ -113,7 +118,7 @@ class Losses:
             self.record(lost)
 
     def forced(self, lost: LostBacklog) -> None:
-        """Note what the store has recorded: a limit has deleted messages of a sink or bridge."""
+        """List a loss that the store recorded when a limit deleted messages of a sink or bridge."""
         for number, earlier in self._newest():
             if lost.continues(earlier):
                 self._by_number[number] = earlier.plus(lost)
@@ -123,7 +128,7 @@ class Losses:
         self.events.add("skipped", lost.client_id, why=why)
 
     def will_skip(self, snapshot: Snapshot, position: int, lost_through: int, reason: str) -> None:
-        """Record the beginning of a gap that a consumer has not come to. Its size is not known."""
+        """Record a gap that a consumer has not reached yet. The size of the gap is unknown."""
         consumer = snapshot.consumer
         about = consumer.client_id, self._committer.clock.now_ms(), "skipped", 410, reason
         unacknowledged = (one for claim in snapshot.claims for one in claim.unacknowledged())
@@ -134,7 +139,7 @@ class Losses:
         self._committer.submit(RecordLoss(lost))
 
     def _newest(self) -> Iterator[tuple[int, LostBacklog]]:
-        """Yield the losses that a later one may continue, with their numbers."""
+        """Yield the recent losses that a new loss may extend, with their numbers, newest first."""
         numbers = islice(reversed(self._unwanted), EXTENDED_MAX)
         return ((number, self._by_number[number]) for number in numbers)
 
@@ -144,7 +149,7 @@ class Losses:
         self.gap(client_id, error.position, error.floor, reason)
 
     def capped(self, lost: LostBacklog) -> None:
-        """Record the oldest messages of a group or sink, which it has skipped at a limit."""
+        """Record that a limit has made a group or sink skip its oldest messages."""
         self._metrics.gaps += 1
         self._metrics.drop(DropReason.RETENTION, lost.messages)
         filters = [topic_filter for topic_filter, _ in lost.filters]
@@ -158,7 +163,10 @@ class Losses:
     def grace_ended(
         self, client_id: bytes, denied: Sequence[Subscription], through: int, messages: int
     ) -> None:
-        """Record the backlog of subscriptions that were denied too long. The caller counts it."""
+        """Record the dropped backlog of subscriptions that were denied for too long.
+
+        The caller counts the dropped messages.
+        """
         why = f"{messages} queued messages are dropped: denied for longer than denial_grace"
         self.events.add("skipped", client_id, why=why)
         about = client_id, self._committer.clock.now_ms(), "denied", 0, "denial_grace"
@@ -176,7 +184,10 @@ class Losses:
         self.on_recorded(lost, is_remote)
 
     def _remember(self, lost: LostBacklog) -> None:
-        """Add to ``recent``. As in the store, a requested loss evicts only requested ones."""
+        """Add a loss to ``recent``.
+
+        As in the store, requested losses have their own limit, and so cannot evict other losses.
+        """
         ring = self._requested if lost.is_requested else self._unwanted
         ring.append(next(self._numbers))
         self._by_number[ring[-1]] = lost

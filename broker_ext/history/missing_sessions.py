@@ -35,7 +35,8 @@ from storage.commit.committer import Committer
 EXPIRED_NOTICES_MAX: Final = 10_000
 LASTS_MS: Final = 365 * 86_400_000
 MISSING: Final = StateKind[tuple[str, int]](b"\x00missing-sessions", tuple[str, int])
-"""The generation in which it has last begun, and the time at which it ends."""
+"""The generation in which sessions last went missing, and until when new sessions get the
+notice."""
 
 
 class MissingSessions:
@@ -49,7 +50,7 @@ class MissingSessions:
         """The digest of a client id -> its key in EXPIRED_NOTICES, oldest first."""
 
     async def load(self, states: Iterable[bytes]) -> None:
-        """Continue, or begin with a new generation. Raises StoreError.
+        """Load the stored state, and call ``begin`` if the generation is new. Raises StoreError.
 
         states: the keys of all stored states.
         """
@@ -60,7 +61,7 @@ class MissingSessions:
             self.begin()
 
     def begin(self) -> None:
-        """Note, with the open batch, that sessions may be missing."""
+        """Start the year in which new sessions get the notice. The open batch stores the date."""
         self._until_ms = self._committer.clock.now_ms() + LASTS_MS
         self._committer.submit(MISSING.put((self._generation, self._until_ms)))
 

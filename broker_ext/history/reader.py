@@ -1,9 +1,9 @@
-"""Reading the history: the next messages for a set of subscriptions, or the loss of one.
+"""Reads the next messages for a set of subscriptions, and detects messages that are missing.
 
-The newest messages are in memory (``storage.commit.recent``). Older ones are read in ranges. Each
-range is checked against the marks of deleted messages in the same transaction, because pruning
-continues meanwhile. A message that was deleted or is damaged is reported as a loss (410). All
-consumers read through this module.
+All consumers read the history through this module. The newest messages come from a cache
+(``storage.commit.recent``), and older messages are read from the store in ranges. A limit can
+delete messages between two reads, so each read also checks the watermarks of deleted messages, in
+the same transaction. A needed message that is deleted or damaged is reported as a loss (410).
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from storage.topics.filters import Filters
 
 READ_ENTRIES_MAX: Final = 512
 READ_BYTES_MAX: Final = 256 << 10
-"""The size of one range, which a lagging consumer has in memory."""
+"""The limits of one read. A lagging consumer keeps the result in memory."""
 RANGES_MAX: Final = 512
-"""Parts of the committer's memory that a lagging consumer searches. If it is further behind, the
-store finds the messages at less cost."""
+"""How many ranges of the cache a lagging consumer searches. For a consumer that is further behind,
+reading from the store is cheaper."""
 
 
 class MatchedRange(NamedTuple):
@@ -46,18 +46,16 @@ class MatchedRange(NamedTuple):
 
 
 class Reader:
-    """Reads for one set of subscriptions, which does not change.
+    """Reads the history for a fixed set of subscriptions.
 
-    A subscription with QoS 0 alone reads nothing, but its options apply if another one matches,
-    too.
-
-    A denied subscription reads nothing, but no other subscription gets an entry again that was
-    delivered through it (``storage.engine.owed``).
+    A QoS 0 subscription selects no entries, but its options apply to entries that another
+    subscription selects. A denied subscription selects no entries either, but entries that it has
+    already received are not delivered again for another subscription (``storage.engine.owed``).
 
     client_id: the consumer's client id, for No Local.
     router: knows the newest message of each topic with ``keep: latest``.
     are_stored: the subscriptions belong to a consumer in the store.
-    stale: has the cursor pass over stale messages. None = they are offered like others.
+    stale: tells the cursor which messages are expired or superseded. If None, all are offered.
     is_dated: the entries get their time of arrival (``history.arrival``).
     """
 
@@ -96,7 +94,7 @@ class Reader:
 
     @property
     def newest(self) -> Newest | None:
-        """See ``Rules.newest``."""
+        """The newest offset of each ``keep: latest`` topic, or None if there are no such topics."""
         return None if self._router is None else self._router.rules.newest
 
     def granted(self, entry: Entry) -> int:
@@ -117,7 +115,10 @@ class Reader:
         return PLAIN if self._is_plain else self.look(entry)[1]
 
     def look(self, entry: Entry) -> tuple[int, Options]:
-        """Return the highest QoS and the options of all matching subscriptions; -1 without any."""
+        """Return the highest QoS and the merged options of the subscriptions for an entry.
+
+        The QoS is -1 if the entry must not be delivered.
+        """
         if entry.offset <= self._newest_from:
             return self._find(entry)
         key = (entry.topic, entry.origin == self._client_id)
@@ -132,7 +133,7 @@ class Reader:
         allowed = [one for one in found if not one.denied_ms]
         qos = max((one.qos for one in allowed), default=-1)
         if qos > 0 and not is_owed(found, entry.offset, is_own=entry.origin == self._client_id):
-            qos = -1  # its options are still needed if it is sent again
+            qos = -1  # already delivered, but a retransmission still needs the options
         elif not entry.qos and any(entry.offset <= one.from_offset for one in found):
             qos = -1  # a QoS 0 subscription may have received it while another was paused
         return qos, joined(map(options_of, allowed))
@@ -142,7 +143,10 @@ class Reader:
         return addressed(matching, entry.offset, is_own=entry.origin == self._client_id)
 
     def near(self, after: int) -> MatchedRange | None:
-        """Return the range that follows ``after``, committed or not, if it is in memory."""
+        """Return the next range from the cache, including uncommitted entries.
+
+        Returns None if the range has to be read from the store.
+        """
         committer = self._committer
         if not self._filters:
             return MatchedRange([], committer.last)
@@ -185,7 +189,7 @@ class Reader:
                 missed=self._missed,
                 is_first=is_first,
             )
-        except EntryDamaged as error:  # the first matching one
+        except EntryDamaged as error:  # raised for the first matching entry that is damaged
             lost = ResumeHistoryUnavailable(after, error.offset, error.topic)
             lost.__cause__ = error
             return MatchedRange([], error.offset, lost)
@@ -195,7 +199,7 @@ class Reader:
             entries = list(map(dated, entries, history_range.stored_ms))
         if (router := self._router) is not None:
             await router.rules.look_up(store, entries, self._filters)
-            if ended := history_range.ended:  # also under a rule that is gone
+            if ended := history_range.ended:  # stale entries, even if their rule was removed
                 entries = [e for e in entries if e.offset not in ended or router.why_stale(e)]
         loss = history_range.loss
         if loss is None:
@@ -204,16 +208,16 @@ class Reader:
         return MatchedRange(entries, history_range.through, lost)
 
     def _missed(self, topic: bytes, offset: int, origin: bytes) -> bool:
-        """Whether a deleted entry should have been received. If its topic is not known any more, it
-        counts as one."""
+        """Return whether a deleted entry was owed. An unknown (empty) topic matches any filter."""
         matching = self._subscriptions.match(topic) if topic else self._subscriptions.values()
         is_own = bool(origin) and origin == self._client_id
-        # each subscription alone: the mark also stands for earlier entries, and other topics
+        # Check each subscription separately, because a watermark also stands for earlier entries
+        # and other topics.
         return any(is_owed([one], offset, is_own=is_own) for one in matching if not one.denied_ms)
 
 
 def _highest_qos(wanted: Filters[Subscription]) -> Callable[[bytes], int]:
-    """Return a function of a topic, which other threads may call."""
+    """Return a thread-safe function that maps a topic to the highest QoS of the allowed filters."""
     if wanted.patterns:
         match = wanted.match
         return remembered(

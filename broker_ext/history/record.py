@@ -1,7 +1,9 @@
-"""The record of a consumer in the store: its position and its deliveries.
+"""Writes the position and the deliveries of an online consumer to its record in the store.
 
-All changes in one batch are one ``Advance``, which names the incarnation (P3). A write that is
-refused has changed nothing, and is not tried again.
+A consumer can claim and settle many deliveries between two commits. ``Record`` combines these
+changes into one ``Advance`` operation per batch. The operation carries the incarnation, so the
+store refuses writes from a connection that was taken over (P3). A refused write changes nothing,
+and is not retried.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ from storage.system.tasks import spawn
 
 FETCH_MAX: Final = 128
 FETCH_BYTES_MAX: Final = 256 << 10
-"""Deliveries whose messages are read at a time, and the size at which such a read ends."""
+"""The limits, in messages and bytes, of one read of messages that have to be resent."""
 
 
 async def acquire(
@@ -63,7 +65,7 @@ async def acquire(
     committer = router.committer
     op = Acquire(client_id, incarnation, user, committer.clock.now_ms(), **how)
     outcome = await committer.apply(op)
-    committer.deletions.note(outcome.log)  # compaction may not have heard of it yet
+    committer.deletions.note(outcome.log)  # compaction may not have reported this deletion yet
     if outcome.dropped_id:
         router.deleted(outcome.dropped_id, outcome.dropped)
     return outcome
@@ -73,7 +75,7 @@ class RecordOwner(HistoryConsumer, Protocol):
     """The consumer that a record belongs to."""
 
     def found(self, inflights: list[InFlightMessage]) -> None:
-        """Take deliveries whose messages were read."""
+        """Continue with deliveries whose messages have now been read from the store."""
         ...
 
     def drop(self, inflight: InFlightMessage) -> None:
@@ -93,11 +95,11 @@ class Record(Ledger):
     """The record of one consumer.
 
     consumer_id: the record's id; 0 if there is no record, or another connection owns it now.
-    cursor: the consumer's position; None if the consumer does not follow the history.
+    cursor: the consumer's position, or None if the consumer does not read the history.
     saved_at: the position that was written last.
     saved_unsent_after: the ``Window.unsent_after`` that was written last.
-    retained: the retained messages that are still to be sent. Only a session has them.
-    window: the in-flight window. Only a session has one.
+    retained: a session's retained messages that are still to be sent.
+    window: a session's in-flight window.
     notice: what CONNACK has to report.
     untold_gap: the notice of the last gap that has opened after this connection's CONNACK.
     """
@@ -165,14 +167,14 @@ class Record(Ledger):
     # ------------------------------------------------- QoS 2 messages of a publisher
 
     def receive_inbound(self, packet_id: int, fingerprint: int = 0) -> None:
-        """Store the packet id of a message, so that a repetition is recognised (P5)."""
-        if packet_id in self._released:  # it is used again before this was written
+        """Store the packet id of an inbound message, to recognize a retransmission (P5)."""
+        if packet_id in self._released:  # the id is reused before its release was written
             self._released.remove(packet_id)
         self._received[packet_id] = fingerprint
         self._join_at_once()
 
     def release_inbound(self, packet_id: int) -> None:
-        """Delete the packet id: PUBREL came."""
+        """Delete the packet id of an inbound message, after its PUBREL."""
         self._released.append(packet_id)
         self._join_at_once()
 
@@ -184,7 +186,10 @@ class Record(Ledger):
     # ----------------------------------------------------------------------------- saving
 
     def join(self, *, lazy: bool) -> None:
-        """Have ``collect`` called when the open batch is closed."""
+        """Have ``collect`` called when the open batch is closed.
+
+        lazy: no client waits for the write, so the commit may be delayed.
+        """
         if not self.consumer_id:
             return
         self.joined = True
@@ -203,7 +208,7 @@ class Record(Ledger):
             return
         self.joined = False
         changes = self.changes()
-        # positional: this runs twice for each delivery of a fleet, and keywords are slow
+        # Keyword arguments are slow, and in a large fleet this line runs twice per delivery.
         op = Advance(consumer_id, self.incarnation, None, changes.claims, changes.settled)
         op.held, op.unheld, op.dead = changes.copies, changes.dropped_copies, changes.dead
         op.checkpoint, self._is_checkpoint = self._is_checkpoint, False
@@ -250,8 +255,11 @@ class Record(Ledger):
             self._owner.saved(changes)
 
     def _drop_deleted(self, changes: Changes) -> None:
-        """End the new deliveries whose messages are deleted. On a full disk a limit goes before the
-        claims that wait, so the store has reported these messages as queued."""
+        """Drop newly claimed deliveries whose messages were deleted before the claim committed.
+
+        On a full disk, a deletion by a limit overtakes the waiting claims. The store has then
+        already reported these messages as lost from the queue.
+        """
         through, now_ms = self.committer.deletions.overtaken_through, self.committer.clock.now_ms
         for row in changes.rows:
             for one in row.inflights:
@@ -263,7 +271,7 @@ class Record(Ledger):
                     owner.drop(one)
 
     def submit(self, op: Op, then: Callable[[Any], None] | None = None) -> None:
-        """Write another operation.
+        """Submit an operation on this record. A refusal is passed to ``RecordOwner.fenced``.
 
         then: is called with the outcome, unless the store refuses the operation.
         """
@@ -298,13 +306,14 @@ class Record(Ledger):
         self.notify(notice_after(self.notice._replace(times=0), finding))
 
     def bind(self) -> None:
-        """Store that the position is of this generation."""
+        """Store that the position now belongs to the current generation."""
         if self.consumer_id:
             self.submit(Bind(self.consumer_id, self.incarnation, self.saved_at))
 
     # ------------------------------------------------- deliveries of earlier connections
 
     def read(self, inflights: Iterable[InFlightMessage]) -> None:
+        """Load the messages of deliveries in the background, then call ``RecordOwner.found``."""
         self._unread |= dict.fromkeys(inflights)
         if self._reading is None:
             self._reading = spawn(self._read())
@@ -331,12 +340,13 @@ class Record(Ledger):
             topic = error.topic if isinstance(error, EntryDamaged) else b""
             lost = ResumeHistoryUnavailable(error.offset - 1, error.offset, topic)
             lost.__cause__ = error
-            # one that expired or was superseded while it was being claimed is no loss
+            # A message that expired or was superseded while being claimed is not a loss.
             is_loss = isinstance(error, EntryDamaged) or error.is_loss
             gone = [inflight for inflight in left if inflight.offset == error.offset]
             await self.committer.deletions.wait()
             if error.offset <= self.committer.deletions.through:
-                is_loss &= not all(inflight.command for inflight in gone)  # else it gets a receipt
+                # A delivery with a ``command`` reports the deletion in its receipt instead.
+                is_loss &= not all(inflight.command for inflight in gone)
             if self._owner is None or (is_loss and not owner.lost(lost)):
                 return False
             for inflight in gone:
@@ -369,7 +379,7 @@ class Record(Ledger):
     # --------------------------------------------------------------------------- the end
 
     def leave(self, now_ms: int, *, expiry_s: int | None = UNCHANGED) -> None:
-        """Write all changes, and that the client is offline."""
+        """Write all changes, mark the consumer as offline, and close the record."""
         if self.joined:
             self.collect()
         at = None if self.cursor is None else self.cursor.at
@@ -382,12 +392,13 @@ class Record(Ledger):
         """Delete the record, unless another connection owns it. If the cause has a code, a notice
         stays for the client (see ``Discard``)."""
         if self._dead or self._dirty or self._copies:
-            self.collect()  # what was acknowledged is no loss, and a copy may need a receipt
+            # Acknowledged messages must not count as lost, and a copy may need a receipt.
+            self.collect()
         reset_ms = why.at_ms if why.code else 0
         self.submit(Discard(self.consumer_id, self.incarnation, reset_ms, why, through), then)
         self.close()
 
     def close(self) -> None:
-        """Write nothing any more."""
+        """Stop writing to the record."""
         self.consumer_id = 0
         self._owner = self.cursor = self.retained = self.window = None  # so they are freed at once

@@ -1,12 +1,13 @@
-"""The retained messages that a session is still to be sent.
+"""Sends the retained messages of new subscriptions, in order with the session's other messages.
 
-They are sent where their subscription was made: after the last entry that the history had then, and
-before the next one. So a retained message never follows a newer one of its topic, and a message
-that is published while the SUBSCRIBE is saved comes once, from the history. The store knows how far
-they are claimed, so each comes once, however often the connection breaks.
+A retained message must not arrive after a newer message of the same topic. So the retained messages
+are inserted at the offset at which the client subscribed: after all earlier entries of the history,
+and before all later entries. A message that is published while the SUBSCRIBE is being saved arrives
+once, from the history. The store records which retained messages were claimed, so a reconnect
+neither repeats nor skips any.
 
-A transient session reads no history. Its later messages wait in its send queue, behind a
-``RetainedPlaceholder``.
+A transient session does not read the history. A ``RetainedPlaceholder`` in its send queue blocks
+later messages until the retained messages are queued.
 """
 
 from __future__ import annotations
@@ -44,10 +45,11 @@ class RetainedRecipient(Protocol):
 
 
 class RetainedBacklog:
-    """The retained messages for one session, by subscription.
+    """The retained messages that one session has yet to receive, in one queue per subscription.
 
     changed: the queues that have changed since the last ``collect``, by filter.
-    gates: by filter, the gate that stays until its queue and all earlier ones are claimed.
+    gates: a transient session's placeholders, by filter. A placeholder stays in the send queue
+        until the messages for its filter and for all earlier filters are claimed.
     includes_own: No Local does not apply to these messages. A bridge can ask for that.
     """
 
@@ -66,7 +68,7 @@ class RetainedBacklog:
     )
 
     def __init__(self, session: RetainedRecipient, store: RetainedStore) -> None:
-        self._ref = ref(session)  # weak: so a session is freed as soon as it has ended
+        self._ref = ref(session)  # weak, so that a session is freed as soon as it ends
         self._store = store
         self._window = session.window
         self._queues: OrderedDict[bytes, RetainedQueue] = OrderedDict()
@@ -75,7 +77,7 @@ class RetainedBacklog:
         self.includes_own = False
         self._is_searching = self._is_woken = False
         self._looks = 0
-        """Topics that the searches for all filters have looked at since the last pause."""
+        """How many topics the searches for all filters have examined since the last pause."""
 
     def restore(self, subscriptions: Iterable[Subscription], last: int) -> None:
         """Resume sending the retained messages of stored subscriptions.
@@ -102,7 +104,7 @@ class RetainedBacklog:
         return next(iter(self._queues.values())).behind
 
     def due(self, topic_filter: bytes) -> RetainedDue | None:
-        """Return the messages that are left for a subscription, as the store knows them."""
+        """Return the progress to store for a subscription, or None if no messages are left."""
         queue = self._queues.get(topic_filter)
         return None if queue is None else queue.due
 
@@ -125,8 +127,7 @@ class RetainedBacklog:
         self._queues[sub.filter] = queue
 
     def change(self, sub: Subscription) -> None:
-        """Send what is left with the options of a newer subscription, which brings nothing
-        itself."""
+        """Apply a replaced subscription's new QoS and options to the remaining messages."""
         queue = self._queues.get(sub.filter)
         if queue is not None:
             queue.qos, queue.options = sub.granted_qos, options_of(sub)
@@ -138,10 +139,10 @@ class RetainedBacklog:
             self._queues.pop(topic_filter, None)
             self.changed.pop(topic_filter, None)
 
-    # ------------------------------------------------------------------------------ gates
+    # ----------------------------------------------------------------------- placeholders
 
     def keep_place(self) -> None:
-        """Have what a transient session queues from now on wait. The backlog must not be empty."""
+        """Queue a placeholder that blocks later messages. The backlog must not be empty."""
         last = next(reversed(self._queues))
         self.gates = self.gates or {}
         if last not in self.gates:
@@ -149,7 +150,7 @@ class RetainedBacklog:
             self._window.ready.append(placeholder)
 
     def _pass_placeholder_on(self, topic_filter: bytes) -> None:
-        """Leave the gate of a queue that ends to the queue before it, or else remove the gate."""
+        """Move a removed queue's placeholder to the preceding queue, or drop it if not needed."""
         if not self.gates or (placeholder := self.gates.pop(topic_filter, None)) is None:
             return
         earlier = list(takewhile(lambda name: name != topic_filter, self._queues))
@@ -161,20 +162,23 @@ class RetainedBacklog:
             asyncio.get_running_loop().call_soon(session.send_more)
 
     def wake(self) -> None:
-        """Claim in the next turn of the loop, because sending has stopped at a gate."""
+        """Schedule claiming, because the sender has stopped at a placeholder."""
         if not self._is_woken:
             self._is_woken = True
             asyncio.get_running_loop().call_soon(self._claim_at_placeholder)
 
     def _claim_at_placeholder(self) -> None:
-        """Claim a window of messages ahead of the first gate. Those behind it use no quota."""
+        """Claim a window of retained messages, and queue them ahead of the first placeholder.
+
+        Messages that wait behind the placeholder do not count against the send quota here.
+        """
         self._is_woken = False
         session, window, ready = self._ref(), self._window, self._window.ready
         if session is None or not session.takes_retained or self._is_searching:
             return
         if not (ready and isinstance(ready[0], RetainedPlaceholder)):
             return
-        # one at least, or a busy group could keep the window full for ever
+        # Claim at least one message, or a busy group could keep the window full for ever.
         used_max = min(len(window.inflights) + max(window.size - window.sent, 1), PACKET_IDS)
         bytes_max = window.unsent_bytes + AHEAD_BYTES_MAX
         queue, waiting = next(iter(self._queues.values())), len(ready)
@@ -194,11 +198,11 @@ class RetainedBacklog:
     # --------------------------------------------------------------------------- claiming
 
     def claim(self) -> bool:
-        """Claim the messages for one subscription.
+        """Claim the retained messages of the first subscription.
 
-        Returns False if some have to wait: for send quota, for the end of a pause in the search, or
-        until the entries before them are sent. If the connection broke before that, those entries
-        would arrive after the retained messages.
+        Returns False if some messages must wait for send quota, for a paused search, or until the
+        earlier entries are sent. Unsent entries return to the history on a disconnect, and would
+        then arrive after the retained messages.
         """
         session, window = self._ref(), self._window
         if session is None or self._is_searching or self.gates:

@@ -1,8 +1,9 @@
-"""Stale messages, which have expired or are superseded: a reader passes over them.
+"""Lets a cursor skip *stale* messages: messages that have expired or are superseded.
 
-A cursor may come to the same message again, and compaction may find it at the same time. So a
-reader makes no receipt. It has the store end the message for all subscribers, which the store does
-once (``storage.engine.reporting.stale``).
+A stale message may need a receipt, which must be published only once. But a cursor can reach the
+same message twice, and compaction can find the message at the same time. So the cursor publishes no
+receipt itself. Instead, the store *ends* the message: it reports the message once, for all
+subscribers (``storage.engine.reporting.stale``).
 
 A rule that is added to ``filters`` also stops the delivery of outdated messages that were stored
 earlier. The rule does not delete those messages from disk, and they still count as backlog.
@@ -19,9 +20,9 @@ from storage.api import EndStale, Entry
 
 
 class StaleMessages:
-    """The stale messages that one reader comes to.
+    """Handles the stale messages that one cursor encounters.
 
-    on_passed: counts a message without receipts that is passed over, by its offset.
+    on_passed: called with the offset and drop reason of each skipped message that has no receipts.
     """
 
     __slots__ = ("_ended", "_on_passed", "_router", "why")
@@ -37,7 +38,7 @@ class StaleMessages:
         self._on_passed = on_passed
 
     def must_end(self, entry: Entry) -> bool:
-        """Whether the reader has to call ``end`` before it passes over a stale message."""
+        """Return whether the cursor must call ``end`` before skipping a stale message."""
         return entry.offset not in self._ended and self._has_receipts(entry)
 
     def pass_over(self, entry: Entry, reason: DropReason) -> None:
@@ -49,7 +50,10 @@ class StaleMessages:
         return entry.qos > 0 and self._router.has_receipts(plain_topic(entry.topic))
 
     def end(self, entries: Iterable[Entry], then: Callable[[], None]) -> None:
-        """Have the store end the stale ones of some entries. Calls ``then`` when it will."""
+        """Have the store report the stale messages among ``entries``.
+
+        then: called as soon as the operation is submitted.
+        """
         committer = self._router.committer
         reasons = {entry.offset: reason for entry in entries if (reason := self.why(entry))}
         expired = [offset for offset in reasons if reasons[offset] is DropReason.EXPIRED]
@@ -60,5 +64,6 @@ class StaleMessages:
             self._ended = reasons
             then()
 
-        # others may just have claimed one while it was fresh, and the store has to know that
+        # Another consumer may have claimed a message just before it became stale. That claim must
+        # reach the store first.
         committer.after(submit)

@@ -1,20 +1,20 @@
-"""The history as an API: read on from a position, and know that nothing was missed.
+"""``plugin.history``: lets a program resume reading at a position, and know that it missed nothing.
 
     async with plugin.history.subscribe(["sensors/#"], resume=position) as messages:
         async for message in messages:
             store(message.topic, message.payload)
             position = messages.progress()      # keep it where you keep your results
 
-It reads the history with the same checks as MQTT sessions (``broker_ext.history.reader``).
+A subscription reads the history with the same checks as a session (``broker_ext.history.reader``).
 
-A message is in the history if a durable session wants it, or if it matches one of
-``history_filters`` in the configuration. While you are offline, only ``history_filters`` are sure
-to keep it. Therefore ``resume`` takes only filters that they cover. Without ``resume`` any filter
-will do, because matching messages are stored as long as the subscription lasts.
+A message is stored if a durable session needs it, or if it matches the ``history_filters`` option.
+Only that option guarantees that messages are stored while the program is not reading. ``resume``
+therefore accepts only filters that the option covers. Without ``resume``, any filter works, because
+matching messages are stored while the subscription is open.
 
-A message that is not stored takes no offset, so a position at the head does not show that nothing
-was missed. For the same reason a start that adds to ``history_filters`` uses up one offset: every
-position from before is then below the start of the new filter.
+An unstored message has no offset, so a position at the head does not prove that nothing was missed.
+When the broker starts with additional ``history_filters``, it therefore uses up one offset. Every
+older position is then below the start of the new filter, and is refused for that filter.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _INCARNATION: Final = b"history filters "[:INCARNATION_BYTES]
 _BOUNDARY: Final = b"$\0history_filters"
 """Topic of the entry that uses up an offset. No filter matches it."""
 WARNED_MAX: Final = 100
-"""Filters that are logged as not covered, once each."""
+"""How many different filters get the warning that ``history_filters`` does not cover them."""
 
 
 class _MessageFields(NamedTuple):
@@ -90,7 +90,7 @@ class HistoryMessage(_MessageFields):
     time: datetime  # not an item of the tuple, because programs may unpack the five items
 
     def __repr__(self) -> str:
-        """No payload in logs (P13)."""
+        """Omit the payload, which must not appear in logs (P13)."""
         return f"HistoryMessage({self.topic!r}, {len(self.payload)} bytes, {self.position})"
 
 
@@ -255,7 +255,7 @@ class History:
             await committer.apply(Discard(self._consumer_id, _INCARNATION))
 
     async def note_gap(self) -> None:
-        """Refuse every position so far: messages have gone past the history. Raises StoreError.
+        """Invalidate all earlier positions, because messages were not stored. Raises StoreError.
 
         :meta private:
         """
@@ -277,8 +277,10 @@ class History:
         await self.committer.apply(Erase((entry.offset,)))
 
     async def checkpoint(self) -> None:
-        """Move on to the head: ``retain_for`` decides how long messages are kept, not this
-        consumer."""
+        """Move the cursor of the ``history_filters`` consumer to the head.
+
+        This consumer must not delay compaction: ``retain_for`` decides how long messages are kept.
+        """
         head = self.committer.head
         if self._kept and head != self._saved:
             self._saved = head
@@ -287,13 +289,13 @@ class History:
             )
 
     async def close(self) -> None:
-        """End every subscription, at the end of the broker."""
+        """Close every subscription, when the broker stops."""
         for subscription in list(self._open):
             await subscription.aclose()
 
 
 class _Watcher:
-    """The router's ``Receiver`` for a subscription, which thus sleeps through other traffic.
+    """A ``Receiver`` through which the router wakes a subscription only for matching messages.
 
     on_logged: is called with the offset of each matching message, before its commit.
     on_qos0: is called with each matching QoS 0 message.
@@ -309,7 +311,7 @@ class _Watcher:
         self._on_qos0 = on_qos0
 
     def offer(self, entry: Entry, _qos: int, _options: Options) -> None:
-        """Report an entry that is being logged."""
+        """Report an entry that is being appended to the history."""
         self._on_logged(entry.offset)
 
     def deliver(self, entry: Entry, _qos: int, _options: Options) -> None:
@@ -353,7 +355,7 @@ class HistorySubscription:
         subscriptions = [Subscription(name, 2, 0) for name in self.filters]
         self._reader = Reader(self._committer, subscriptions, are_stored=False, is_dated=True)
         self._deleted_before = 0
-        """With ``previous``: the newest matching message that was gone when it began."""
+        """With ``previous``, the offset of the newest matching message that was already deleted."""
         self._through = start
         self._last_match = self._committer.last
         """No message above this offset matches."""
@@ -387,7 +389,7 @@ class HistorySubscription:
             self._router.metrics.drop(DropReason.SLOW_CLIENT)
 
     def _skip_to(self, offset: int) -> None:
-        """Move on to an offset without reading, if every matching message is read."""
+        """Advance to an offset without reading, if all matching messages have been read."""
         if self._last_match <= self._through < offset and not (self._previous or self._closed):
             self._through = offset
 
@@ -501,8 +503,10 @@ class HistorySubscription:
         return matched._replace(entries=[e for e in matched.entries if reader.granted(e) > 0])
 
     async def _back(self, count: int) -> int:
-        """Return the position before the last ``count`` matching messages. The search begins near
-        the head and goes further back in larger and larger steps."""
+        """Return the offset before the last ``count`` matching messages.
+
+        The search begins near the head, and extends backwards in growing steps.
+        """
         state = await self._committer.store.log()
         end = min(self._through, state.head)
         distance = max(count, READ_ENTRIES_MAX)

@@ -17,7 +17,7 @@ from storage.api.errors import StoreError
 from storage.system.tasks import spawn
 
 LOOK_AGAIN_S: Final = 0.1
-"""How often the future looks whether the iterating task has ended."""
+"""How often the future checks whether the iterating task has ended."""
 
 
 class Verification(asyncio.Future[Position]):
@@ -57,7 +57,7 @@ class Verification(asyncio.Future[Position]):
         """Note why reading cannot resume."""
         if not self.done():
             self.set_exception(error)
-            self.exception()  # else asyncio reports that no one has looked at it
+            self.exception()  # prevents asyncio's "exception was never retrieved"
 
     async def _check_all(self) -> None:
         offset = 0
