@@ -1,1 +1,1 @@
-"""One message on its way to one client. Pure: no asyncio, no clock, no store."""
+"""The state of queued and in-flight messages. This package uses no asyncio, clock or store."""

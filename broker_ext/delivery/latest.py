@@ -1,7 +1,8 @@
-"""``keep: latest`` for a queue in memory: that of a clean session, of a group of such, or of QoS 0.
+"""Applies ``keep: latest`` to queues that exist only in memory.
 
-A newer message takes the place of an older one also in a full queue. The older one is dropped only
-then, so the subscriber always gets one of them.
+These are the queues of clean sessions, of groups of clean sessions, and of unstored QoS 0 messages.
+A new message replaces the queued message of its topic, even if the queue is full. The older message
+is dropped only if the new message is accepted, so the subscriber always gets one of the two.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from storage.api import Entry
 _Delivery = TypeVar("_Delivery", bound=InFlightMessage)
 
 SWEEP_MIN: Final = 16
+"""The minimum number of topics at which deliveries that have left the queue are forgotten."""
 GROWTH_MAX: Final = 2
-"""Larger messages in the place of smaller ones fill a queue up to so many times its limit."""
+"""By replacing smaller messages, larger messages may fill a queue to this multiple of its limit."""
 
 
 class LatestQueued(Generic[_Delivery]):
@@ -31,7 +33,7 @@ class LatestQueued(Generic[_Delivery]):
         self._sweep_at = SWEEP_MIN
 
     def superseded(self, newer: Entry, queued_bytes: int, bytes_max: int) -> _Delivery | None:
-        """Return the delivery whose place a new message takes. None = it needs one of its own."""
+        """Return the queued delivery that a new message may replace, or None."""
         older = self._by_topic.get(newer.topic)
         if older is None or older.entry is None or not self._is_queued(older):
             return None

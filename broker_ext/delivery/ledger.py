@@ -1,9 +1,11 @@
-"""The deliveries of one consumer, and the changes that the store must have. Pure: no socket, no
-clock, no store.
+"""Tracks a consumer's deliveries, and collects the changes that the next commit must store.
 
-A claim is a row of deliveries that were stored together. While some of them are settled, the row is
-written again; when all are, it is deleted. ``changes`` is for one write. After its commit the new
-deliveries may be sent (P2), and each PUBREC may be answered with PUBREL (P5).
+Deliveries that begin together are stored in one row, called a claim. The row is rewritten when some
+of its deliveries are settled, and deleted when all are. ``Ledger.changes`` returns the content of
+one write. After that write commits, the new deliveries may be sent (P2), and each PUBREC may be
+answered with PUBREL (P5).
+
+This module does no I/O. The subclass ``history.record.Record`` submits the writes.
 """
 
 from __future__ import annotations
@@ -30,25 +32,26 @@ from storage.api import (
 from storage.api.outbox import DeadLetter
 
 ROW_MAX: Final = 128
-"""Deliveries in a row."""
+"""The maximum number of deliveries in a claim."""
 ATTEMPTS_MAX: Final = 255
-"""The row has one byte for them."""
+"""A delivery's number of attempts is stored in one byte."""
 
 SETTLED: Final = 0x100
-"""InFlightMessage.state, in memory only: the delivery has ended."""
+"""An unstored flag of ``InFlightMessage.state``: the delivery has ended."""
 RECEIVING: Final = 0x200
-"""InFlightMessage.state, in memory only: PUBREC came and is not committed, so PUBREL must wait."""
+"""An unstored flag of ``InFlightMessage.state``: the PUBREC is not committed, so PUBREL must
+wait."""
 PAST: Final = SETTLED | RECEIVED
-"""States in which a delivery is not sent any more."""
+"""The states in which a delivery's PUBLISH is no longer sent."""
 _STORED: Final = RETAINED_COPY | GROUP_COPY | AT_MOST_ONCE | RECEIVED | UNSENT
 
 
 class Command(NamedTuple):
-    """What a receipt says of its message, and when that expires.
+    """The fields of a message that its receipt needs, kept after the payload is freed.
 
-    offset: of the message, 0 = it is not in the history.
+    offset: the message's offset, or 0 if the message is not in the history.
     origin: the client id of the publisher.
-    correlation: the Correlation Data, None = the message has none.
+    correlation: the Correlation Data, if the message has any.
     """
 
     offset: int
@@ -61,7 +64,7 @@ class Command(NamedTuple):
     def of(cls, entry: Entry) -> Command:
         try:
             properties = read_forwarded(entry.properties)
-        except MalformedPacket:  # a plugin has given them; the receipt is still due
+        except MalformedPacket:  # invalid properties from a plugin must not prevent the receipt
             properties = None
         correlation = None if properties is None else properties.get(Property.CORRELATION_DATA)
         return cls(entry.offset, entry.topic, entry.origin, correlation, entry.expires_ms)
@@ -81,21 +84,20 @@ class DeliveryOwner(Protocol):
 class InFlightMessage:
     """One delivery: a message on its way to one client.
 
-    owner: the consumer that stores the delivery. None = the delivery has QoS 0, or its session is
-        transient.
+    owner: the consumer that stores the delivery, or None for QoS 0 and for transient sessions.
     offset: the offset of the entry, or the number of the retained copy (state & RETAINED_COPY).
-    entry: the message, until it is sent. None = the message must be read first.
+    entry: the message. None once the message is sent, or while it still has to be read.
     qos: the QoS with which the message is sent, unless the state has AT_MOST_ONCE.
     state: the stored flags of a ``Delivery``, and SETTLED and RECEIVING.
-    options: those of the matching subscriptions. A retained copy has them in its properties.
-    packet_id: 0 = the delivery has none.
+    options: the matching subscriptions' options. For a retained copy, ``entry`` includes them.
+    packet_id: the packet id, or 0 if the delivery has none.
     is_due: the delivery waits for no commit, so it may be sent (P2).
     dup: an earlier connection may have sent the message [MQTT-3.3.1-1]. So the client may
         acknowledge it before this connection sends it again.
     sent: this connection has sent the message, or the client has acknowledged it.
     attempts: how many connections ended while this was the first unacknowledged delivery.
-    row: the claim that has the delivery. None = the delivery is not stored.
-    command: what its receipt needs. None = it gets none, or has not needed that yet.
+    row: the claim that contains the delivery, or None if the delivery is not stored.
+    command: the data for a receipt, or None if there is no receipt or the data is not needed yet.
     was_returned: another member of a group may have received the message.
     """
 
@@ -121,7 +123,7 @@ class InFlightMessage:
 
     @property
     def group_name(self) -> bytes:
-        """The shared subscription that the delivery is of, b"" = none."""
+        """The name of the delivery's shared subscription, or b"" for an ordinary delivery."""
         return b""
 
     def has_expired(self, now_ms: int) -> bool:
@@ -152,7 +154,7 @@ class ClaimRow:
             inflight.row = self
 
     def claim(self) -> Claim:
-        """Return the claim as the store takes it."""
+        """Return the claim in its stored form, with the deliveries that remain."""
         keeps_ids = self.member != UNRECORDED
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
         deliveries = []
@@ -171,7 +173,7 @@ class Changes:
     claims: the claims to write, new and changed ones.
     rows: the new claims, whose deliveries are due after the commit.
     settled: the numbers of the claims to delete.
-    ended: how many deliveries are settled, without those that were given back.
+    ended: how many deliveries were settled, excluding those that returned to the backlog unsent.
     copies: the retained copies to store, each with its number.
     dropped_copies: the numbers of the retained copies to delete.
     received: the deliveries that get their PUBREL after the commit.
@@ -235,18 +237,18 @@ class Ledger:
         self._dead: list[DeadLetter] = []
 
     def join(self, *, lazy: bool) -> None:
-        """Ask for a write.
+        """Request a write.
 
-        lazy: the write need not be soon.
+        lazy: no client waits for the write, so the write may be delayed.
         """
         del lazy
         self.joined = True
 
     def read(self, inflights: Iterable[InFlightMessage]) -> None:
-        """Read the messages of deliveries, which are not in memory."""
+        """Load the messages of deliveries from the store. ``Record`` implements this method."""
 
     def restore(self, claim: Claim, inflights: Sequence[InFlightMessage]) -> ClaimRow:
-        """Continue a claim of an earlier connection."""
+        """Restore a claim that an earlier connection stored."""
         for inflight, delivery in zip(inflights, claim.deliveries, strict=True):
             inflight.packet_id = delivery.packet_id
             inflight.attempts = delivery.attempts
@@ -261,9 +263,9 @@ class Ledger:
         return not (self.claiming or self.unsettled)
 
     def claim(self, inflight: InFlightMessage) -> None:
-        """Store a delivery with the next write. One that is stored already moves to a new row."""
+        """Store a delivery with the next write. An already stored delivery moves to a new claim."""
         if not self.claiming:
-            self.join(lazy=False)  # at once, even if an acknowledgement joined lazily
+            self.join(lazy=False)  # even if an acknowledgement has requested a lazy write
         self.claiming[inflight] = None
         inflight.is_due = False
         if inflight.row is not None:
@@ -302,6 +304,7 @@ class Ledger:
             self._touch(inflight.row)
 
     def settle(self, inflight: InFlightMessage) -> None:
+        """End a delivery, and remove it from the store with the next write."""
         if inflight.state & RETAINED_COPY and self._copies.pop(inflight, None) is None:
             self._dropped_copies.append(inflight.offset)
         inflight.state |= SETTLED
@@ -363,7 +366,7 @@ class Ledger:
 
         member: see ``Claim.member``.
         """
-        if len(inflights) <= ROW_MAX:  # each delivery of a broadcast comes here
+        if len(inflights) <= ROW_MAX:  # the fast path, which a broadcast takes for each session
             self.next_claim += 1
             return [ClaimRow(self.next_claim - 1, member, inflights)]
         rows = []
@@ -374,7 +377,7 @@ class Ledger:
         return rows
 
     def committed(self, changes: Changes) -> None:
-        """Note that these changes are committed."""
+        """Release the PUBLISH and PUBREL packets that waited for the commit of these changes."""
         for row in changes.rows:
             for inflight in row.inflights:
                 if inflight.row is row:  # else it is settled, or waits for a later claim

@@ -22,20 +22,20 @@ from storage.api import Entry
 
 DEFAULT_BYTES_MIN: Final = 64 << 20
 DEFAULT_QUEUES: Final = 4
-"""The default has room for so many full queues, also if ``max_queued_bytes`` was raised."""
+"""The default limit allows this many full queues, even if ``max_queued_bytes`` was raised."""
 SLACK_PART: Final = 8
-"""Full queues are measured again after this part of the limit was added, not for each message."""
+"""Full queues are measured again only after 1/SLACK_PART of the limit has been added."""
 
 
 class MemoryQueue(Protocol):
-    """The messages that wait for one client and that the store does not have for it."""
+    """One client's queued messages that exist only in memory."""
 
     def droppable(self) -> list[InFlightMessage]:
         """Return the messages that count against the limit, the newest last."""
         ...
 
     def give_way(self, inflights: list[InFlightMessage]) -> None:
-        """Drop some of these messages."""
+        """Drop the given messages, which ``droppable`` has returned."""
         ...
 
 
@@ -80,7 +80,7 @@ class QueueLimit:
 
 
 def _shorten(queues: list[list[Entry]], bytes_max: int) -> int:
-    """Remove the last entry of the largest list until all lists fit. Returns their memory."""
+    """Remove the last entry of the largest list until all lists fit. Return the remaining bytes."""
     users = Counter(id(entry) for queue in queues for entry in queue)
     distinct = {id(entry): entry for queue in queues for entry in queue}
     sizes = {key: entry.size for key, entry in distinct.items()}

@@ -1,15 +1,13 @@
-"""The deliveries of one connection, its own and those of groups: packet ids, the window, and the
-handshakes of QoS 1 and 2. Pure: no socket, no clock, no store.
+"""The in-flight window of one connection: packet ids, send quota, and the QoS 1 and 2 handshakes.
 
-A delivery (``InFlightMessage``) goes
+The window contains the session's own deliveries and the deliveries that groups have assigned to the
+session. It does no I/O. A delivery (``InFlightMessage``) passes through these states:
 
     claimed -> committed (due) -> sent -> [received, QoS 2] -> settled
 
-Rule 1. A delivery is sent after the commit that stores its claim (P2).
-Rule 2. Deliveries are sent in the order of their claims. Those of an earlier connection come first
-        (P6).
-Rule 3. No other delivery has its packet id until it is settled.
-Rule 4. PUBREL is sent after the commit that stores "received" (P5).
+A PUBLISH is sent only after its claim is committed (P2), and a PUBREL only after the state
+"received" is committed (P5). Deliveries are sent in the order of their claims, beginning with those
+of earlier connections (P6). A packet id stays reserved until its delivery is settled.
 
 Up to ``ahead`` deliveries are claimed beyond the client's send quota. So the next PUBLISH
 follows an acknowledgement without waiting for the disk (``sessions.claiming``).
@@ -29,11 +27,11 @@ from storage.api import AT_MOST_ONCE, RECEIVED, RETAINED_COPY, SENT, UNSENT, Ent
 
 PACKET_IDS: Final = 65_535
 AHEAD_BYTES_MAX: Final = 1 << 20
-"""Payloads and properties in memory of deliveries that are not sent yet."""
+"""Claiming stops when unsent deliveries have this many bytes of payloads and properties."""
 MESSAGE_BYTES: Final = 256
-"""Memory of a message with QoS 0, beside its payload and topic."""
+"""The estimated memory of a queued message, in addition to its payload and topic."""
 QOS0_AHEAD_MAX: Final = 512
-"""Entries with QoS 0 that are taken and not sent yet. A crash loses them."""
+"""How many stored QoS 0 messages may be read ahead of sending. A crash loses these messages."""
 
 
 class PubrelDue(Enum):
@@ -47,7 +45,7 @@ class PubrelDue(Enum):
     """An earlier PUBREC has asked for the commit already."""
 
 
-# for each PUBREC: in Python 3.11 a global is several times faster than an enum's attribute
+# Every PUBREC uses these, and in Python 3.11 a global is much faster than an enum's attribute.
 NOW: Final = PubrelDue.NOW
 AFTER_NEXT_COMMIT: Final = PubrelDue.AFTER_NEXT_COMMIT
 
@@ -62,14 +60,15 @@ def _wrong_type() -> MalformedPacket:
 
 _SENT: Final = tuple(InFlightMessage(None, 0, None, qos, sent=True) for qos in (0, 1, 2))
 _RECEIVED: Final = InFlightMessage(None, 0, None, 2, RECEIVED, sent=True)
-"""They stand for all deliveries of transient sessions that were sent and are in this state."""
+"""A transient session never resends, so its sent deliveries share these objects."""
 
 
 class RetainedPlaceholder(InFlightMessage):
-    """The place of retained messages in the send queue of a transient session. It is never due, so
-    all that is behind it waits.
+    """Reserves the place of retained messages in the send queue of a transient session.
 
-    on_first: is called whenever sending stops at the gate.
+    The placeholder is never due, so all later messages wait.
+
+    on_first: called whenever sending stops at the placeholder.
     """
 
     __slots__ = ("on_first",)
@@ -85,17 +84,17 @@ class Window:
     size: how many deliveries may be sent and not settled (1..65535).
     ahead: how many more may be claimed now.
     limit: how many may be claimed in all, however far ``ahead`` is raised.
-    ledger: stores the session's own deliveries. None = the session is transient.
+    ledger: stores the session's own deliveries. None for a transient session.
     inflights: all deliveries with QoS >= 1, by packet id.
     sent: how many of them are sent and not settled.
-    dropped: how many own deliveries have ended unsent, and are not committed as ended yet. They
-        say nothing of the client's pace.
+    dropped: how many of the session's own deliveries were dropped unsent, with the drop not yet
+        committed. These deliveries must not count towards the client's speed.
     ready: the send queue. It has the session's own deliveries of any QoS in order, due or not.
-    parked: see ``park``.
+    parked: unsent deliveries that are set aside, and use no send quota.
     unsent_bytes: the size of all queued deliveries.
     qos0_bytes: the size of all queued QoS 0 messages.
-    live_qos0_bytes: the size of the live messages among those. They do not keep the session from
-        claiming, or a command would wait in the history until they are sent.
+    live_qos0_bytes: the part of ``qos0_bytes`` that is neither stored nor retained. This part does
+        not limit claiming, or a QoS 1 command would wait in the history behind these messages.
     """
 
     __slots__ = (
@@ -135,9 +134,9 @@ class Window:
     # -------------------------------------------------------------------------- claiming
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Continue the deliveries of earlier connections.
+        """Restore the unsettled deliveries of earlier connections.
 
-        Those that need only their PUBREL count as sent.
+        A delivery that needs only its PUBREL counts as sent.
         """
         ledger = self.ledger
         assert ledger is not None
@@ -152,7 +151,7 @@ class Window:
                 if inflight.state & RETAINED_COPY:
                     inflight.entry = snapshot.copies.get(inflight.offset)
                 if inflight.state & UNSENT and inflight.entry is not None:
-                    # no connection has sent it: before this one does, the store must know
+                    # The copy was never sent. Clear the stored flag before sending the copy.
                     inflight.state &= ~UNSENT
                     ledger.claim(inflight)
                     self.unsent_bytes += _size(inflight.entry)
@@ -168,8 +167,8 @@ class Window:
     def avoid_packet_ids(self) -> None:
         """Skip half of all packet ids, because the store was restored from a backup.
 
-        The client may have had later deliveries, and would take a new message with one of their ids
-        for a repetition [MQTT-4.3.3-2].
+        The client may have received deliveries after the backup, and would mistake a new message
+        with one of their ids for a retransmission [MQTT-4.3.3-2].
         """
         self.next_packet_id = (self.next_packet_id + PACKET_IDS // 2) % PACKET_IDS + 1
 
@@ -177,7 +176,7 @@ class Window:
     def claimed(self) -> int:
         """How many deliveries count against ``size`` and ``ahead``.
 
-        Those of groups do not, or a busy group would starve the session's own messages.
+        Deliveries of groups do not count, or a busy group would starve the session's own messages.
         """
         ledger = self.ledger
         own = len(self.inflights) if ledger is None else ledger.unsettled + len(ledger.claiming)
@@ -191,21 +190,21 @@ class Window:
     def has_quota(self) -> bool:
         """Whether another delivery may be claimed."""
         used = len(self.inflights)
-        is_roomy = used < self.size + self.ahead and used < self.limit  # the quick answer
+        is_roomy = used < self.size + self.ahead and used < self.limit  # the fast path
         if not is_roomy and (used >= PACKET_IDS or self.claimed >= self._allowed):
             return False
         return self.unsent_bytes - self.live_qos0_bytes < AHEAD_BYTES_MAX
 
     @property
     def low(self) -> bool:
-        """Whether so few are claimed that it is time to look for more."""
+        """Whether so few deliveries are claimed that the session should read more."""
         is_low = self.claimed < max((self._allowed + self.size) // 2, self.size)
         return is_low and (self.unsent_bytes - self.live_qos0_bytes) * 2 < AHEAD_BYTES_MAX
 
     def add(self, inflight: InFlightMessage, packet_id: int = 0) -> bool:
         """Add a delivery. Returns False if its packet id is in use.
 
-        packet_id: the id that the delivery had before. 0 = it gets a free one.
+        packet_id: the id that the delivery had before, or 0 to assign a free id.
         """
         if not packet_id:
             packet_id = self._free_id()
@@ -289,10 +288,10 @@ class Window:
     def claim_qos0(self, entry: Entry, options: Options, *, is_due: bool) -> bool:
         """Queue an entry of the history with QoS 0. Returns False without send quota.
 
-        A crash loses the entries that the stored cursor has passed, so only what is about to be
-        sent is taken.
+        A crash loses the entries that the stored cursor has passed, so only entries that are about
+        to be sent are accepted.
 
-        is_due: False = the entry waits for the commit of the cursor.
+        is_due: the entry may be sent before the cursor is committed.
         """
         ledger = self.ledger
         assert ledger is not None
@@ -314,7 +313,7 @@ class Window:
             self.ledger.qos0.append(inflight)
 
     def park(self, inflight: InFlightMessage) -> None:
-        """Keep a delivery that has left its queue unsent, so that it uses no send quota."""
+        """Set aside an unsent delivery that was removed from its queue, and free its send quota."""
         self.parked.append(inflight)
         self.unsent_bytes -= _unsent_bytes(inflight)
 
@@ -349,8 +348,8 @@ class Window:
         if not inflight.sent:
             self.note_sent(inflight)
             inflight.entry = None
-            if inflight.owner is None:  # else its owner does this
-                inflight.state |= SETTLED  # if it is in ``ready``, it is passed over
+            if inflight.owner is None:  # otherwise the owner sets the flag
+                inflight.state |= SETTLED  # the sender skips settled deliveries in ``ready``
         self.sent -= 1
         if inflight.owner is not None:
             inflight.owner.settle(inflight)
@@ -375,7 +374,7 @@ class Window:
             return False
         if inflight.qos != 1:
             raise _wrong_type()
-        if inflight.sent:  # as ``settle``, and one call less for each message
+        if inflight.sent:  # ``settle``, inlined to save a call per message
             del self.inflights[packet_id]
             if not self.inflights:
                 self.inflights.clear()
@@ -459,8 +458,10 @@ class Window:
 
     @property
     def unsent_after(self) -> int | None:
-        """The offset before the first entry of the history that was taken and never sent, None =
-        there is none. The cursor goes back to there if the connection ends now."""
+        """The offset before the first entry that was read from the history but never sent, if any.
+
+        The cursor returns to this offset if the connection ends now.
+        """
         first = next(iter(self._unsent_qos0)).offset if self._unsent_qos0 else None
         if self.has_unsent:
             for one in self.inflights.values():
@@ -480,9 +481,9 @@ class Window:
         ]
 
     def release_unsent(self) -> int | None:
-        """Settle deliveries that no connection has sent, since the history has their messages.
+        """Return the deliveries that were never sent to the backlog. Retained copies stay claimed.
 
-        Returns the cursor to go back to, None = there were none. Retained copies stay claimed.
+        Returns the offset to which the cursor must go back, or None if no delivery was returned.
         """
         if self.ledger is None:
             return None
@@ -496,7 +497,7 @@ class Window:
         return min((inflight.offset - 1 for inflight in unsent), default=None)
 
     def mark_unsent(self) -> None:
-        """Store which retained copies no connection has sent, so that they come without DUP."""
+        """Store which retained copies were never sent, so that they are later sent without DUP."""
         assert self.ledger is not None
         for inflight in self._unsent():
             if inflight.state & RETAINED_COPY:

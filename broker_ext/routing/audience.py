@@ -1,4 +1,9 @@
-"""The subscribers of one topic filter, and of several filters that match one topic."""
+"""Determines who receives a message, from the filters that match its topic.
+
+The router keeps the subscribers of each filter in a ``FilterSubscribers``. A client with
+overlapping filters must get a message only once, so ``Audience`` merges the subscribers of all
+matching filters.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +16,16 @@ from storage.api import Entry
 
 
 class Receiver(Protocol):
-    """A session, a group, a sink or a feed."""
+    """An online subscriber: a session, a group, a sink or a history subscription."""
 
     @property
     def durable(self) -> bool:
-        """Whether the receiver follows the history."""
+        """Whether the receiver reads its messages from the history."""
         ...
 
     @property
     def keeps_qos0(self) -> bool:
-        """Whether messages with QoS 0 are logged for the receiver while it is offline."""
+        """Whether QoS 0 messages are stored for the receiver while it is offline."""
         ...
 
     @property
@@ -29,14 +34,14 @@ class Receiver(Protocol):
         ...
 
     def offer(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take an entry that is being logged, if the send quota allows it.
+        """Accept an entry that is being appended to the history, if the send quota allows.
 
         The router calls this only for a durable receiver.
         """
         ...
 
     def deliver(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take a message that is not read from the history."""
+        """Accept a message directly, without a cursor."""
         ...
 
     @property
@@ -51,9 +56,9 @@ class FilterSubscribers:
 
     last_logged: no entry above this offset matches the filter.
     durable: how many durable consumers have the filter, online or offline.
-    followers: how many of these are not sessions, and so take no QoS 0 from the history.
+    followers: how many of these consumers are not sessions, and so need no stored QoS 0 messages.
     subscribers: the online receivers, each with its QoS and options.
-    audience: the audience of this filter alone. None = the subscribers have changed.
+    audience: the cached audience of this filter alone, or None after a change.
     """
 
     last_logged: int
@@ -64,7 +69,7 @@ class FilterSubscribers:
 
 
 class Audience:
-    """The receivers of some filters, each once, with its highest QoS and its options joined (P10).
+    """The receivers of a message, each listed once with its highest QoS and merged options (P10).
 
     origin: the publisher, whose No Local subscriptions are left out.
     log: a durable consumer needs the message.

@@ -1,6 +1,6 @@
-"""The options of a subscription beside its filter and QoS (MQTT 5, section 3.8.3.1). Pure.
+"""The options of a subscription other than its filter and QoS (MQTT 5, section 3.8.3.1).
 
-A subscription without options has the object ``PLAIN``.
+All subscriptions without options share the object ``PLAIN``.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ def private_filter(name: bytes) -> bytes:
 
 
 def plain_topic(topic: bytes) -> bytes:
-    """Return a topic as it was published, whether it is that of a copy or not."""
+    """Return the topic that was published, without the prefix of a private copy."""
     return topic[PREFIX_BYTES:] if topic.startswith(PRIVATE) else topic
 
 

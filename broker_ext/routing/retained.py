@@ -1,9 +1,10 @@
-"""Retained messages [MQTT-3.3.1-5..12], in memory and in the store.
+"""Keeps the retained message of each topic [MQTT-3.3.1-5..12].
 
-They are in memory because each new subscription searches them. The configuration limits their
-number and size; a message beyond that is not retained, which is counted, and logged once. It still
-removes the one before it, or subscribers would take an outdated state for the latest. A message
-that has expired is not sent any more, and is deleted within a second [MQTT5-3.3.2-5].
+The messages are stored, and are also kept in memory, because each new subscription searches them.
+The configuration limits their number and size. A message that exceeds a limit is not retained; this
+is counted, and logged once. Such a message still removes the topic's previous message, or
+subscribers would mistake an outdated value for the latest. An expired message is no longer sent,
+and is deleted within a second [MQTT5-3.3.2-5].
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from storage.topics.filters import is_wild
 log = logging.getLogger("amqtt_durable.retained")
 PAGE = 1000
 BOOT_BITS: Final = 40
-"""The number of a message begins with the ``boot`` of the database, followed by so many bits."""
+"""A message's number consists of the database's boot count, followed by a counter of this width."""
 EXPIRE_MAX: Final = 1000
-"""Expired messages that are deleted at a time."""
+"""The maximum number of expired messages that one call deletes."""
 
 
 SEARCH_PAUSE_S: Final = 0.005
 """A filter like `+/+/alarm` may match few of many topics, and a client can have thousands of such
-filters. So a long search pauses, and takes a third of the time at most."""
+filters. So a long search pauses, and uses at most a third of the event loop's time."""
 FIRST_LOOKS_MAX: Final = 16
-"""Topics that are looked at for each filter before a SUBSCRIBE is saved."""
+"""How many topics are examined for each filter before a SUBSCRIBE is saved."""
 
 
 class RetainedQueue:
@@ -45,7 +46,7 @@ class RetainedQueue:
     through: the number of the newest message with QoS >= 1 that belongs to the queue.
     through_qos0: the same for messages with QoS 0.
     after: the topic of the last message that was sent.
-    behind: see ``storage.api.RetainedDue``.
+    behind: the offset of the history after which these messages are sent.
     """
 
     __slots__ = ("after", "behind", "filter", "options", "qos", "through", "through_qos0")
@@ -59,15 +60,15 @@ class RetainedQueue:
 
     @property
     def due(self) -> RetainedDue:
-        """The part that is stored."""
+        """The queue's progress, in its stored form."""
         return RetainedDue(self.behind, self.through, self.after)
 
 
 class RetainedStore:
     """The retained message of each topic.
 
-    Each message has a number (``Entry.offset``), which is higher than all before. So the broker
-    knows which messages were retained before a SUBSCRIBE.
+    Messages are numbered in increasing order (``Entry.offset``), so the broker can tell which
+    messages were retained before a SUBSCRIBE.
 
     boot: the ``boot`` of the database.
     messages_max: how many messages are kept.
@@ -89,18 +90,19 @@ class RetainedStore:
         self.bytes_max = bytes_max
         self.bytes = 0
         self.on_change: Callable[[Entry], None] | None = None
-        """Called with each message that is retained, and with an empty one when it is removed."""
+        """Called with each newly retained message, and with an empty message for each removal."""
         self.deletes_through: Callable[[], int] = committer.clock.now_ms
-        """Returns the time up to which expired messages are deleted. A shard goes by its log."""
+        """Returns the time up to which expired messages are deleted. A shard uses its log's
+        time."""
         self._topics: TopicTree[Entry] = TopicTree()
         self.base = boot << BOOT_BITS
         """The messages of this run of the broker have higher numbers."""
         self.newest = self.base
         """Number of the newest message."""
-        self._deadlines: list[tuple[int, bytes]] = []  # a heap; some are of replaced messages
+        self._deadlines: list[tuple[int, bytes]] = []  # a heap, which may include replaced messages
         self._full_logged = False
         self._behind_previews: dict[bytes, Entry | None] = {}
-        """Topic -> what is stored for it, while it has a ``preview``."""
+        """The stored message of each topic that currently has a ``preview``."""
 
     async def load(self, store: Store) -> None:
         """Read the stored messages at start, and delete expired ones."""
@@ -118,18 +120,18 @@ class RetainedStore:
 
     @property
     def messages(self) -> Mapping[bytes, Entry]:
-        """The messages by topic. One that has expired is among them until it is deleted."""
+        """The messages by topic, including expired messages that are not deleted yet."""
         return self._topics.values
 
     def get(self, topic: bytes) -> Entry | None:
-        """Return the retained message of a topic, None = there is none, or it has expired."""
+        """Return the retained message of a topic, or None if it is missing or has expired."""
         message = self._topics.values.get(topic)
         if message is None or self._expired(message):
             return None
         return message
 
     def after(self, topic: bytes) -> Iterator[Entry]:
-        """Iterate over the messages of later topics in order, while nothing changes."""
+        """Iterate in order over the messages of later topics. No message may change meanwhile."""
         return (self._topics.values[name] for name in self._topics.after(topic))
 
     @property
@@ -153,7 +155,7 @@ class RetainedStore:
                 yield message
 
     def may_have(self, topic_filter: bytes) -> bool:
-        """Whether a new subscription may get a message. Searches only for a moment."""
+        """Return False if a short search proves that no retained message matches a filter."""
         if not is_wild(topic_filter):
             return self.get(topic_filter) is not None
         found = self._topics.search(topic_filter, looks_max=FIRST_LOOKS_MAX)
@@ -177,7 +179,7 @@ class RetainedStore:
         return True
 
     def _delete(self, message: Entry) -> None:
-        """Delete an expired message from the store and the mirror."""
+        """Delete an expired message from the store, and call ``on_change``."""
         self.metrics.drop(DropReason.EXPIRED)
         removed = Entry(0, message.topic, b"", 0)
         self.committer.submit(Retain(removed))
@@ -187,7 +189,7 @@ class RetainedStore:
     def _note_deadline(self, message: Entry) -> None:
         deadlines = self._deadlines
         heappush(deadlines, (message.expires_ms, message.topic))
-        if len(deadlines) > 2 * len(self) + EXPIRE_MAX:  # most are of messages that were replaced
+        if len(deadlines) > 2 * len(self) + EXPIRE_MAX:  # mostly deadlines of replaced messages
             values = self._topics.values
             deadlines[:] = [(m.expires_ms, m.topic) for m in values.values() if m.expires_ms]
             heapify(deadlines)
@@ -201,7 +203,7 @@ class RetainedStore:
         expires_ms: int = 0,
         properties: bytes = b"",
     ) -> bool:
-        """Retain a message, or remove the one of its topic (empty payload).
+        """Retain a message. An empty payload removes the topic's retained message.
 
         Returns whether the open batch writes a change.
         """
@@ -224,9 +226,10 @@ class RetainedStore:
         return True
 
     def preview(self, message: Entry) -> None:
-        """Give new subscribers a message, or none (empty payload), in place of the stored one.
+        """Replace a retained message in memory only. An empty payload hides the stored message.
 
-        A shard does this outside the order of its log. Call ``end_previews`` before ``keep``.
+        A shard does this for messages that it handles outside the order of the shared log. Call
+        ``end_previews`` before ``keep``.
         """
         topic, old = message.topic, self._topics.values.get(message.topic)
         is_shown = bool(message.payload) and self.takes(topic, message.payload, message.properties)
@@ -234,13 +237,13 @@ class RetainedStore:
             self._behind_previews.setdefault(topic, old)
         if old is not None:
             self._drop(topic, old)
-        if is_shown:  # without a deadline, which would delete the stored message
+        if is_shown:  # no expiry is scheduled, because that would delete the stored message
             self.newest += 1
             self.bytes += message.size
             self._topics.put(topic, message._replace(offset=self.newest))
 
     def end_previews(self) -> None:
-        """Go back to the stored messages."""
+        """Undo all previews, so that subscribers get the stored messages again."""
         while self._behind_previews:
             topic, stored = self._behind_previews.popitem()
             if (shown := self._topics.values.get(topic)) is not None:
@@ -259,7 +262,7 @@ class RetainedStore:
         if is_count_allowed and self.bytes + growth <= self.bytes_max:
             self._full_logged = False
             return True
-        return old is not None and growth <= 0  # above a limit that was lowered
+        return old is not None and growth <= 0  # allowed even after a limit was lowered
 
     def _refuse(self) -> None:
         self.metrics.drop(DropReason.RETAINED_FULL)
@@ -275,7 +278,7 @@ class RetainedStore:
     def _set(self, message: Entry, growth: int) -> None:
         """Put a message into memory.
 
-        growth: its size, less that of the message that it replaces.
+        growth: the message's size, minus the size of the message that it replaces.
         """
         self._topics.put(message.topic, message)
         self.newest = max(self.newest, message.offset)

@@ -1,13 +1,13 @@
-"""Which receivers get a message, and whether the history gets it.
+"""Delivers each published message to its subscribers, and decides whether to store the message.
 
-A message with QoS 1 or 2 is logged if it matches a filter of a durable consumer, online or offline.
-A message with QoS 0 is logged if such a session is offline (``queue_qos0``). The router counts the
-durable filters and knows nothing of the sessions, so a session that is offline costs no memory and
-no work here.
+A QoS 1 or 2 message is *logged* (appended to the history) if it matches a filter of a durable
+consumer, online or offline. A QoS 0 message is logged if a matching session is offline
+(``queue_qos0``). The router only counts the durable consumers of each filter, so an offline session
+costs no memory or work of its own here.
 
-A topic's ``Route`` names the filters that match it, and each filter has its own receivers. So a
-client that connects or leaves changes its own filters and no route. After a filter is added that
-nobody had, each route is matched again at its next use.
+Each topic has a cached ``Route`` with the matching filters, and each filter has its own receivers.
+So a client that connects or disconnects does not invalidate any route. Only when a completely new
+filter is added is each route matched again, at its next use.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ log = logging.getLogger("amqtt_durable.router")
 
 ROUTES_MAX: Final = 65_536
 ROUTES_BYTES_MAX: Final = 8 << 20
-"""Remembered routes, and the bytes of their topics. A client can invent a topic for each message
-(P12)."""
+"""The limits of the route cache, in routes and in bytes of topics. The cache needs limits because a
+client can use a new topic for each message (P12)."""
 RECEIVER_BYTES: Final = 80
-"""Memory of one receiver in a remembered audience."""
+"""The estimated memory of one receiver in a cached audience."""
 
 
 @dataclass(slots=True, eq=False)
 class Route:
-    """What applies to one topic.
+    """The cached rules and matching filters of one topic.
 
-    expire_after_ms: see ``Rules.expire_after_ms``.
-    keeps_latest: see ``Rules.keeps_latest``.
+    expire_after_ms: how long a queued message stays valid, or 0 for no limit.
+    keeps_latest: a new message supersedes the topic's queued messages.
     matching: the subscribers of each filter that matches the topic.
     filters_added: the router's count of added filters when the topic was last matched.
     """
@@ -84,13 +84,13 @@ class Router:
         self.on_deleted: Callable[[int], None] = lambda _: None
         """Called with the id of a consumer whose record was deleted."""
         self.on_routed: Callable[[Entry, Audience], bool] | None = None
-        """Called before a message of ``Route.has_receipts`` is delivered. Returns whether it has
-        added to the open batch."""
+        """Called before a message that gets receipts is delivered. Returns whether the callback has
+        added anything to the open batch."""
         self.has_receipts: Callable[[bytes], bool] = lambda _: False
         self.before_retain: list[Callable[[Entry], None]] = []
-        """Called with each message that has RETAIN, while its topic still has the old one."""
+        """Called with each RETAIN message, before the topic's retained message is replaced."""
         self.shared_log: SharedLog | None = None
-        """None = there are no shards."""
+        """The log that all shards read, or None without shards."""
         self.publishers = Publishers(committer.clock.now_ms())
         """Who publishes most to durable consumers. A shard sees the clients of all shards here."""
         self.retained = retained
@@ -111,8 +111,8 @@ class Router:
         self._joined: NameCache[tuple[tuple[FilterSubscribers, ...], bytes | None], Audience] = (
             NameCache(ROUTES_MAX, ROUTES_BYTES_MAX)
         )
-        """Audiences of overlapping filters, or without a publisher, since the last change. Making
-        one costs less than delivering one message to it."""
+        """Cached audiences for overlapping filters and for No Local. Any change clears the cache,
+        because building an audience costs less than delivering one message to it."""
 
     # -------------------------------------------------------------------- subscriptions
 
@@ -172,7 +172,7 @@ class Router:
             self.follow(topic_filter, 1)
 
     def attach(self, receiver: Receiver, subscription: Subscription) -> None:
-        """Deliver matching messages to an online receiver. The filter is not a shared one."""
+        """Deliver matching messages to an online receiver. The subscription must not be shared."""
         of_filter = self._subscribers_of(subscription.filter)
         if of_filter.subscribers is None:
             of_filter.subscribers = {}
@@ -200,7 +200,7 @@ class Router:
         if not of_filter.subscribers:
             of_filter.subscribers = None
             if not (of_filter.durable or of_filter.followers):
-                self._places.drop(topic_filter)  # in a route it is empty, and does no harm
+                self._places.drop(topic_filter)  # cached routes may keep the empty object
 
     def last_logged(self, filters: Iterable[bytes]) -> int:
         """Return an offset above which no entry matches these filters of a durable consumer."""
@@ -214,9 +214,10 @@ class Router:
     # --------------------------------------------------------------------------- routing
 
     def route(self, topic: bytes) -> Route | None:
-        """Return the route of a topic, None = the options do not allow its name.
+        """Return the route of a topic, or None if the configuration forbids the topic name.
 
-        What is in the shared log was allowed when it was acknowledged, perhaps by other options.
+        Topics in the shared log are not checked again. Their messages were already acknowledged,
+        perhaps under a different configuration.
         """
         route = self._routes.get(topic)
         if route is None:
@@ -237,11 +238,11 @@ class Router:
         return self._filters_added
 
     def has_filter_for(self, topic: bytes) -> bool:
-        """Return whether any filter matches a topic. Unlike ``route``, this remembers nothing."""
+        """Return whether any filter matches a topic, without caching a route."""
         return bool(self._places.match(topic))
 
     def audience(self, topic: bytes, origin: bytes = b"") -> Audience | None:
-        """Return the receivers of a message of this client, None = the topic has no route."""
+        """Return the receivers of a client's message, or None if the topic name is forbidden."""
         route = self.route(topic)
         return None if route is None else self._audience(route.matching, origin)
 
@@ -279,15 +280,15 @@ class Router:
         """Deliver, log and retain one message. With shards, this is for this shard alone.
 
         origin: the publisher's client id, for No Local.
-        expires_ms: when the message expires. 0 = never.
+        expires_ms: when the message expires, or 0 if it never does.
         properties: the encoded properties that subscribers get.
-        saves_packet_id: the caller stores with the open batch that the message is routed: the
-            packet id of one with QoS 2, or a shard's position.
+        saves_packet_id: the caller records in the open batch that the message was routed, by
+            storing its QoS 2 packet id or the shard's position.
         flags: RETAINED for the copy of a message that is retained under another topic.
         age_ms: how long the message has been in the shared log. That counts for ``expire_after``.
 
-        Returns whether the message is stored. Then it is acknowledged after the commit of the open
-        batch, and not before (P1).
+        Returns True if the open batch stores the message. The caller must then acknowledge the
+        message only after the commit (P1).
         """
         route = self.route(topic)
         if route is None:
@@ -340,14 +341,14 @@ class Router:
         return None if topic.startswith(LOCAL) else self.shared_log
 
     async def publish_and_wait(self, topic: bytes, payload: bytes, qos: int) -> None:
-        """Publish a message of the broker or a plugin, and wait until it is safe."""
+        """Publish a message of the broker or a plugin, and wait until it could be acknowledged."""
         if (shared_log := self.log_for(topic)) is not None:
             await shared_log.publish(Entry(0, topic, payload, qos))
         elif self.publish(topic, payload, qos) or (qos and self.committer.confirm_ownership()):
             await self._committed()
 
     def retain(self, topic: bytes, payload: bytes, qos: int) -> bool:
-        """Retain a message without delivering it, or remove one (empty payload).
+        """Retain a message without delivering it. An empty payload removes the retained message.
 
         Returns whether that changes anything.
         """
@@ -367,7 +368,7 @@ class Router:
         return self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
 
     async def retain_and_wait(self, topic: bytes, payload: bytes, qos: int) -> bool:
-        """Like ``retain``, and wait until the change is safe."""
+        """Like ``retain``, but wait until the change is stored."""
         shared_log = self.log_for(topic)
         if shared_log is not None:
             changes = bool(payload) or topic in self.retained.messages
@@ -384,10 +385,10 @@ class Router:
         await done.wait()
 
     def awaits_commit(self, entry: Entry) -> bool:
-        """Whether a message that a receiver is just given must wait for the open batch's commit.
+        """Return whether the message that is being routed may be sent only after its commit.
 
-        After a crash it would be routed again: twice with QoS 2 (P5), or to other subscribers than
-        its receipt speaks of.
+        After a crash before the commit, the message would be routed again. It could then arrive
+        twice with QoS 2 (P5), or reach other subscribers than its receipt reports.
         """
         return entry.qos > 0 and (
             (self._is_unsaved and not entry.offset)
@@ -395,14 +396,14 @@ class Router:
         )
 
     def has_expired(self, message: Entry) -> bool:
-        """Whether the message has expired [MQTT5-3.3.2-5]. Counts it then."""
+        """Return whether a message has expired [MQTT5-3.3.2-5], and if so, count the drop."""
         if 0 < message.expires_ms <= self.committer.clock.now_ms():
             self.metrics.drop(DropReason.EXPIRED)
             return True
         return False
 
     def why_stale(self, entry: Entry) -> DropReason | None:
-        """Return whether a message has expired or is superseded, None = neither."""
+        """Return EXPIRED or SUPERSEDED if a message should no longer be delivered, or else None."""
         if entry.expires_ms and entry.expires_ms <= self.committer.clock.now_ms():
             return DropReason.EXPIRED
         newest = self.rules.newest
@@ -432,7 +433,7 @@ class Router:
         return self._may_store_qos0(audience, size)
 
     def _may_store_qos0(self, audience: Audience, size: int) -> bool:
-        """Return whether the store takes a QoS 0 message.
+        """Return whether the store can accept a QoS 0 message now.
 
         If no online subscriber waits for the message, a slow disk only slows the publisher down.
         """

@@ -1,8 +1,10 @@
-"""The rules of ``filters`` in the configuration: how long a queued message is worth delivering,
-and whether only the newest one of a topic is.
+"""Applies the ``filters`` option, which keeps outdated messages from being delivered.
 
-A rule applies to topics, whatever filters clients have. If several rules match, the shortest time
-counts, and one ``keep: latest`` is enough.
+``expire_after`` limits how long a queued message stays valid. With ``keep: latest``, a message
+supersedes the queued messages of its topic.
+
+A rule applies to topics, regardless of the subscribers' filters. If several rules match a topic,
+the shortest ``expire_after`` applies, and ``keep: latest`` applies if any rule has it.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ from storage.topics.filters import Filters, matches
 
 NEWEST_MAX: Final = 100_000
 NEWEST_BYTES_MAX: Final = 8 << 20
-"""Topics whose newest message is known, and their bytes. A client can invent a topic for each
-message (P12)."""
+"""The limits of the cache of newest offsets, in topics and in bytes. The cache needs limits because
+a client can use a new topic for each message (P12)."""
 
 
 class _Offsets:
@@ -38,10 +40,10 @@ class _Offsets:
 
 
 class Newest:
-    """The newest messages of each topic that has ``keep: latest``.
+    """Caches the offset of the newest message of each ``keep: latest`` topic.
 
-    A message with QoS 0 supersedes no other kind (storage.engine.indexing.latest). An offset may be
-    missing or too low. Then a client gets a message more than it needs.
+    A QoS 0 message supersedes only QoS 0 messages (``storage.engine.indexing.latest``). A cached
+    offset may be missing or too low, in which case a client also receives a superseded message.
     """
 
     def __init__(self, filters: Iterable[bytes]) -> None:
@@ -50,8 +52,9 @@ class Newest:
             applies[topic_filter] = True
         self.applies = remembered(lambda topic: bool(applies.match(topic)))
         self._promised = _Offsets()
+        """The newest QoS 1 or 2 message of each topic."""
         self._qos0 = _Offsets()
-        """Only of topics that have had a message with QoS 0. An offset may be of any message."""
+        """The newest message of any QoS, for topics that have had a QoS 0 message."""
 
     def note(self, topic: bytes, offset: int, qos: int) -> None:
         """Note a message that has entered the history."""
@@ -61,21 +64,25 @@ class Newest:
             self._qos0.note(topic, offset)
 
     def supersedes(self, entry: Entry) -> bool:
-        """Whether the history has a newer message of its topic that takes its place.
+        """Return whether a newer message in the history supersedes an entry.
 
-        That one is committed before, or together with, the change that passes over this entry.
+        The newer message is committed no later than the cursor that skips the entry.
         """
         offsets = self._promised if entry.qos else self._qos0
         return offsets.known.get(entry.topic, 0) > entry.offset and self._is_replaceable(entry)
 
     def _is_replaceable(self, entry: Entry) -> bool:
-        """Whether the rule holds now, or held at the PUBLISH, which is what compaction goes by."""
+        """Return whether ``keep: latest`` applies now, or applied when the entry was published.
+
+        Compaction uses the flag that was set at publication.
+        """
         return bool(entry.flags & LATEST) or self.applies(plain_topic(entry.topic))
 
     def may_be_deleted(self, entry: Entry) -> bool:
-        """Whether ``look_up`` has found neither a message that was read, nor a newer one.
+        """Return whether ``look_up`` found neither an entry that was just read, nor a newer entry.
 
-        Compaction may have ended it as superseded in between, and deleted an expired successor.
+        Between the read and the lookup, compaction may have deleted the entry as superseded, and
+        its successor as expired.
         """
         known = self._promised.known.get(entry.topic, entry.offset)
         return entry.qos > 0 and known < entry.offset and self._is_replaceable(entry)
@@ -103,10 +110,10 @@ class Newest:
 
 
 class Rules:
-    """All rules.
+    """The rules of the ``filters`` option.
 
-    newest: the newest offset of each topic with ``keep: latest``. None = no rule has that, and
-        no message was read that was published under one.
+    newest: the newest offset of each ``keep: latest`` topic. None if no rule has ``keep: latest``
+        and no message has been read that was published under such a rule.
     """
 
     def __init__(self, rules: Sequence[FilterRule] = ()) -> None:
@@ -115,7 +122,7 @@ class Rules:
         self.newest = Newest(latest) if latest else None
 
     def expire_after_ms(self, topic: bytes) -> int:
-        """Return how long a message of this topic is worth delivering, 0 = for ever."""
+        """Return how long a queued message of this topic stays valid, or 0 for no limit."""
         if not self._rules:
             return 0
         times = (
@@ -128,7 +135,7 @@ class Rules:
     async def look_up(
         self, store: Store, entries: Sequence[Entry], filters: Sequence[bytes] = ()
     ) -> None:
-        """See ``Newest.look_up``. Entries may be of a rule that a restart has removed."""
+        """Call ``Newest.look_up``, even for entries whose rule is no longer configured."""
         if self.newest is None and any(entry.flags & LATEST for entry in entries):
             self.newest = Newest(())
         if self.newest is not None:

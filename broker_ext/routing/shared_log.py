@@ -1,7 +1,7 @@
-"""The seam between the way of a message and shards (``broker_ext.shards``).
+"""The interface through which the router uses the shared log of ``broker_ext.shards``.
 
-With shards a message is not routed where it is published. It goes into the shared log, and each
-shard routes it when it reads it there.
+With shards, a published message is not routed immediately. The message is appended to the shared
+log, and each shard routes the message when reading that log.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ LOCAL: Final = b"$SYS/"
 
 
 class SharedLog(Protocol):
-    """The log that all shards read, as one shard writes to it. No message has an offset yet."""
+    """One shard's write access to the shared log. The messages have no offsets yet."""
 
     def publish(self, message: Entry) -> Awaitable[None]:
         """Append a message. The result is ready when this shard has read it from the log."""
         ...
 
     def retain(self, message: Entry) -> Awaitable[None]:
-        """Like ``publish``, but the message is only retained. Without a payload it removes one."""
+        """Like ``publish``, but only retain the message. An empty payload clears the topic."""
         ...
 
     def publish_after_commit(self, messages: Sequence[Entry]) -> None:
-        """Store messages with the open batch, and append them once after its commit."""
+        """Store messages with the open batch, and append each exactly once after the commit."""
         ...

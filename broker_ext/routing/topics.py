@@ -1,4 +1,4 @@
-"""Topics and topic filters: which filter covers another, and which topics match one."""
+"""Helpers for topics: a search by filter, a cache per topic, and parsing of ``$share`` names."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from storage.topics.filters import is_nested_share, is_shared, is_wild
 T = TypeVar("T")
 FOUND_MAX: Final = 4096
 FOUND_BYTES_MAX: Final = 256 << 10
-"""Topics that one reader of the history remembers, and their bytes."""
+"""The limits of a history reader's cache, in topics and in bytes of topics."""
 PAGE: Final = 64
-"""Names that are looked up at a time."""
+"""How many topics a search fetches from the sorted list at a time."""
 LOOKS_MAX: Final = 1000
-"""Topics that are looked at without a pause: one or two milliseconds."""
+"""How many topics a search examines without a pause. This takes one or two milliseconds."""
 
 
 def remembered(find: Callable[[bytes], T]) -> Callable[[bytes], T]:
-    """Make a function of a topic remember its results (never None)."""
+    """Wrap a function of a topic in a bounded cache. The function must not return None."""
     cache: NameCache[bytes, T] = NameCache(FOUND_MAX, FOUND_BYTES_MAX)
 
     def look(topic: bytes) -> T:
@@ -70,11 +70,11 @@ class TopicTree(Generic[T]):
     def search(
         self, topic_filter: bytes, after: bytes = b"", *, looks_max: int = LOOKS_MAX
     ) -> Iterator[tuple[bytes, bool]]:
-        """Iterate over the topics behind ``after`` that match a filter, each with True, in order.
-        Topics may be added and dropped meanwhile.
+        """Yield ``(topic, True)`` for each matching topic after ``after``, in order.
 
-        After each ``looks_max`` topics it yields the last one with False. The caller can stop
-        there, and continue behind that topic later.
+        After every ``looks_max`` examined topics, the search also yields the last topic with False.
+        The caller can pause there, and later continue after that topic. Topics may be added and
+        removed during the search.
         """
         levels = topic_filter.split(b"/")
         if not is_wild(topic_filter):
@@ -105,13 +105,13 @@ class TopicTree(Generic[T]):
 
 
 def _next_candidate(levels: Sequence[bytes], topic: bytes) -> bytes | None:
-    """Return the least name behind ``topic`` that may match.
+    """Return the smallest name after ``topic`` that may match a filter.
 
     levels: the levels of a filter with a wildcard.
     Returns None if ``topic`` itself matches, and b"" if no later name does.
     """
     if topic[:1] == b"$" and levels[0] in (b"+", b"#"):
-        return b"%"  # what follows "$"
+        return b"%"  # the character after "$"
     names = topic.split(b"/")
     for i, level in enumerate(levels):
         if level == b"#":
@@ -122,16 +122,17 @@ def _next_candidate(levels: Sequence[bytes], topic: bytes) -> bytes | None:
             continue
         before = b"".join([name + b"/" for name in names[:i]])
         for candidate in (before + level, before + level + b"/"):
-            if candidate > topic:  # "a/b" stands behind "a-b", which stands behind "a"
+            if candidate > topic:  # the order is "a", "a-b", "a/b"
                 return candidate
         return before[:-1] + b"0" if b"+" in levels[:i] else b""  # "0" follows "/"
     return None if len(names) == len(levels) else b"/".join(names[: len(levels)]) + b"0"
 
 
 def filter_of(name: bytes) -> bytes | None:
-    """The topic filter behind ``$share/GROUP/filter``, None if that is malformed: GROUP has a
-    character, and neither '+' nor '#' [MQTT-4.8.2-1, MQTT-4.8.2-2], and the filter is not shared
-    itself.
+    """Return the topic filter in ``$share/GROUP/filter``, or None if the name is malformed.
+
+    GROUP must not be empty or contain '+' or '#' [MQTT-4.8.2-1, MQTT-4.8.2-2], and the filter must
+    not be shared itself.
 
     >>> filter_of(b"$share/workers/jobs/#")
     b'jobs/#'
@@ -145,7 +146,7 @@ def filter_of(name: bytes) -> bytes | None:
 
 
 def plain_filter(name: bytes) -> bytes:
-    """The topic filter of a subscription, which may be a shared one.
+    """Return the topic filter of an ordinary or shared subscription.
 
     >>> plain_filter(b"$share/workers/jobs/#"), plain_filter(b"a/b")
     (b'jobs/#', b'a/b')
