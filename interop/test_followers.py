@@ -29,7 +29,7 @@ from interop.support.checked_resume import (
 )
 from tests.broker_ext.access.deployment import Authority, client_context
 from tests.support.npm import NotInstalled, install
-from tests.support.processes import serving
+from tests.support.processes import background, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.timeout(90)
@@ -283,13 +283,10 @@ def test_a_device_with_aiomqtt_learns_what_became_of_its_session(tmp_path):
 def node_program(broker, name):
     text = (Path(__file__).with_name("examples") / name).read_text()
     Path(name).write_text(text.replace("1883", str(broker.port)))
-    with subprocess.Popen(
+    with background(
         ["node", name], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+        yield process
 
 
 @pytest.mark.campaign

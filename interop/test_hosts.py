@@ -16,6 +16,7 @@ from pwdlib.hashers.argon2 import Argon2Hasher
 
 from tests.support.device import Device
 from tests.support.ports import HOST, free_port
+from tests.support.processes import background
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
@@ -52,12 +53,9 @@ def command(name, port, *flags):
 def running(name, *flags):
     """Run a host program, and kill it at the end of the block."""
     port = free_port()
-    with subprocess.Popen(command(name, port, *flags), stdout=subprocess.PIPE) as process:
-        try:
-            assert process.stdout.readline().strip() == b"ready"
-            yield SimpleNamespace(name=name, port=port)
-        finally:
-            process.kill()
+    with background(command(name, port, *flags), stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline().strip() == b"ready"
+        yield SimpleNamespace(name=name, port=port)
 
 
 def refusal(name):
@@ -69,12 +67,10 @@ def refusal(name):
 
 @contextmanager
 def connected(host, user):
-    client = Device(host, user)
+    client = Device(host.port, user, reconnects=True)
     client.paho.username_pw_set(user, "pw")
-    try:
-        yield client.up()
-    finally:
-        client.down()
+    with client:
+        yield client
 
 
 def send_command(host):
@@ -87,21 +83,21 @@ def send_command(host):
         if host.name == "own_checks":
             backend.publish_all("commands/forbidden", [b"forbidden"], lambda _: 1)
         if host.name.startswith("relay"):
-            backend.subscribe("relayed", 1).publish("requests", b"open", 1)
-            wait_until(lambda: backend.got, "the request is not relayed")
+            backend.subscribe("relayed", qos=1).publish("requests", b"open", 1)
+            wait_until(lambda: backend.received, "the request is not relayed")
         else:
             backend.publish_all("commands/door", [b"open"], lambda _: 1)
 
 
 def expect_command(device):
-    wait_until(lambda: device.got, "no command")
+    wait_until(lambda: device.received, "no command")
     device.settle()
     assert device.payloads == [b"open"]
 
 
 def run_control(name):
     with running(name) as host, connected(host, "device") as device:
-        device.subscribe("commands/#", 1)
+        device.subscribe("commands/#", qos=1)
         send_command(host)
         expect_command(device)
 
@@ -115,10 +111,10 @@ def test_the_program_works_on_plain_amqtt(name):
 def test_with_the_plugin_a_queued_message_survives_a_kill(name):
     with running(name, "--durable") as host:
         with connected(host, "device") as device:
-            device.subscribe("commands/#", 1)
+            device.subscribe("commands/#", qos=1)
         send_command(host)
     with running(name, "--durable") as host, connected(host, "device") as device:
-        assert device.present == [True]
+        assert device.session_present_flags == [True]
         expect_command(device)
 
 
@@ -126,7 +122,7 @@ def test_files_are_read_again_after_the_main_thread_has_returned():
     with running("background_thread", "--durable") as host:
         write_users("newcomer")
         with connected(host, "newcomer") as newcomer:
-            assert newcomer.is_up
+            assert newcomer.is_online
 
 
 def test_an_override_of_the_engine_is_refused_with_the_advice_that_relay_by_plugin_follows():

@@ -1,6 +1,6 @@
 """A Mosquitto with a bridge is imported while its uplink is down, and nothing is lost."""
 
-import subprocess
+import signal
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -9,6 +9,7 @@ import pytest
 from interop.support.mosquitto import needs_mosquitto
 from interop.support.mosquitto_import import import_and_serve, mosquitto, port
 from tests.support.ports import free_port, is_listening
+from tests.support.processes import background
 from tests.support.remote import Remote
 from tests.support.waiting import wait_until
 
@@ -31,12 +32,9 @@ topic commands in 2
 def cloud_at(port):
     conf = "user root\npersistence true\npersistence_file cloud.db\nallow_anonymous true\n"
     Path("cloud.conf").write_text(f"{conf}listener {port} 127.0.0.1\n")
-    with subprocess.Popen(["mosquitto", "-c", "cloud.conf"]) as process:
-        try:
-            wait_until(lambda: is_listening(port))
-            yield
-        finally:
-            process.terminate()
+    with background(["mosquitto", "-c", "cloud.conf"], stop=signal.SIGTERM):
+        wait_until(lambda: is_listening(port))
+        yield
 
 
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])

@@ -42,7 +42,7 @@ async def test_every_kind_of_state_is_imported(port):
             await traffic.come_back(broker)
 
 
-class _Device:
+class SecuredClient:
     """A paho client with a password, or with a certificate."""
 
     def __init__(self, name, port, authority=None):
@@ -98,8 +98,11 @@ def test_a_secured_fleet_moves_unchanged(port):
     Path("acl").write_text(ACL)
     Path("passwd").write_text("".join(f"{n}:secret-{n}\n" for n in ["backend", *names[::2]]))
     subprocess.run(["mosquitto_passwd", "-U", "passwd"], check=True)
-    backend = _Device("backend", port)
-    fleet = [_Device(n, tls, authority) if i % 2 else _Device(n, port) for i, n in enumerate(names)]
+    backend = SecuredClient("backend", port)
+    fleet = [
+        SecuredClient(n, tls, authority) if i % 2 else SecuredClient(n, port)
+        for i, n in enumerate(names)
+    ]
 
     with mosquitto(port, FLEET.format(tls=tls)):
         for number, device in enumerate(fleet):

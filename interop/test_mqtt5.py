@@ -16,7 +16,7 @@ import pytest
 from broker_ext.admin.client import call
 from broker_ext.cli.demo.broker import BrokerProcess
 from interop.mqtt5.aiomqtt_device import AiomqttDevice
-from interop.mqtt5.device import Device, Options, Will
+from interop.mqtt5.device import LibraryClient, Options, Will
 from interop.mqtt5.gmqtt_device import GmqttDevice
 from interop.mqtt5.mqttjs_device import MqttjsDevice, Node
 from interop.mqtt5.paho_device import PahoDevice
@@ -96,7 +96,7 @@ class Bench:
         self.prefix = f"{test}-{library}"
         self._brokers = brokers
         self._node = node
-        self._made: list[Device] = []
+        self._made: list[LibraryClient] = []
         self.broker = brokers.running(store, "usual")
 
     def small(self) -> None:
@@ -105,9 +105,9 @@ class Bench:
             self.store, "small", max_messages=FEW, on_generation_change="reset"
         )
 
-    def device(self, name: str) -> Device:
+    def device(self, name: str) -> LibraryClient:
         port, client_id = self.broker.port, f"{self.prefix}-{name}"
-        made: Device
+        made: LibraryClient
         if self.library == "mqttjs":
             made = MqttjsDevice(self._node, port, client_id)
         elif self.library == "aiomqtt":

@@ -24,7 +24,7 @@ import paho.mqtt.client as mqtt
 import pytest
 
 from broker_ext.cli.demo.broker import BrokerProcess
-from tests.support.device import QUIET_S, Device, Got
+from tests.support.device import QUIET_S, Device, Received
 from tests.support.ports import HOST
 from tests.support.waiting import wait_until
 
@@ -61,7 +61,7 @@ class Devices:
         self.made: list[Device] = []
 
     def __call__(self, name: str, *, clean: bool = False) -> Device:
-        device = Device(self.broker, f"{self.prefix}-{name}", clean=clean)
+        device = Device(self.broker.port, f"{self.prefix}-{name}", clean=clean, reconnects=True)
         self.made.append(device)
         return device
 
@@ -76,7 +76,7 @@ def devices(broker: BrokerProcess, request: pytest.FixtureRequest) -> Iterator[D
         broker.start()  # a test that failed left it dead
     yield made
     for device in made.made:
-        device.down()
+        device.disconnect()
 
 
 def numbered(count: int) -> list[bytes]:
@@ -84,101 +84,103 @@ def numbered(count: int) -> list[bytes]:
 
 
 def test_a_device_resumes_after_disconnect(devices: Devices) -> None:
-    device = devices("device").up().subscribe(devices.topic("#"), 2)
-    device.down()
-    devices("sensor").up().publish_all(devices.topic("a"), numbered(30), lambda i: 1 + i % 2)
-    device.up()
-    wait_until(lambda: len(device.got) >= 30, "not everything arrived")
-    device.quiet()
-    assert device.present == [False, True]
+    device = devices("device").connect().subscribe(devices.topic("#"), qos=2)
+    device.disconnect()
+    devices("sensor").connect().publish_all(devices.topic("a"), numbered(30), lambda i: 1 + i % 2)
+    device.connect()
+    wait_until(lambda: len(device.received) >= 30, "not everything arrived")
+    device.wait_until_quiet()
+    assert device.session_present_flags == [False, True]
     # paho hands a QoS 2 message over at its PUBREL, so the two qualities overtake each other there
     for qos in (1, 2):
-        assert [got.payload for got in device.got if got.qos == qos] == numbered(30)[qos - 1 :: 2]
-    assert len(device.got) == 30
+        assert [got.payload for got in device.received if got.qos == qos] == numbered(30)[
+            qos - 1 :: 2
+        ]
+    assert len(device.received) == 30
 
 
 def test_a_device_resumes_after_kill_9(broker: BrokerProcess, devices: Devices) -> None:
-    device = devices("device").up().subscribe(devices.topic("+"), 1)
-    sensor = devices("sensor").up()
+    device = devices("device").connect().subscribe(devices.topic("+"), qos=1)
+    sensor = devices("sensor").connect()
     sensor.publish_all(devices.topic("a"), numbered(10), lambda _: 1)
-    device.down()
+    device.disconnect()
     sensor.publish_all(devices.topic("a"), numbered(20)[10:], lambda _: 2)
     broker.kill()
     broker.start()
-    device.up()
+    device.connect()
     wait_until(lambda: len(set(device.payloads)) >= 20, "not everything arrived")
-    device.quiet()
-    assert device.present == [False, True]
+    device.wait_until_quiet()
+    assert device.session_present_flags == [False, True]
     assert list(dict.fromkeys(device.payloads)) == numbered(20)
     # what it had and had not acknowledged when it left comes again, and says so
     again = Counter(device.payloads) - Counter(numbered(20))
-    assert all(sum(got.dup for got in device.got if got.payload == p) for p in again)
+    assert all(sum(got.dup for got in device.received if got.payload == p) for p in again)
 
 
 def test_the_newer_connection_takes_over(devices: Devices) -> None:
-    older = devices("device").up().subscribe(devices.topic("a"), 1)
-    sensor = devices("sensor").up()
+    older = devices("device").connect().subscribe(devices.topic("a"), qos=1)
+    sensor = devices("sensor").connect()
     sensor.publish_all(devices.topic("a"), [b"first"], lambda _: 1)
     wait_until(lambda: older.payloads == [b"first"], "the older one got nothing")
     older.settle()
     older.paho.reconnect_delay_set(60, 60)  # it would fight
-    newer = devices("device").up()
-    wait_until(lambda: not older.is_up, "the older one is still connected")
+    newer = devices("device").connect()
+    wait_until(lambda: not older.is_online, "the older one is still connected")
     sensor.publish_all(devices.topic("a"), [b"second"], lambda _: 1)
     wait_until(lambda: newer.payloads == [b"second"], "the newer one got nothing")
-    newer.quiet()
-    assert newer.present == [True]
+    newer.wait_until_quiet()
+    assert newer.session_present_flags == [True]
     assert older.payloads == [b"first"]
     assert newer.payloads == [b"second"]
 
 
 @pytest.mark.promise("P5")
 def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devices) -> None:
-    device = devices("device").up().subscribe(devices.topic("a"), 2)
-    sensor = devices("sensor").up()
+    device = devices("device").connect().subscribe(devices.topic("a"), qos=2)
+    sensor = devices("sensor").connect()
     # after an attempt that fails it would publish anew what is in flight: see the page `devices`
     sensor.paho.on_pre_connect = lambda *_: wait_until(broker._answers, "no broker")
     mids = {sensor.publish(devices.topic("a"), payload, 2) for payload in numbered(150)}
-    wait_until(lambda: len(device.got) >= 30, "nothing arrives")
+    wait_until(lambda: len(device.received) >= 30, "nothing arrives")
     broker.kill()
     mids |= {sensor.publish(devices.topic("a"), payload, 2) for payload in numbered(300)[150:]}
     broker.start()
     wait_until(lambda: mids <= sensor.acknowledged, "not everything is acknowledged")
-    wait_until(lambda: len(device.got) >= 300, "not everything arrived")
-    device.quiet()
+    wait_until(lambda: len(device.received) >= 300, "not everything arrived")
+    device.wait_until_quiet()
     assert device.payloads == numbered(300)
-    assert device.present == [False, True]
-    assert sensor.present == [False, True]
+    assert device.session_present_flags == [False, True]
+    assert sensor.session_present_flags == [False, True]
 
 
 def test_a_thousand_messages_wait_in_order(broker: BrokerProcess, devices: Devices) -> None:
-    device = devices("device").up().subscribe(devices.topic("#"), 1)
-    device.down()
-    sensor = devices("sensor").up()
+    device = devices("device").connect().subscribe(devices.topic("#"), qos=1)
+    device.disconnect()
+    sensor = devices("sensor").connect()
     sensor.publish_all(devices.topic("a"), numbered(1000), lambda _: 1)
     broker.kill()
     broker.start()
-    device.up()
-    wait_until(lambda: len(device.got) >= 1000, "not everything arrived")
-    device.quiet()
+    device.connect()
+    wait_until(lambda: len(device.received) >= 1000, "not everything arrived")
+    device.wait_until_quiet()
     assert device.payloads == numbered(1000)
-    assert not any(got.dup or got.retain for got in device.got)
+    assert not any(got.dup or got.retain for got in device.received)
 
 
 def test_retained_messages_survive(broker: BrokerProcess, devices: Devices) -> None:
-    sensor = devices("sensor").up()
+    sensor = devices("sensor").connect()
     kept = [sensor.publish(devices.topic(name), b"x", 1, retain=True) for name in "abc"]
     kept.append(sensor.publish(devices.topic("b"), b"", 1, retain=True))
     kept.append(sensor.publish(devices.topic("c"), b"y", 2, retain=True))
     wait_until(lambda: set(kept) <= sensor.acknowledged, "not everything is acknowledged")
     broker.kill()
     broker.start()
-    reader = devices("reader", clean=True).up().subscribe(devices.topic("#"), 2)
-    wait_until(lambda: len(reader.got) >= 2, "not everything arrived")
-    reader.quiet()
-    assert sorted(reader.got) == [
-        Got(devices.topic("a"), b"x", 1, dup=False, retain=True),
-        Got(devices.topic("c"), b"y", 2, dup=False, retain=True),
+    reader = devices("reader", clean=True).connect().subscribe(devices.topic("#"), qos=2)
+    wait_until(lambda: len(reader.received) >= 2, "not everything arrived")
+    reader.wait_until_quiet()
+    assert sorted(reader.received) == [
+        Received(devices.topic("a"), b"x", 1, dup=False, retain=True),
+        Received(devices.topic("c"), b"y", 2, dup=False, retain=True),
     ]
 
 
@@ -196,8 +198,8 @@ client.loop_forever()
 def test_the_will_of_a_client_that_is_killed_is_published(
     broker: BrokerProcess, devices: Devices
 ) -> None:
-    watcher = devices("watcher").up().subscribe(devices.topic("will"), 1)
-    watcher.down()
+    watcher = devices("watcher").connect().subscribe(devices.topic("will"), qos=1)
+    watcher.disconnect()
     process = subprocess.Popen(
         [
             *(sys.executable, "-c", WILL_CLIENT, str(broker.port)),
@@ -210,9 +212,9 @@ def test_the_will_of_a_client_that_is_killed_is_published(
         assert process.stdout.readline() == b"up\n"
         process.kill()
         process.wait()
-    watcher.up()
-    wait_until(lambda: bool(watcher.got), "no will")
-    watcher.quiet()
+    watcher.connect()
+    wait_until(lambda: bool(watcher.received), "no will")
+    watcher.wait_until_quiet()
     assert watcher.payloads == [b"gone"]
 
 
@@ -231,9 +233,9 @@ def test_session_present_says_what_is_there(broker: BrokerProcess, devices: Devi
         if is_killed_before:
             broker.kill()
             broker.start()
-        device = devices("device", clean=clean).up()
-        device.down()
-        seen += device.present
+        device = devices("device", clean=clean).connect()
+        device.disconnect()
+        seen += device.session_present_flags
     assert seen == [False, True, True, False, False, False, False, False]
 
 
@@ -257,7 +259,7 @@ class Fighter(threading.Thread):
             # until the connection ends; then this thread, not paho, decides to come back
             while paho.loop(timeout=0.2) == mqtt.MQTT_ERR_SUCCESS:
                 pass
-            self.device.is_up = False
+            self.device.is_online = False
             time.sleep(self.rng.uniform(0.05, 0.5))
 
 
@@ -270,13 +272,13 @@ def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -
     """
     topics = [devices.topic(str(i)) for i in range(IDS)]
     for i, topic in enumerate(topics):
-        first = devices(str(i)).up().subscribe(topic, 1)
-        first.down()
+        first = devices(str(i)).connect().subscribe(topic, qos=1)
+        first.disconnect()
     over = threading.Event()
     fighters = [Fighter(devices(str(i % IDS)), over, seed=i) for i in range(FIGHTERS)]
     for fighter in fighters:
         fighter.start()
-    sensor = devices("sensor").up()
+    sensor = devices("sensor").connect()
     sent = 0
     mids: set[int] = set()
     end = time.monotonic() + (60.0 if long_run else 4.0)
@@ -291,7 +293,7 @@ def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -
     )
 
     def owners() -> list[int]:
-        return [sum(f.device.is_up for f in fighters[i::IDS]) for i in range(IDS)]
+        return [sum(f.device.is_online for f in fighters[i::IDS]) for i in range(IDS)]
 
     wait_until(lambda: owners() == [1] * IDS, "not one owner for each id")
     expected = set(numbered(sent))
@@ -299,28 +301,30 @@ def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -
         everybody = [f.device for f in fighters[i::IDS]]
 
         def arrived(everybody: list[Device] = everybody) -> set[bytes]:
-            return {got.payload for device in everybody for got in device.got}
+            return {got.payload for device in everybody for got in device.received}
 
         wait_until(lambda: expected <= arrived(), f"id {i} lost messages")
         # if the publisher itself was cut off, it has sent some QoS 1 messages twice
         new = [
             (got.payload, number, got.qos)
             for number, device in enumerate(everybody)
-            for got in device.got
-            if not got.dup and (len(sensor.present) == 1 or int(got.payload) % 2)
+            for got in device.received
+            if not got.dup and (len(sensor.session_present_flags) == 1 or int(got.payload) % 2)
         ]
         counts = Counter(payload for payload, _, _ in new)
         twice = [one for one in new if counts[one[0]] > 1]
         assert not twice, f"delivered twice as if new: (payload, client, QoS) {twice}"
-        assert all(all(device.present) for device in everybody), "a session was not there"
+        assert all(all(device.session_present_flags) for device in everybody), (
+            "a session was not there"
+        )
     time.sleep(QUIET_S)
     assert owners() == [1] * IDS
     for fighter in fighters:
-        if fighter.device.is_up:
+        if fighter.device.is_online:
             fighter.device.settle()
     # everything is acknowledged: whoever comes next gets nothing
     for i in range(IDS):
-        last = devices(str(i)).up()
-        last.quiet()
-        assert last.present == [True]
-        assert last.got == []
+        last = devices(str(i)).connect()
+        last.wait_until_quiet()
+        assert last.session_present_flags == [True]
+        assert last.received == []

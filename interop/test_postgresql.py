@@ -1,7 +1,6 @@
 """`examples/readings.py` has each reading once in PostgreSQL, whichever of the three is killed."""
 
 import re
-import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 
 from interop.support.checked_resume import publish, running
 from interop.support.postgresql import postgresql
+from tests.support.processes import background
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 EXAMPLE = Path(__file__).parent / "examples" / "readings.py"
@@ -18,13 +18,8 @@ EXAMPLE = Path(__file__).parent / "examples" / "readings.py"
 
 @contextmanager
 def example(port, database, *flags):
-    with subprocess.Popen(
-        [sys.executable, EXAMPLE, str(port), database.address, *flags]
-    ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    with background([sys.executable, EXAMPLE, str(port), database.address, *flags]) as process:
+        yield process
 
 
 @pytest.mark.campaign

@@ -7,7 +7,6 @@ import json
 import os
 import random
 import sqlite3
-import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ import paho.mqtt.client as mqtt
 import pytest
 
 from tests.support.ports import HOST, free_port
+from tests.support.processes import background
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
@@ -29,11 +29,8 @@ DEVICES, READINGS_PER_KILL, TIMEOUT_S = 4, 160, 60
 @contextmanager
 def application(folder, port, stdout=None):
     command = [sys.executable, "-m", "uvicorn", "web_readings:app", "--port", str(port)]
-    with subprocess.Popen(command, cwd=folder, stdout=stdout) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    with background(command, cwd=folder, stdout=stdout) as process:
+        yield process
 
 
 @contextmanager

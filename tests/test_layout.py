@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections import defaultdict
@@ -213,6 +214,48 @@ def posix_only_imports(name: str) -> set[str]:
 
 def test_only_the_platform_layer_and_shards_import_what_windows_lacks() -> None:
     assert offenders(posix_only_imports) == {}
+
+
+@cache
+def suite_files() -> dict[str, str]:
+    """Return the text of each Python file in tests/ and interop/, by its path."""
+    files = [*(ROOT / "tests").rglob("*.py"), *(ROOT / "interop").rglob("*.py")]
+    return {file.relative_to(ROOT).as_posix(): file.read_text(encoding="utf-8") for file in files}
+
+
+def suite_files_with(pattern: str) -> set[str]:
+    """Search the text, because parsing the whole suite takes seconds."""
+    return {path for path, text in suite_files().items() if re.search(pattern, text, re.MULTILINE)}
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Shared code belongs in tests/support, or in a helper module beside the tests."""
+    statement = r"^ *(from|import) (tests|interop)\b[\w., ]*(\([^)]*)?"
+    assert suite_files_with(statement + r"\btest_") == set()
+
+
+def test_tests_do_not_import_interop() -> None:
+    importers = suite_files_with(r"^ *(from|import) interop\b")
+    assert {path for path in importers if path.startswith("tests/")} == set()
+
+
+def test_the_support_helpers_are_not_defined_again() -> None:
+    assert suite_files_with(r"^(async )?def _?(until|wait_until|wait_for|eventually)\(") == {
+        "tests/support/waiting.py"
+    }
+    assert suite_files_with(r"^class _?(Program|Serving)\b") == {"tests/support/processes.py"}
+    assert suite_files_with(r"^class _?Device\b") == {
+        "tests/support/device.py",
+        "interop/portable.py",  # runs without the rest of the checkout
+    }
+    assert suite_files_with(r"^class Client\b") == {
+        "tests/support/mqtt.py",
+        # These clients generate traffic on their own, for a campaign or a benchmark.
+        "interop/bench/fleet/load.py",
+        "tests/crash/clients.py",
+        "tests/shards/clients.py",
+        "tests/simulation/clients.py",
+    }
 
 
 def test_no_module_is_called_utils() -> None:

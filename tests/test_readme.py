@@ -15,7 +15,6 @@ from broker_ext.cli import app
 from broker_ext.cli.configuration import our_plugin, serving_config
 from broker_ext.config.settings import OPTIONS, read_settings
 from broker_ext.config.yaml_file import read_config
-from interop.website.options import options_page
 
 ROOT: Final = Path(__file__).parent.parent
 DOCS: Final = {
@@ -36,7 +35,7 @@ def blocks(language: str) -> list[Any]:
 
 
 def test_the_page_of_options_has_every_option_of_the_plugin():
-    assert OPTIONS.keys() <= set(re.findall(r"^\| `(\w+)` \|", options_page(), re.MULTILINE))
+    assert OPTIONS.keys() <= set(re.findall(r"^\| `(\w+)` \|", DOCS["options.md"], re.MULTILINE))
 
 
 @pytest.mark.parametrize(
@@ -50,7 +49,7 @@ def test_the_page_of_options_has_every_option_of_the_plugin():
     ],
 )
 def test_the_page_of_options_shows_the_default(row):
-    assert row in options_page()
+    assert row in DOCS["options.md"]
 
 
 def test_limits_name_options_that_exist() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import aiomqtt
 
-from interop.mqtt5.device import HOST, Device, Loop, Options
+from interop.mqtt5.device import HOST, LibraryClient, Loop, Options
 from interop.mqtt5.paho_device import (
     answer,
     connect_properties,
@@ -19,7 +19,7 @@ from interop.mqtt5.paho_device import (
 )
 
 
-class AiomqttDevice(Device):
+class AiomqttDevice(LibraryClient):
     """A thread runs its loop from ``up`` to ``down``."""
 
     def __init__(self, port: int, client_id: str) -> None:

@@ -58,7 +58,7 @@ class Got(NamedTuple):
     expiry_s: int | None = None
 
 
-class Device(abc.ABC):
+class LibraryClient(abc.ABC):
     """got: messages since it was made. ends: reason codes of the DISCONNECTs that it was sent."""
 
     def __init__(self, port: int, client_id: str) -> None:

@@ -8,14 +8,14 @@ from typing import Any
 
 import gmqtt
 
-from interop.mqtt5.device import HOST, Answer, Device, Got, Loop, Options
+from interop.mqtt5.device import HOST, Answer, Got, LibraryClient, Loop, Options
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 STAY_OFFLINE = -2
 """gmqtt comes back by itself while it has failed no more often than this; -1 is for ever."""
 
 
-class GmqttDevice(Device):
+class GmqttDevice(LibraryClient):
     """A thread runs its loop from ``up`` to ``down``."""
 
     def __init__(self, port: int, client_id: str) -> None:

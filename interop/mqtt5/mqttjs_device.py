@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
-from interop.mqtt5.device import Answer, Device, Got, Options
+from interop.mqtt5.device import Answer, Got, LibraryClient, Options
 from tests.support.npm import install
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
@@ -73,7 +73,7 @@ class Node:
                 self._devices[said["id"]].heard(said)
 
 
-class MqttjsDevice(Device):
+class MqttjsDevice(LibraryClient):
     """One of the script's clients."""
 
     def __init__(self, node: Node, port: int, client_id: str) -> None:

@@ -12,7 +12,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from interop.mqtt5.device import HOST, Answer, Device, Got, Options
+from interop.mqtt5.device import HOST, Answer, Got, LibraryClient, Options
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
 
@@ -61,7 +61,7 @@ def got(message: Any) -> Got:
     )
 
 
-class PahoDevice(Device):
+class PahoDevice(LibraryClient):
     """Its callbacks come in a thread of paho's."""
 
     def __init__(self, port: int, client_id: str) -> None:

@@ -14,7 +14,7 @@ from paho.mqtt.properties import Properties
 from broker_ext.cli.demo.broker import BrokerProcess
 from broker_ext.client import Follower
 from tests.broker_ext.access.deployment import printed
-from tests.support.processes import run
+from tests.support.processes import background, run
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
@@ -62,13 +62,10 @@ def program(broker, name):
     example = Path(__file__).parents[1] / "examples" / name
     text = example.read_text() if example.exists() else printed("receiving", name)
     arguments = [sys.executable, "-c", text.replace("1883", str(broker.port))]
-    with subprocess.Popen(
+    with background(
         arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+        yield process
 
 
 def device_asks_for_its_state(broker, name="device.py"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
+import signal
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.manual import PAGES
 from tests.support.ports import free_port, is_listening
-from tests.support.processes import run, serving
+from tests.support.processes import background, run, serving
 from tests.support.waiting import wait_until
 
 
@@ -26,12 +26,9 @@ def port(tmp_path, monkeypatch):
 def mosquitto(port, more):
     conf = f"user root\npersistence true\nset_tcp_nodelay true\n{more}\nlistener {port} 127.0.0.1\n"
     Path("mosquitto.conf").write_text(conf)
-    with subprocess.Popen(["mosquitto", "-c", "mosquitto.conf"]) as process:
-        try:
-            wait_until(lambda: is_listening(port))
-            yield
-        finally:
-            process.terminate()
+    with background(["mosquitto", "-c", "mosquitto.conf"], stop=signal.SIGTERM):
+        wait_until(lambda: is_listening(port))
+        yield
 
 
 def import_and_serve():

@@ -53,7 +53,7 @@ __all__ = [
     "settled",
     "subscribe",
     "unsubscribe",
-    "until",
+    "wait_step",
 ]
 
 
@@ -151,7 +151,7 @@ def settled() -> Step:
     )
 
 
-def until(name: str, condition: Callable[[World], bool]) -> Step:
+def wait_step(name: str, condition: Callable[[World], bool]) -> Step:
     """Wait for something in the world. As the first step, it holds back the dialling."""
     return Step(name, lambda link: condition(link.world), _nothing)
 

@@ -15,7 +15,7 @@ from tests.exploration.clients import (
     settled,
     subscribe,
     unsubscribe,
-    until,
+    wait_step,
 )
 from tests.exploration.cluster import Cluster
 from tests.exploration.explore import Scenario
@@ -56,22 +56,22 @@ def accepted(name: str) -> Step:
         link = _link(world, name)
         return link.accepted or link.closing or link.gone
 
-    return until(f"{name} is accepted", condition)
+    return wait_step(f"{name} is accepted", condition)
 
 
 def over(name: str) -> Step:
     """Wait until a link has ended."""
-    return until(f"{name} is over", lambda world: _link(world, name).gone)
+    return wait_step(f"{name} is over", lambda world: _link(world, name).gone)
 
 
 def subscribed(name: str) -> Step:
     """Wait until a link's first SUBSCRIBE was answered."""
-    return until(f"{name} has subscribed", lambda world: _link(world, name).answers > 0)
+    return wait_step(f"{name} has subscribed", lambda world: _link(world, name).answers > 0)
 
 
 def asked(name: str) -> Step:
     """Wait until a link has nothing more to say."""
-    return until(
+    return wait_step(
         f"{name} has said all",
         lambda world: _link(world, name).gone or not _link(world, name).steps,
     )
@@ -103,8 +103,8 @@ def takeover_while_messages_flow(world: World) -> None:
 def acknowledgements_in_the_turn_of_the_takeover(world: World) -> None:
     world.link("pub/1", accepted("dev/1"), publish(b"t", 1), publish(b"t", 2), publish(b"t", 1))
     world.link("dev/1", subscribe((b"#", 2)), settled())
-    world.link("dev/2", until("delivered", lambda w: bool(_link(w, "dev/1").received)))
-    world.link("dev/3", until("delivered", lambda w: bool(_link(w, "dev/1").received)))
+    world.link("dev/2", wait_step("delivered", lambda w: bool(_link(w, "dev/1").received)))
+    world.link("dev/3", wait_step("delivered", lambda w: bool(_link(w, "dev/1").received)))
 
 
 @scenario(faults=1, checks_acl=True, slow=frozenset({"may_subscribe"}))
@@ -220,7 +220,7 @@ def unsubscribe_whose_save_fails(world: World) -> None:
 def takeover_after_a_failed_save(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 2)), settled())
     world.link("pub/1", asked("dev/1"), publish(b"t", 2), publish(b"t", 1), publish(b"t", 2))
-    world.link("dev/2", until("delivered", lambda w: bool(_link(w, "dev/1").received)), drop())
+    world.link("dev/2", wait_step("delivered", lambda w: bool(_link(w, "dev/1").received)), drop())
     world.link("dev/3", over("dev/1"))
 
 
@@ -320,7 +320,7 @@ def retained_messages_of_a_new_subscription(world: World) -> None:
         publish(b"r/2", 1, retain=True),
         publish(b"r/4", 1),
     )
-    delivered = until("delivered", lambda w: bool(_link(w, "dev/1").received))
+    delivered = wait_step("delivered", lambda w: bool(_link(w, "dev/1").received))
     world.link("dev/2", delivered, droppable=True, claims_max=2)
     world.link(
         "dev/3", over("dev/1"), subscribe((b"r/#", 1)), settled(), droppable=True, claims_max=2
@@ -374,7 +374,9 @@ def messages_that_expire(world: World) -> None:
         publish(b"t", 1),
         version=5,
     )
-    world.link("dev/2", until("delivered", lambda w: bool(_link(w, "dev/1").received)), version=5)
+    world.link(
+        "dev/2", wait_step("delivered", lambda w: bool(_link(w, "dev/1").received)), version=5
+    )
     _time_passes(world, 1.1)
 
 
@@ -400,13 +402,13 @@ def a_group_whose_members_come_and_go(world: World) -> None:
     world.link("two/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("pub/1", subscribed("one/1"), *(publish(b"t", 1 + n % 2) for n in range(5)))
     world.link("one/2", subscribed("one/1"))
-    world.link("two/2", until("delivered", lambda w: bool(_link(w, "two/1").received)), drop())
+    world.link("two/2", wait_step("delivered", lambda w: bool(_link(w, "two/1").received)), drop())
 
 
 @scenario(faults=1)
 def members_that_unsubscribe(world: World) -> None:
     """With messages in flight, the last one too; and somebody joins while the record goes."""
-    delivered = until("delivered", lambda w: bool(_link(w, "one/1").received))
+    delivered = wait_step("delivered", lambda w: bool(_link(w, "one/1").received))
     world.link("one/1", subscribe((JOBS, 2)), delivered, unsubscribe(JOBS), settled())
     world.link("pub/1", subscribed("one/1"), *_four(2), publish(b"t", 1))
     world.link("two/1", subscribed("one/1"), subscribe((JOBS, 1)), unsubscribe(JOBS), settled())
@@ -467,7 +469,7 @@ def fenced_by_another_node(world: World) -> None:
     world.link(
         "dev/1",
         subscribe((b"t", 1), (b"u", 2)),
-        until("delivered", lambda w: len(_link(w, "dev/1").received) > 1),
+        wait_step("delivered", lambda w: len(_link(w, "dev/1").received) > 1),
         subscribe((b"v", 1)),
         unsubscribe(b"t"),
         settled(),
@@ -492,7 +494,7 @@ def fenced_before_it_leaves(world: World) -> None:
 def history_is_lost_under_a_fenced_session(world: World) -> None:
     """410 after CONNACK, when another node has the record already."""
     world.outsiders = world.forgets = True
-    delivered = until("delivered", lambda w: bool(_link(w, "dev/1").received))
+    delivered = wait_step("delivered", lambda w: bool(_link(w, "dev/1").received))
     world.link("dev/1", subscribe((b"t", 1)), settled(), delivered, drop())
     world.link("pub/1", subscribed("dev/1"), publish(b"t", 1), publish(b"t", 1))
     world.link("dev/2", over("dev/1"))

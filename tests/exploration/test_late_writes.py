@@ -14,7 +14,7 @@ import pytest
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Subscribe, SubscribeFilter, Unsubscribe, encode
 from storage.api import Entry, Snapshot, Will
 from tests.exploration.choices import Usual
-from tests.exploration.clients import Link, disconnect, publish, settled, subscribe, until
+from tests.exploration.clients import Link, disconnect, publish, settled, subscribe, wait_step
 from tests.exploration.world import World
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def furnish(kind: str) -> tuple[World, Link]:
     old = world.link("dev/1", subscribe((b"t", 1), (b"u", 2)), settled(), will=b"w")
     world.link(
         "pub/1",
-        until("subscribed", lambda _: old.answers == 1),
+        wait_step("subscribed", lambda _: old.answers == 1),
         publish(b"t", 1),
         publish(b"u", 2),
         settled(),
@@ -146,9 +146,9 @@ def furnish(kind: str) -> tuple[World, Link]:
     return world, old
 
 
-def rest(world: World, until: Callable[[], bool] = lambda: False) -> None:
+def rest(world: World, wait_step: Callable[[], bool] = lambda: False) -> None:
     """Go on until nothing happens but what the old connection has to do."""
-    while not until():
+    while not wait_step():
         options = [o for o in world.options() if not o.rank and not _is_held(o.actor)]
         if not options:
             return

@@ -24,7 +24,7 @@ WINDOW = 20
 PAYLOAD_BYTES = 100
 
 
-class Device:
+class ResumingClient:
     """Stays connected while ``run`` runs. resets: how often the broker had lost the session."""
 
     def __init__(self, port, client_id):
@@ -72,7 +72,7 @@ class Device:
         raise NotImplementedError
 
 
-class Meter(Device):
+class Meter(ResumingClient):
     """Publishes the numbers 0, 1, 2, ... as far as ``allow`` says."""
 
     def __init__(self, port, topic, qos):
@@ -117,7 +117,7 @@ class Meter(Device):
         return self._more()
 
 
-class Logger(Device):
+class Logger(ResumingClient):
     """Subscribes to one topic.
 
     numbers: all that came, in their order, with the duplicates that QoS 1 allows.

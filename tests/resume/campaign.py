@@ -119,7 +119,7 @@ class Link:
 
 
 @dataclass
-class Device:
+class RecordingClient:
     """A durable client that misbehaves within the rules, until it is told to finish.
 
     is_subscribed: what it believes of its session.
@@ -254,7 +254,7 @@ class Campaign:
     async def run(self, rounds: int) -> list[str]:
         """Play ``rounds`` lives, and a last one to catch up in. Returns what is wrong."""
         rng = self._rng
-        devices = [Device(self, name, random.Random(rng.random())) for name in FILTERS]  # noqa: S311
+        devices = [RecordingClient(self, name, random.Random(rng.random())) for name in FILTERS]  # noqa: S311
         publisher = Publisher(self, random.Random(rng.random()))  # noqa: S311
         tasks = [asyncio.ensure_future(device.run()) for device in devices]
         tasks.append(asyncio.ensure_future(publisher.run()))
@@ -308,7 +308,7 @@ class Campaign:
         self.facts.add(Up, {name: value for name, value in options.items() if value})
         self._up = True
 
-    async def _last(self, devices: list[Device]) -> None:
+    async def _last(self, devices: list[RecordingClient]) -> None:
         """No caps; a marker that everybody waits for, published until everybody is subscribed."""
         await self._start(
             max_messages=None,

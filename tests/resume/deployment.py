@@ -11,18 +11,14 @@ import json
 import shutil
 import signal
 import socket
-import threading
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 
-import paho.mqtt.client as mqtt
 import yaml
-from paho.mqtt.enums import CallbackAPIVersion
-from paho.mqtt.properties import Properties
-from paho.mqtt.reasoncodes import ReasonCode
 
 from tests.storage.engine.raw import Files, Kind
+from tests.support.device import Device
 from tests.support.ports import HOST, free_port
 from tests.support.processes import AMQTT, Program
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
@@ -52,7 +48,7 @@ class Deployment:
         trace: TracebackType | None,
     ) -> None:
         for device in self.devices:
-            device.down()
+            device.disconnect()
         self.kill()
 
     # ------------------------------------------------------------------------ the process
@@ -185,110 +181,11 @@ class Deployment:
 
     def offline_session(self, client_id: str, *filters: str, qos: int = 1) -> Device:
         """An offline session."""
-        device = self.device(client_id).up()
+        device = self.device(client_id).connect()
         device.subscribe(*filters, qos=qos)
-        return device.down()
+        return device.disconnect()
 
     def publish(self, topic: str, *payloads: str, qos: int = 1) -> None:
         """Publish, and wait for every acknowledgement."""
-        sensor = self.device("sensor", clean=True).up()
-        for payload in payloads:
-            sensor.paho.publish(topic, payload, qos)
-            # one by one: each is a commit, and a block, of its own
-            wait_until(lambda: not sensor.paho._out_messages, "no acknowledgement")
-        sensor.down()
-
-
-class Got(NamedTuple):
-    """A message as paho handed it over."""
-
-    topic: str
-    payload: str
-    dup: bool
-
-
-class Device:
-    """A paho client that notes what it sees. It comes back only when it is told to."""
-
-    def __init__(self, port: int, client_id: str, *, clean: bool = False) -> None:
-        self.port = port
-        self.client_id = client_id
-        self.got: list[Got] = []
-        self.present: bool | None = None
-        self.reason = -1
-        self._answered = threading.Event()
-        self._granted = threading.Event()
-        self._gone = threading.Event()
-        self._is_up = False
-        self.paho = mqtt.Client(
-            CallbackAPIVersion.VERSION2,
-            client_id,
-            clean_session=clean,
-            protocol=mqtt.MQTTv311,
-            reconnect_on_failure=False,
-        )
-        self.paho.on_connect = self._on_connect
-        self.paho.on_disconnect = self._on_disconnect
-        self.paho.on_message = self._on_message
-        self.paho.on_subscribe = lambda *_: self._granted.set()
-
-    def _on_connect(
-        self,
-        _client: mqtt.Client,
-        _userdata: Any,
-        flags: mqtt.ConnectFlags,
-        reason: ReasonCode,
-        _properties: Properties | None,
-    ) -> None:
-        self.reason = reason.value
-        self.present = flags.session_present
-        self._answered.set()
-
-    def _on_disconnect(self, *_: Any) -> None:
-        self._gone.set()
-
-    def _on_message(self, _client: mqtt.Client, _userdata: Any, message: mqtt.MQTTMessage) -> None:
-        self.got.append(Got(message.topic, message.payload.decode(), message.dup))
-
-    def up(self) -> Device:
-        """Connect, and wait for the answer."""
-        self.down()
-        self._answered.clear()
-        self._gone.clear()
-        self.got.clear()
-        self.paho.connect(HOST, self.port, keepalive=60)
-        self.paho.loop_start()
-        assert self._answered.wait(REPLY_TIMEOUT_S), "no CONNACK"
-        self._is_up = True
-        return self
-
-    def down(self) -> Device:
-        """DISCONNECT, if connected."""
-        if self._is_up:
-            self._is_up = False
-            self.paho.disconnect()
-            self.paho.loop_stop()
-        return self
-
-    def cut_off(self) -> Device:
-        """Wait until the broker has closed the connection."""
-        assert self._gone.wait(REPLY_TIMEOUT_S), "the broker does not close the connection"
-        self._is_up = False
-        self.paho.loop_stop()
-        return self
-
-    def subscribe(self, *filters: str, qos: int = 1) -> Device:
-        self._granted.clear()
-        self.paho.subscribe([(name, qos) for name in filters])
-        assert self._granted.wait(REPLY_TIMEOUT_S), "no SUBACK"
-        return self
-
-    def payloads(self, count: int) -> list[str]:
-        """What was got since it connected: ``count`` messages, and not one more."""
-        wait_until(lambda: len(self.got) >= count, f"{self.client_id}: {len(self.got)} of {count}")
-        self.settled()
-        return [got.payload for got in self.got]
-
-    def settled(self) -> Device:
-        """Wait for the answer to a SUBSCRIBE, so that what was in flight has arrived."""
-        return self.subscribe(f"settled/{self.client_id}", qos=0)
+        with self.device("sensor", clean=True) as sensor:
+            sensor.deliver(topic, *payloads, qos=qos)

@@ -159,7 +159,7 @@ async def prune(broker: Broker) -> None:
 
 
 @dataclass
-class Device:
+class SessionModel:
     """A durable client, as far as the model has to know it.
 
     sent: packet id -> (offset, QoS) of what was received on this connection and not acknowledged.
@@ -188,7 +188,7 @@ class Model:
         self.rng = random.Random(seed)  # noqa: S311 - it has to be repeatable
         self.log: dict[int, Entry] = {}
         self.offset_of: dict[bytes, int] = {}
-        self.devices = [Device(b"one"), Device(b"two")]
+        self.devices = [SessionModel(b"one"), SessionModel(b"two")]
         self.published = 0
         self.publisher: Client
         self._looked = 0
@@ -201,7 +201,7 @@ class Model:
 
     async def step(self) -> None:
         device = self.rng.choice(self.devices)
-        steps: list[tuple[int, Callable[[Device], Awaitable[object]]]] = [
+        steps: list[tuple[int, Callable[[SessionModel], Awaitable[object]]]] = [
             (10, self.publish),
             (8, self.acknowledge),
             (6, self.look),
@@ -221,7 +221,7 @@ class Model:
         await do(device)
         await self.certified()
 
-    async def publish(self, _: Device) -> None:
+    async def publish(self, _: SessionModel) -> None:
         for _n in range(self.rng.choice((1, 1, 3, 12))):
             self.published += 1
             topic = self.rng.choice(TOPICS)
@@ -231,7 +231,7 @@ class Model:
                 if type(packet) is Pubrec:
                     self.publisher.send(Pubrel(packet.packet_id))
 
-    async def look(self, device: Device) -> list[Any]:
+    async def look(self, device: SessionModel) -> list[Any]:
         """Read what has come; nothing is acknowledged yet."""
         if device.client is None:
             return []
@@ -250,7 +250,7 @@ class Model:
                     device.acknowledged |= device.lately
         return packets
 
-    async def acknowledge(self, device: Device) -> None:
+    async def acknowledge(self, device: SessionModel) -> None:
         await self.look(device)
         if device.client is None:
             return
@@ -258,7 +258,7 @@ class Model:
         for packet_id in ids:
             self.acknowledged(device, packet_id)
 
-    def acknowledged(self, device: Device, packet_id: int) -> None:
+    def acknowledged(self, device: SessionModel, packet_id: int) -> None:
         assert device.client is not None
         offset, qos = device.sent.pop(packet_id)
         if qos == 2:
@@ -269,14 +269,14 @@ class Model:
             device.acknowledged.add(offset)
             device.client.send(Puback(packet_id))
 
-    async def turns(self, _: Device) -> None:
+    async def turns(self, _: SessionModel) -> None:
         for _n in range(self.rng.randint(1, 10)):
             await asyncio.sleep(0)
 
-    async def checkpoint(self, _: Device) -> None:
+    async def checkpoint(self, _: SessionModel) -> None:
         self.broker.core._checkpoint()
 
-    async def connect(self, device: Device) -> None:
+    async def connect(self, device: SessionModel) -> None:
         """Also while it is connected: then it takes over from itself."""
         device.sent.clear()
         device.lately.clear()
@@ -287,7 +287,7 @@ class Model:
         assert present <= (before is not None)
         assert present >= (before is not None and bool(before.subscriptions or before.claims))
 
-    async def subscribe(self, device: Device) -> None:
+    async def subscribe(self, device: SessionModel) -> None:
         if device.client is None:
             await self.connect(device)
         assert device.client is not None
@@ -302,13 +302,13 @@ class Model:
         for time in times if qos else ():
             time[1] = min(time[1], committer.last)
 
-    async def unsubscribe(self, device: Device) -> None:
+    async def unsubscribe(self, device: SessionModel) -> None:
         if device.client is not None:
             device.client.send(Unsubscribe(2, (self.rng.choice(FILTERS),)))
             while not any(type(p) is Unsuback for p in await self.look(device)):  # noqa: ASYNC110
                 await asyncio.sleep(0)
 
-    async def leave(self, device: Device) -> None:
+    async def leave(self, device: SessionModel) -> None:
         if device.client is not None:
             if self.rng.random() < 0.5:
                 await device.client.disconnect()
@@ -316,7 +316,7 @@ class Model:
                 await device.client.cut()
             device.client = None
 
-    async def settle(self, _: Device) -> None:
+    async def settle(self, _: SessionModel) -> None:
         """Wait until everything that was acknowledged is on disk."""
         for device in self.devices:
             await self.look(device)
@@ -325,11 +325,11 @@ class Model:
             if device.client is not None:
                 device.settled |= device.lately
 
-    async def prune(self, _: Device) -> None:
+    async def prune(self, _: SessionModel) -> None:
         self.broker.clock.advance(ms=1)
         await run_retention(self.broker.core)
 
-    async def crash(self, _: Device) -> None:
+    async def crash(self, _: SessionModel) -> None:
         await self.broker.crash()
         self.committed()
         for device in self.devices:
@@ -394,7 +394,7 @@ class Model:
         assert log.floor == log.head == max(self.log, default=0)
 
 
-def wants(device: Device, snapshot: Snapshot, entry: Entry) -> bool:
+def wants(device: SessionModel, snapshot: Snapshot, entry: Entry) -> bool:
     return any(
         sub.qos
         and sub.from_offset < entry.offset

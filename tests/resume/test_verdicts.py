@@ -35,12 +35,12 @@ def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
         device = s.offline_session("dev", "a/+")
         s.publish("a/1", *numbered(1, 20))
         s.kill().start()
-        assert device.up().present is True
-        assert device.payloads(20) == numbered(1, 20)
+        assert device.connect().session_present is True
+        assert device.texts(20) == numbered(1, 20)
         s.counted(resumed=1, verified=1, resets={}, rebound=0, gaps=0)
-        device.down()
-        assert device.up().present is True
-        assert device.payloads(0) == []
+        device.disconnect()
+        assert device.connect().session_present is True
+        assert device.texts(0) == []
         assert s.resets() == []
 
 
@@ -57,16 +57,16 @@ def test_a_session_that_lost_history_is_told(deployment: Deployments) -> None:
         wait_until(s.resets, "the plugin is not told")
         (told,) = s.resets()
         assert (told["client_id"], told["reason"], told["position"]) == ("dev", "max_messages", 0)
-        assert device.up().present is False
+        assert device.connect().session_present is False
         s.counted(resets={"max_messages": 1}, resumed=0)
         # a fresh session: no subscriptions, nothing of the ten that are left
         s.publish("a", "m51")
-        assert device.payloads(0) == []
+        assert device.texts(0) == []
         device.subscribe("a")
         s.publish("a", "m52")
-        assert device.payloads(1) == ["m52"]
-        device.down()
-        assert device.up().present is True
+        assert device.texts(1) == ["m52"]
+        device.disconnect()
+        assert device.connect().session_present is True
 
 
 def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) -> None:
@@ -74,12 +74,12 @@ def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) ->
     with deployment(max_age=1) as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
-        device.up().subscribe("a")
+        device.connect().subscribe("a")
         s.publish("a", "m1")
-        wait_until(lambda: device.got, "not delivered")
-        device.down()
+        wait_until(lambda: device.unread, "not delivered")
+        device.disconnect()
         s.counted(resets={"max_age": 1})
-        assert device.up().present is False
+        assert device.connect().session_present is False
 
 
 # ------------------------------------------------------------------------------- precise
@@ -100,24 +100,24 @@ def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Dep
             "hash": s.offline_session("hash", "#"),
             "both": s.offline_session("both", "quiet/1", "busy/+"),
         }
-        reader = s.device("reader").up().subscribe("busy/2")
+        reader = s.device("reader").connect().subscribe("busy/2")
         s.publish("busy/2", "read")  # it has this one before it is pruned
-        assert reader.payloads(1) == ["read"]
-        resumed["reader"] = reader.down()
+        assert reader.texts(1) == ["read"]
+        resumed["reader"] = reader.disconnect()
         s.publish("busy/1", *numbered(1, 49))
         s.counted(resets={"max_messages": len(refused)})
         wait_until(lambda: {r["client_id"] for r in s.resets()} == set(refused), "not told of each")
         resumed["late"] = s.offline_session("late", "busy/#", "+/1")
-        resumed["grown"].up().subscribe("busy/#", "+/1").down()
+        resumed["grown"].connect().subscribe("busy/#", "+/1").disconnect()
         s.publish("quiet/1", "after")
         s.restart()
         expected = {"exact": ["after"], "wild": ["after"], "late": ["after"], "grown": ["after"]}
         for name, device in resumed.items():
-            assert device.up().present is True, name
-            assert device.payloads(len(expected.get(name, []))) == expected.get(name, []), name
+            assert device.connect().session_present is True, name
+            assert device.texts(len(expected.get(name, []))) == expected.get(name, []), name
         assert s.metrics["resets"] == {}
         for name, device in refused.items():
-            assert device.up().present is False, name
+            assert device.connect().session_present is False, name
 
 
 # ----------------------------------------------------------------------- 409, generation
@@ -146,15 +146,15 @@ def test_another_generation_is_resumed_unchecked_and_bound(
         change(s.files)
         s.start()
         assert s.logged("database generation", "minted") == 2
-        assert device.up().present is True
+        assert device.connect().session_present is True
         s.counted(rebound=1, resumed=0)
         assert s.logged("'dev'", "is of generation", "unchecked client=") == 1
-        assert device.payloads(20) == numbered(1, 20)
+        assert device.texts(20) == numbered(1, 20)
         s.counted(verified=1)
-        device.down()
+        device.disconnect()
         s.restart(on_generation_change="reset")  # it is bound: nothing is left to be refused
-        assert device.up().present is True
-        assert device.payloads(0) == []
+        assert device.connect().session_present is True
+        assert device.texts(0) == []
         s.counted(rebound=0, resumed=1, resets={})
         assert s.resets() == []
 
@@ -170,12 +170,12 @@ def test_another_generation_is_reset_where_so_configured(
         s.stop()
         change(s.files)
         s.start()
-        assert device.up().present is False
+        assert device.connect().session_present is False
         s.counted(rebound=0, resumed=0, resets={"generation-changed": 1})
         assert s.logged("'dev'", "reset client=", "is of generation") == 1
         told = {"client_id": "dev", "reason": "generation-changed", "position": 0, "floor": 0}
         wait_until(lambda: s.resets() == [told], "the plugin is not told")
-        assert device.payloads(0) == []
+        assert device.texts(0) == []
 
 
 @pytest.mark.case("HK-16")
@@ -193,9 +193,9 @@ def test_an_older_copy_of_the_data_is_another_generation(
         s.stop().restore(copy)
         s.start()
         assert s.logged("minted", "restored from a backup") == 1
-        assert newcomer.up().present is False  # the copy does not know it
-        assert device.up().present is (choice == "resume")
-        assert device.payloads(5 if choice == "resume" else 0) == (
+        assert newcomer.connect().session_present is False  # the copy does not know it
+        assert device.connect().session_present is (choice == "resume")
+        assert device.texts(5 if choice == "resume" else 0) == (
             numbered(1, 5) if choice == "resume" else []
         )
         s.counted(rebound=int(choice == "resume"))
@@ -226,26 +226,28 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
     deployment: Deployments, choice: Literal["resume", "reset"]
 ) -> None:
     with deployment(on_generation_change=choice) as s:
-        ahead = s.device("ahead").up().subscribe("a")
+        ahead = s.device("ahead").connect().subscribe("a")
         behind = s.offline_session("behind", "a")
         s.publish("a", *numbered(1, 20))
-        assert ahead.payloads(20) == numbered(1, 20)
-        ahead.down()
+        assert ahead.texts(20) == numbered(1, 20)
+        ahead.disconnect()
         s.stop()
         lose_tail(s.files, 10)
         s.start()
-        assert ahead.up().present is False
+        assert ahead.connect().session_present is False
         s.counted(resets={"position-ahead": 1})
         assert s.logged("'ahead'", "reset client=") == 1
         told = {"client_id": "ahead", "reason": "position-ahead", "position": 20, "floor": 0}
         wait_until(lambda: told in s.resets(), "the plugin is not told")
-        assert behind.up().present is (choice == "resume")  # of the old generation, not ahead
+        assert behind.connect().session_present is (
+            choice == "resume"
+        )  # of the old generation, not ahead
         # its offsets are used again, and it hears of each from now on
         ahead.subscribe("a")
         s.publish("a", *numbered(11, 15))
-        assert ahead.payloads(5) == numbered(11, 15)
+        assert ahead.texts(5) == numbered(11, 15)
         if choice == "resume":
-            assert behind.payloads(15) == numbered(1, 15)
+            assert behind.texts(15) == numbered(1, 15)
 
 
 # -------------------------------------------------------------------------- 410, damaged
@@ -261,36 +263,36 @@ def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments
         s.files.flip_block(2, -1)  # the last byte of a block is the last of its last payload
         s.start()
         for device in hit:
-            assert device.up().present is True  # it shows when the entry is read
-            device.cut_off()
-            assert "m2" not in [got.payload for got in device.got]
-            assert device.up().present is False
-            assert device.payloads(0) == []
+            assert device.connect().session_present is True  # it shows when the entry is read
+            device.wait_until_closed()
+            assert b"m2" not in device.unread
+            assert device.connect().session_present is False
+            assert device.texts(0) == []
         s.counted(resets={"history-unavailable": 2})
         assert s.logged("reset client=", "history after", "lost through 2") == 2
         wait_until(lambda: {r["client_id"] for r in s.resets()} == {"hit", "wild"}, "not told")
-        assert spared.up().present is True
-        assert spared.payloads(5) == numbered(1, 5)
+        assert spared.connect().session_present is True
+        assert spared.texts(5) == numbered(1, 5)
         # the topic goes on
         hit[0].subscribe("a")
         s.publish("a", "m4")
-        assert hit[0].payloads(1) == ["m4"]
+        assert hit[0].texts(1) == ["m4"]
 
 
 def test_a_damaged_delivery_in_flight_resets(deployment: Deployments) -> None:
     with deployment() as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
-        device.up().subscribe("a")
+        device.connect().subscribe("a")
         s.publish("a", "m1")
-        wait_until(lambda: device.got, "not delivered")
-        device.down()
+        wait_until(lambda: device.unread, "not delivered")
+        device.disconnect()
         s.stop()
         s.files.flip_block(1, -1)
         s.start()
-        device.up().cut_off()
-        assert device.got == []
-        assert device.up().present is False
+        device.connect().wait_until_closed()
+        assert device.unread == []
+        assert device.connect().session_present is False
         s.counted(resets={"history-unavailable": 1})
 
 
@@ -303,10 +305,10 @@ def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployment
         s.stop()
         s.files.flip(Space.CONSUMER, U64.pack(1), -1)
         s.start()
-        assert device.up().reason != 0
-        device.cut_off()
-        assert other.up().present is True
-        assert other.payloads(3) == numbered(1, 3)
+        assert device.connect_refused() != 0
+        device.wait_until_closed()
+        assert other.connect().session_present is True
+        assert other.texts(3) == numbered(1, 3)
 
 
 # ------------------------------------------------------------------------------------ skip
@@ -319,13 +321,13 @@ def test_skip_delivers_what_is_left_and_says_what_is_not(deployment: Deployments
         s.publish("a", *numbered(1, 50))
         s.counted(head=50, floor=40)
         s.restart()  # what is in memory would be delivered, too
-        assert device.up().present is True
-        assert device.payloads(10) == numbered(41, 50)
+        assert device.connect().session_present is True
+        assert device.texts(10) == numbered(41, 50)
         s.counted(gaps=1, resets={}, resumed=1)
         assert s.logged("'dev'", "skipped client=", "lost through 40") == 1
-        device.down()
-        assert device.up().present is True
-        assert device.payloads(0) == []
+        device.disconnect()
+        assert device.connect().session_present is True
+        assert device.texts(0) == []
         s.counted(gaps=1)
 
 
@@ -333,16 +335,16 @@ def test_skip_drops_a_delivery_in_flight_that_is_gone(deployment: Deployments) -
     with deployment(max_messages=10, on_history_pruned="skip") as s:
         device = s.device("dev")
         device.paho.manual_ack_set(on=True)
-        device.up().subscribe("a")
+        device.connect().subscribe("a")
         s.publish("a", "m1")
-        wait_until(lambda: device.got, "not delivered")
-        device.down()
+        wait_until(lambda: device.unread, "not delivered")
+        device.disconnect()
         device.paho.manual_ack_set(on=False)
         s.publish("a", *numbered(2, 50))
         s.counted(floor=40)
         s.restart()
-        assert device.up().present is True
-        assert device.payloads(10) == numbered(41, 50)
+        assert device.connect().session_present is True
+        assert device.texts(10) == numbered(41, 50)
         wait_until(lambda: s.metrics["gaps"] >= 1, "the gap is not counted")
         assert s.logged("'dev'", "skipped client=") >= 1
 
@@ -354,14 +356,14 @@ def test_a_session_that_expired_is_gone(deployment: Deployments) -> None:
     with deployment(session_expiry_interval=1) as s:
         device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 5))
-        device.up()
-        assert device.present is True
-        device.down()
+        device.connect()
+        assert device.session_present is True
+        device.disconnect()
         s.counted(expired=1)
-        assert device.up().present is False
+        assert device.connect().session_present is False
         device.subscribe("a")
         s.publish("a", "new")
-        assert device.payloads(1) == ["new"]  # its PUBACK shows that it has read the CONNACK
+        assert device.texts(1) == ["new"]  # its PUBACK shows that it has read the CONNACK
         time.sleep(2.1)  # connected, it does not expire
-        device.down()
-        assert device.up().present is True
+        device.disconnect()
+        assert device.connect().session_present is True

@@ -176,6 +176,19 @@ class Serving:
         return self.process.wait(START_S)
 
 
+@contextmanager
+def background(command, *, stop=signal.SIGKILL, **options) -> Iterator[subprocess.Popen]:
+    """Run any program during a block. Then send it the signal ``stop``, and wait until it ends.
+
+    options: as for ``subprocess.Popen``.
+    """
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            process.send_signal(stop)
+
+
 def run(*arguments: str, start: Start = forked) -> Ended:
     with TemporaryFile("w+") as out, TemporaryFile("w+") as err:
         process = start(*arguments, out=out.fileno(), err=err.fileno())

@@ -35,7 +35,7 @@ def _packet_id(number: int) -> bytes:
     return PACKET_ID[number % PACKET_IDS + 1]
 
 
-class Device:
+class BulkClient:
     """One connection of a persistent session. Its methods raise Lost, OSError and EOFError."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -43,7 +43,7 @@ class Device:
         self._writer = writer
 
     @classmethod
-    async def dial(cls, port: int) -> Device:
+    async def dial(cls, port: int) -> BulkClient:
         """Open the TCP connection."""
         sock = socket.socket(proto=socket.IPPROTO_TCP)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)

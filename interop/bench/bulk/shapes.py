@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from interop.bench.bulk.device import Device
+from interop.bench.bulk.device import BulkClient
 
 FIRMWARE_BYTES: Final = 8 << 20
 PICTURE_BYTES: Final = 4 << 20
@@ -33,19 +33,21 @@ class Scene:
     scale: float
     slow_s: float
     _sessions: set[str] = field(default_factory=set)
-    _connected: list[Device] = field(default_factory=list)
+    _connected: list[BulkClient] = field(default_factory=list)
 
     def scaled(self, count: int) -> int:
         """Apply the scale to a number."""
         return max(round(count * self.scale), 1)
 
-    async def connect(self, role: str, count: int = 1, *, subscribes: bool = False) -> list[Device]:
+    async def connect(
+        self, role: str, count: int = 1, *, subscribes: bool = False
+    ) -> list[BulkClient]:
         """Connect clients. Raises Lost if the session of a client that returns was reset."""
         connecting = asyncio.Semaphore(CONNECTING_MAX)
 
-        async def connect_one(client_id: str) -> Device:
+        async def connect_one(client_id: str) -> BulkClient:
             async with connecting:
-                device = await Device.dial(self.port)
+                device = await BulkClient.dial(self.port)
                 await device.connect(client_id, resumes=client_id in self._sessions)
                 if subscribes and client_id not in self._sessions:
                     await device.subscribe(self.topic)

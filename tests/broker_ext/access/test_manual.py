@@ -28,6 +28,7 @@ from tests.support.manual import blocks
 from tests.support.mqtt import will
 from tests.support.ports import free_port
 from tests.support.processes import COMMAND, serving
+from tests.support.waiting import until
 
 ACL = blocks("acl", "text")[0]
 
@@ -80,9 +81,10 @@ async def test_the_backend_gets_events_and_what_the_acl_drops_is_a_problem():
         await (await broker.login(b"sensor-2")).deliver(b"elsewhere", b"1", b"2")
         (await broker.login(b"sensor-3", will=will(b"gone"))).abort()
         assert b"sensor-2" in (await backend.payloads(1))[0]
-        async with asyncio.timeout(20):
-            while broker.core.metrics.forbidden + broker.core.metrics.dropped_publish_denied < 5:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until(
+            lambda: broker.core.metrics.forbidden + broker.core.metrics.dropped_publish_denied >= 5,
+            timeout_s=20,
+        )
         rows = (await problems(broker.core))["problems"]
     assert {row["kind"] for row in rows} == {"acl_drops"}
     assert {row["client_id"]: row["text"] for row in rows} == {

@@ -33,6 +33,7 @@ from tests.broker_ext.access.tokens import (
     serving_keys,
     token,
 )
+from tests.support.waiting import until
 
 
 async def login(broker, password, client_id=b"meter", **options):
@@ -173,8 +174,7 @@ async def test_keys_of_a_server_rotate_and_many_logins_share_a_request():
             *(answer(broker, token("ES256-next"), b"%d" % n) for n in range(20))
         )
         connections = broker.core.connection_set.connections
-        while sum(one.handshake is not None for one in connections) < 20:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+        await until(lambda: sum(one.handshake is not None for one in connections) >= 20)
         server.may_answer.set()
         assert await logins == [0] * 20
         assert server.requests - before <= 2

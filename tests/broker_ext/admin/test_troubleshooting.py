@@ -12,7 +12,6 @@ import asyncio
 import json
 import os
 import re
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -30,7 +29,8 @@ from storage.api.outbox import DeadLetter, Failure
 from storage.commit.committer import Committer
 from storage.system.clock import SystemClock
 from tests.broker_ext.admin.dashboard import Page
-from tests.support.processes import START_S, run, serving
+from tests.support.processes import run, serving
+from tests.support.waiting import wait_until
 
 HEALTHY: Final = 9_997
 TOGETHER: Final = 2_500
@@ -94,11 +94,8 @@ def asked() -> Iterator[Asked]:
         data = ("--data", str(folder / "data"))
         where = ("--bind", "127.0.0.1:0", "--admin", "127.0.0.1:0")
         with serving(*data, *where, "--config", str(config)) as broker:
-            end_s = time.monotonic() + START_S
-            while (
-                "The session of pump was reset" not in run("events", "--kind", "reset", *data).out
-            ):
-                assert time.monotonic() < end_s
+            resets = ("events", "--kind", "reset", *data)
+            wait_until(lambda: "The session of pump was reset" in run(*resets).out)
             token = (folder / "data" / "admin.token").read_text().strip()
             yield Asked(data, broker.line.split()[-1], token)
 

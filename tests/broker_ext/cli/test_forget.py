@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.resume.deployment import Device
+from tests.support.device import Device
 from tests.support.processes import run, serving
 
 
@@ -19,30 +19,32 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
     with serving(*serve) as broker:
         port = broker.address[1]
         for name in ("a", "b", "c"):
-            Device(port, name).up().subscribe("t").down()
+            Device(port, name).connect().subscribe("t").disconnect()
         gone = run("forget", "a", *data)
         assert (gone.code, gone.out) == (0, "1 session deleted\n"), gone
         gone = run("forget", "a", "--json", *data)
         assert (gone.code, json.loads(gone.out)) == (1, {"forgotten": 0})
-        assert Device(port, "a").up().present is False
-        watcher = Device(port, "watcher").up().subscribe("gone")
+        assert Device(port, "a").connect().session_present is False
+        watcher = Device(port, "watcher").connect().subscribe("gone")
         dying = Device(port, "b")
         dying.paho.will_set("gone", "of b", 1)
-        dying.up()
-        assert dying.present
+        dying.connect()
+        assert dying.session_present
         broker.signal(signal.SIGKILL)
     for device in (watcher, dying):
-        device.cut_off()
+        device.wait_until_closed()
     gone = run("forget", "b", "--json", *data)
     assert (gone.code, json.loads(gone.out)) == (0, {"forgotten": 1}), gone
     assigned = run("assign", "nobody", "--to", "ann", "--json", *data)
     assert (assigned.code, json.loads(assigned.out)) == (1, {"assigned": 0}), assigned
     with serving(*serve) as broker:
         port = broker.address[1]
-        assert Device(port, "b").up().present is False, "at once, before wills are recovered"
-        watcher = Device(port, "watcher").up()
-        assert watcher.present
-        assert watcher.payloads(1) == ["of b"], "its session had ended"
+        assert Device(port, "b").connect().session_present is False, (
+            "at once, before wills are recovered"
+        )
+        watcher = Device(port, "watcher").connect()
+        assert watcher.session_present
+        assert watcher.texts(1) == ["of b"], "its session had ended"
         broker.signal(signal.SIGTERM)
     gone = run("forget", "--user", "", "--older-than", "0d", *data)
     assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "a and b sent nothing since"

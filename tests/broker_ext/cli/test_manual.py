@@ -9,16 +9,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-import paho.mqtt.client as mqtt
 import pytest
 import yaml
 
 from broker_ext.cli.demo.broker import BrokerProcess
 from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.sinks.webhook import sign
+from tests.support.device import Device
 from tests.support.manual import blocks, made_by, sh
 from tests.support.processes import serving
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -97,11 +97,7 @@ def test_programs_that_follow_the_history(folder: Path) -> None:
     plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
     with BrokerProcess(folder, plugins) as broker:
         broker.start()
-        publisher = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "publisher")
-        publisher.connect("127.0.0.1", broker.port)
-        publisher.loop_start()
-        publisher.publish("sensors/1", b"two", qos=1).wait_for_publish(TIMEOUT_S)
-        publisher.disconnect()
-        publisher.loop_stop()
+        with Device(broker.port, "publisher", clean=True) as publisher:
+            publisher.deliver("sensors/1", b"two")
         printed = {"sensors/1 two", "mail: on fire"}
         wait_until(lambda: printed <= set(broker.log.read_text().splitlines()))

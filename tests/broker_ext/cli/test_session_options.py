@@ -11,8 +11,9 @@ import pytest
 
 from broker_ext.admin.client import call
 from broker_ext.wire import Connack, Connect, Decoder, Publish, encode
-from tests.storage.maintenance.devices import device, publish
+from tests.support.device import Device
 from tests.support.processes import Serving, run, serving
+from tests.support.publishers import publish
 
 
 def broker(tmp_path: Path, store: str, options: str) -> AbstractContextManager[Serving]:
@@ -35,7 +36,7 @@ def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
 ) -> None:
     options = FILTERS + "    retain_for: 1h\n"  # or compaction counts some before the kill
     with broker(tmp_path, store, options) as process:
-        with device(process, "dashboard") as client:
+        with Device(process.port, "dashboard") as client:
             client.subscribe("dash/#")
             client.subscribe("log")
             client.subscribe("brief/+")
@@ -45,9 +46,9 @@ def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
         publish(process, "dash/b", *[b"b%d" % n for n in range(300)])
         process.signal(signal.SIGKILL)
     with broker(tmp_path, store, options) as process:
-        with device(process, "dashboard") as client:
+        with Device(process.port, "dashboard") as client:
             assert client.session_present
-            assert client.payloads(4) == [b"a299", b"1", b"2", b"b299"]
+            assert client.take(4) == [b"a299", b"1", b"2", b"b299"]
             assert client.is_quiet()
         counts = call(tmp_path / "data", "figures")["counts"]
         assert (counts["superseded"], counts["expired_messages"]) == (598, 1)
@@ -56,13 +57,13 @@ def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 def test_a_message_that_kills_its_device_is_a_dead_letter(tmp_path: Path, store: str) -> None:
     with broker(tmp_path, store, "    max_delivery_attempts: 2\n") as process:
-        with device(process, "device") as client:
+        with Device(process.port, "device") as client:
             client.subscribe("t")
         publish(process, "t", b"poison", b"good")
         for _ in range(2):
             assert first_payload(process) == b"poison"
-        with device(process, "device") as client:
-            assert client.payloads(1) == [b"good"]
+        with Device(process.port, "device") as client:
+            assert client.take(1) == [b"good"]
             assert client.is_quiet()
         data = ("--data", str(tmp_path / "data"))
         ended = run("outbox", "dead-letters", "--json", *data)

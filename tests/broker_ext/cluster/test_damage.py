@@ -20,6 +20,7 @@ from tests.storage.harness import message
 from tests.storage.log.shared import Host, SharedLog, equal
 from tests.support.ports import free_port
 from tests.support.processes import IN_MOUNT_NAMESPACE
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
 
@@ -113,8 +114,7 @@ async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
     two = await hosts.join("two", heartbeat_s=0.05)  # makes a stream
     with pytest.raises(ReplicaMismatch, match="the log ends with 0"):
         await two.opening
-    while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
-        await asyncio.sleep(0.05)
+    await until(lambda: one.leadership_lost, timeout_s=120)
     assert "the log ends with record 0" in str(one.leadership_lost[0])
 
 

@@ -21,6 +21,7 @@ from storage.log.jetstream import connect
 from tests.broker_ext.cluster.nats_server import logs, server
 from tests.support.certificates import make_certificate
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 SEED, OPERATOR, ACCOUNT, USER = (kind << 3 for kind in (18, 14, 0, 20))
 """First byte of an nkey."""
@@ -122,8 +123,7 @@ async def test_a_node_says_what_it_waits_for(
 ) -> None:
     monkeypatch.setattr(jetstream, "CONNECT_S", 0.2)
     connecting = asyncio.ensure_future(connect([f"nats://user:word@127.0.0.1:{free_port()}"]))
-    while "waiting for NATS at 127.0.0.1" not in caplog.text:  # noqa: ASYNC110 - a line of the log
-        await asyncio.sleep(0.01)
+    await until(lambda: "waiting for NATS at 127.0.0.1" in caplog.text, timeout_s=120)
     connecting.cancel()
     await asyncio.gather(connecting, return_exceptions=True)
     assert "word" not in caplog.text

@@ -170,8 +170,7 @@ async def test_on_a_stuck_log_qos0_flows_health_fails_and_a_node_stops(tmp_path:
         await until(lambda: "owns the sessions" in log.read_text(), timeout_s=60)
         for number in range(2):
             nodes.engine.kill(number)
-        while "the log takes no records" not in log.read_text():  # noqa: ASYNC110 - another process
-            await asyncio.sleep(0.1)
+        await until(lambda: "the log takes no records" in log.read_text(), timeout_s=120)
         for name, expected in ((b"first", [b"first"]), (b"second", [b"first", b"second"])):
             streams = await open_connection(nodes.ports[nodes._owner])
             client = Client(cast("Broker", None), *streams)

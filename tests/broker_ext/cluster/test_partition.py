@@ -22,6 +22,7 @@ from storage.api.errors import StoreUnavailable
 from storage.log.heartbeats import Heartbeat, read_heartbeat
 from storage.log.jetstream import JetStream, connect
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
 
@@ -160,8 +161,7 @@ async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
     run(cut)
     await ear.heartbeat(lambda heartbeat: heartbeat.node == "here" and heartbeat.owns)
     log = hosts.folder / "there.log"
-    while "gives up the sessions" not in log.read_text():  # noqa: ASYNC110 - another process
-        await asyncio.sleep(0.1)
+    await until(lambda: "gives up the sessions" in log.read_text(), timeout_s=120)
     run(heal)
     last = await ear.heartbeat(
         lambda heartbeat: heartbeat.node == "there" and heartbeat.mark != first.mark

@@ -1,12 +1,10 @@
 """What a plugin sees and does through its context."""
 
-import asyncio
-
 import pytest
 
 from broker_ext.plugin.context import refuse_messages
 from tests.support.amqtt_broker import running
-from tests.support.waiting import REPLY_TIMEOUT_S
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 
 @pytest.mark.parametrize("state", ["stopped", "standby"])
@@ -34,7 +32,5 @@ async def test_sessions_that_amqtt_would_not_keep_leave_the_context(tmp_path):
             client = await broker.subscriber(name, name, user=b"u", clean=name == b"clean")
             await client.disconnect()
         broker.context.get_session("expired").last_disconnect_time -= 4000
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
-            while len(broker.context.subscriptions) > 1:  # noqa: ASYNC110 - no event for it
-                await asyncio.sleep(0.05)
+        await until(lambda: len(broker.context.subscriptions) <= 1, timeout_s=REPLY_TIMEOUT_S)
         assert [one.client_id for one in broker.context.sessions] == ["kept"]

@@ -84,7 +84,7 @@ class Hooks(SilentHooks):
 
 
 @dataclass
-class Client:
+class CheckingTransport:
     """A transport, and the judge of what is written to it."""
 
     connect: Connect
@@ -299,7 +299,9 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-async def act(clock: ManualClock, client: Client, connection: Connection, step: Any) -> None:
+async def act(
+    clock: ManualClock, client: CheckingTransport, connection: Connection, step: Any
+) -> None:
     if step == LATER:
         clock.advance(ms=1_000)
         return
@@ -317,7 +319,7 @@ async def act(clock: ManualClock, client: Client, connection: Connection, step: 
     await say(client, connection, step)
 
 
-async def say(client: Client, connection: Connection, packet: Packet) -> None:
+async def say(client: CheckingTransport, connection: Connection, packet: Packet) -> None:
     client.says(packet)
     data = encode(packet, 5)
     connection.data_received(data[: len(data) // 2])
@@ -335,7 +337,7 @@ async def tell(
     await core.start()
     await core.load()
     for connect, steps, end in drawn:
-        client = Client(connect)
+        client = CheckingTransport(connect)
         connection = Connection(core.connection_set, client, Hooks(slow=slow), peername="fuzz")
         await say(client, connection, connect)
         for step in steps:
@@ -359,7 +361,7 @@ async def tell(
 
 async def bystanders_notice_nothing(core: Core) -> None:
     connect = Connect(5, b"bystander", clean_start=True)
-    client = Client(connect)
+    client = CheckingTransport(connect)
     connection = Connection(core.connection_set, client, Hooks(slow=False), peername="bystander")
     subscribe = Subscribe(1, (SubscribeFilter(b"quiet", 1),))
     for packet in (connect, subscribe, Publish(2, b"quiet", 1, b"x"), Pingreq()):

@@ -17,6 +17,7 @@ from tests.support.amqtt_broker import running
 from tests.support.certificates import Certificate
 from tests.support.mqtt import open_connection
 from tests.support.ports import HOST
+from tests.support.waiting import until
 
 
 class Short(socket.socket):
@@ -85,6 +86,4 @@ async def test_a_client_that_never_finishes_its_tls_handshake_is_let_go(
         reader, writer = await open_connection(broker.port())
         assert await asyncio.wait_for(reader.read(), 30) == b""
         writer.close()
-        async with asyncio.timeout(30):
-            while broker.broker._servers["default"].conn_count:  # noqa: ASYNC110 - no event for it
-                await asyncio.sleep(0.001)
+        await until(lambda: not broker.broker._servers["default"].conn_count)

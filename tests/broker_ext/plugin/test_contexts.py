@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ from amqtt.broker import RetainedApplicationMessage
 from broker_ext.plugin import context as behind
 from broker_ext.wire import Puback
 from tests.support.amqtt_broker import Running, running
+from tests.support.waiting import until
 
 
 def shown(broker: Running) -> dict[str, list[tuple[str | None, int]]]:
@@ -132,9 +132,7 @@ async def test_amqtts_monitor_takes_away_what_amqtt_would_not_keep(tmp_path: Pat
     async with running(tmp_path) as broker:
         client = await broker.subscriber(b"device", (b"a", 1))
         await client.disconnect()
-        async with asyncio.timeout(30):
-            while broker.context.get_session("device") is not None:  # noqa: ASYNC110 - no event
-                await asyncio.sleep(0.01)
+        await until(lambda: broker.context.get_session("device") is None)
         assert shown(broker) == {}
         again = await broker.connect(b"device")  # anonymous, and as durable as any other
         assert again.connack.session_present

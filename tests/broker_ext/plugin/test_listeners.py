@@ -69,9 +69,7 @@ async def test_a_connection_that_is_over_leaves_nothing_for_the_collector(
             del connection, transport, below
             await client.disconnect()
             await broker.left(b"device")
-            async with asyncio.timeout(5):
-                while any(ref() for ref in left):  # noqa: ASYNC110 - no event for it
-                    await asyncio.sleep(0.001)
+            await until(lambda: not any(ref() for ref in left), timeout_s=5)
         finally:
             gc.enable()
 
@@ -260,9 +258,7 @@ async def test_a_websocket_that_does_not_read_is_cut(tmp_path: Path) -> None:
         broker.core._look_for_silence()
         clock.advance(ms=20_000)
         broker.core._look_for_silence()
-        async with asyncio.timeout(30):
-            while broker.broker._servers["web"].conn_count:  # noqa: ASYNC110 - no event for it
-                await asyncio.sleep(0.01)
+        await until(lambda: not broker.broker._servers["web"].conn_count)
         websocket.transport.abort()
         await websocket.wait_closed()
 
@@ -356,9 +352,7 @@ async def test_websockets_that_are_not_accepted_are_bounded_together(
         for flooding in flood:
             flooding.transport.abort()
             await flooding.wait_closed()
-        async with asyncio.timeout(30):
-            while held._bytes:  # noqa: ASYNC110 - no event for it
-                await asyncio.sleep(0.001)
+        await until(lambda: not held._bytes)
         await websocket.close()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 import signal
 import ssl
@@ -17,7 +16,7 @@ from tests.support.amqtt_broker import FILE_AUTH_PLUGIN, Running, running
 from tests.support.certificates import Certificate, make_certificate
 from tests.support.mqtt import CONNACK
 from tests.support.processes import serving
-from tests.support.waiting import REPLY_TIMEOUT_S
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 
 class Reloaded:
@@ -32,9 +31,7 @@ class Reloaded:
         """Reload, and wait until the log has this."""
         self._caplog.clear()
         self._broker.plugin.reload()
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
-            while told not in self._caplog.text:  # noqa: ASYNC110 - no event for it
-                await asyncio.sleep(0.001)
+        await until(lambda: told in self._caplog.text, timeout_s=REPLY_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])

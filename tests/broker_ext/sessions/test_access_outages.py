@@ -17,6 +17,7 @@ from tests.broker_ext.sessions.acl import HOUR_MS, Acl, topics
 from tests.broker_ext.sessions.wills import wills
 from tests.support import amqtt_broker
 from tests.support.mqtt import Hooks, running, will
+from tests.support.waiting import until
 
 MODES = [mode.value for mode in ResponseMode]
 
@@ -149,8 +150,7 @@ async def test_a_topic_that_stays_undecided_holds_its_publisher_up_once(broker, 
     device = await broker.connect(b"device")
     for topic in (b"bad", b"good", b"bad", b"good"):
         device.publish(topic, topic, 1)
-    while publishing.questions < 5:  # noqa: ASYNC110 - the pauses are real
-        await asyncio.sleep(0.001)
+    await until(lambda: publishing.questions >= 5)
     assert await device.until_ping() == []
     broker.clock.advance(ms=HOUR_MS)
     assert await subscriber.payloads(2) == [b"good"] * 2

@@ -12,7 +12,6 @@ import os
 import re
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import count as numbers
@@ -24,6 +23,7 @@ from broker_ext.wire.home import home_of
 from tests.support.platforms import SHARDS, require_linux
 from tests.support.ports import HOST, free_port
 from tests.support.processes import COMMAND
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 
@@ -102,12 +102,17 @@ class Served:
 
     def wait_for(self, condition: Callable[[], T]) -> T:
         """Wait until something is true. Fails with the log, at once if the supervisor has ended."""
-        end_s = time.monotonic() + SHARDS_TIMEOUT_S
-        while not (found := condition()):
-            assert self.process.poll() is None, self.log
-            assert time.monotonic() < end_s, self.log
-            time.sleep(0.05)
-        return found
+
+        def check() -> T:
+            found = condition()
+            assert found or self.process.poll() is None, "the supervisor has ended"
+            return found
+
+        try:
+            return wait_until(check, timeout_s=SHARDS_TIMEOUT_S)
+        except AssertionError as error:
+            error.add_note(self.log)
+            raise
 
     def stop(self) -> int:
         """SIGTERM the supervisor, and return its exit code."""

@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import socket
-import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.error import HTTPError
@@ -26,6 +25,7 @@ from broker_ext.wire import Connect, encode
 from tests.broker_ext.shards.served import NATS, SHARDS_TIMEOUT_S, Served, client_id_on, served
 from tests.support.ports import HOST, free_port
 from tests.support.processes import run
+from tests.support.waiting import wait_until
 
 
 def refusal(data, *arguments):
@@ -108,10 +108,7 @@ def is_running(pid):
 
 
 def wait_until_gone(pids):
-    end_s = time.monotonic() + SHARDS_TIMEOUT_S
-    while any(map(is_running, pids)):
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
+    wait_until(lambda: not any(map(is_running, pids)), timeout_s=SHARDS_TIMEOUT_S)
 
 
 @contextmanager

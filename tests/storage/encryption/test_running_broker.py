@@ -13,8 +13,9 @@ import pytest
 
 from broker_ext.admin.client import call
 from storage.maintenance.files import KINDS, Kind
-from tests.storage.maintenance.devices import Flood, device, publish
+from tests.support.device import Device
 from tests.support.processes import Ended, Serving, run, serving
+from tests.support.publishers import Flood, publish
 
 SECRET = b"a-payload-that-nobody-may-read"
 TOPIC = "plans/that-nobody-may-know"
@@ -70,23 +71,23 @@ def test_messages_survive_a_kill_and_nobody_can_read_them_on_disk(
     data = tmp_path / "data"
     arguments = ("--key-file", str(keys))
     with broker(data, kind, *arguments) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             client.subscribe("plans/#")
             client.subscribe(TOPIC)
         publish(process, TOPIC, *[SECRET + b"%d" % n for n in range(50)])
-        with device(process, "retains") as client:
-            info = client.client.publish(TOPIC + "/kept", SECRET, qos=1, retain=True)
+        with Device(process.port, "retains") as client:
+            info = client.paho.publish(TOPIC + "/kept", SECRET, qos=1, retain=True)
             info.wait_for_publish(20)
         assert SECRET not in everything_in(data), "with its write-ahead log"
         process.signal(signal.SIGKILL)
     assert SECRET not in everything_in(data)
     with broker(data, kind, *arguments) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             assert client.session_present
-            assert client.payloads(51) == [*[SECRET + b"%d" % n for n in range(50)], SECRET]
-        with device(process, "other") as client:
+            assert client.take(51) == [*[SECRET + b"%d" % n for n in range(50)], SECRET]
+        with Device(process.port, "other") as client:
             client.subscribe("plans/#")
-            assert client.payloads(1) == [SECRET]
+            assert client.take(1) == [SECRET]
         process.signal(signal.SIGTERM)
         said = process.err.read()
     assert SECRET not in said.encode()
@@ -98,7 +99,7 @@ def test_a_wrong_or_missing_key_refuses_to_start_and_names_it(
 ) -> None:
     data = tmp_path / "data"
     with broker(data, kind, "--key-file", str(keys)) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             client.subscribe("t")
         publish(process, "t", b"1")
         process.signal(signal.SIGTERM)
@@ -119,8 +120,11 @@ def test_a_wrong_or_missing_key_refuses_to_start_and_names_it(
     keys.chmod(0o644)
     assert "chmod 600" in refused(data, kind, "--key-file", str(keys)).err
     keys.chmod(0o600)
-    with broker(data, kind, "--key-file", str(keys)) as process, device(process, "sleeper") as c:
-        assert c.payloads(1) == [b"1"]
+    with (
+        broker(data, kind, "--key-file", str(keys)) as process,
+        Device(process.port, "sleeper") as c,
+    ):
+        assert c.take(1) == [b"1"]
 
 
 def yaml(tmp_path: Path, data: Path, *options: str) -> str:
@@ -166,7 +170,7 @@ def test_keys_come_from_the_environment(
     data = tmp_path / "data"
     config = yaml(tmp_path, data, "seal_key_env: AMQTT_DURABLE_TEST_KEYS")
     with serving("--config", config, "--bind", "127.0.0.1:0") as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             client.subscribe("t")
         publish(process, "t", SECRET)
         process.signal(signal.SIGTERM)
@@ -184,7 +188,7 @@ def test_keys_are_rotated_under_traffic_and_the_old_one_is_not_needed(
 ) -> None:
     data = tmp_path / "data"
     with broker(data, kind, "--key-file", str(keys)) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             client.subscribe("flood")
         ok(run("keygen", str(keys), "--id", "second"))
         flood = Flood(process, b"flood", ballast_bytes=2000, pause_s=0.05)
@@ -202,9 +206,9 @@ def test_keys_are_rotated_under_traffic_and_the_old_one_is_not_needed(
     old = keys.read_text().splitlines()[1]
     keys.write_text(keys.read_text().splitlines()[0] + "\n")
     with broker(data, kind, "--key-file", str(keys)) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             assert client.session_present
-            payloads = client.payloads(acked)
+            payloads = client.take(acked)
         numbers = [int(payload.split()[0]) for payload in payloads]
         assert numbers == list(range(1, acked + 1))
     keys.write_text(old + "\n")
@@ -215,7 +219,7 @@ def test_keys_are_rotated_under_traffic_and_the_old_one_is_not_needed(
 def test_a_rekey_that_was_killed_goes_on(tmp_path: Path, kind: Kind, keys: Path) -> None:
     data = tmp_path / "data"
     with broker(data, kind, "--key-file", str(keys)) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             client.subscribe("flood")
         flood = Flood(process, b"flood", ballast_bytes=2000)
         flood.start()
@@ -232,8 +236,11 @@ def test_a_rekey_that_was_killed_goes_on(tmp_path: Path, kind: Kind, keys: Path)
     keys.write_text(keys.read_text().splitlines()[0] + "\n")
     ended = ok(run("check", "--data", str(data), "--key-file", str(keys)))
     assert "sound" in ended.out
-    with broker(data, kind, "--key-file", str(keys)) as process, device(process, "sleeper") as c:
-        assert len(c.payloads(acked)) == acked
+    with (
+        broker(data, kind, "--key-file", str(keys)) as process,
+        Device(process.port, "sleeper") as c,
+    ):
+        assert len(c.take(acked)) == acked
 
 
 def test_a_store_from_before_encryption_is_encrypted_without_a_broker(
@@ -241,7 +248,7 @@ def test_a_store_from_before_encryption_is_encrypted_without_a_broker(
 ) -> None:
     data = tmp_path / "data"
     with broker(data, kind) as process:
-        with device(process, "sleeper") as client:
+        with Device(process.port, "sleeper") as client:
             client.subscribe(TOPIC)
         publish(process, TOPIC, SECRET)
         process.signal(signal.SIGTERM)
@@ -250,9 +257,12 @@ def test_a_store_from_before_encryption_is_encrypted_without_a_broker(
     ok(run("rekey", "--data", str(data), "--key-file", str(keys)))
     if kind == "sqlite":  # a free page of LMDB keeps what was in it until it is used again
         assert SECRET not in everything_in(data)
-    with broker(data, kind, "--key-file", str(keys)) as process, device(process, "sleeper") as c:
+    with (
+        broker(data, kind, "--key-file", str(keys)) as process,
+        Device(process.port, "sleeper") as c,
+    ):
         assert c.session_present
-        assert c.payloads(1) == [SECRET]
+        assert c.take(1) == [SECRET]
 
 
 def test_a_broker_without_keys_cannot_rekey(tmp_path: Path) -> None:

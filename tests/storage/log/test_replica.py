@@ -18,6 +18,7 @@ from storage.rows.meta import Applied
 from tests.storage.harness import A, message
 from tests.storage.log.shared import MOMENT_S, Host, SharedLog, equal
 from tests.storage.log.workload import play
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -146,8 +147,7 @@ async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
     await two.heartbeat()
     assert not one.leadership_lost
     one.member.is_cut = True
-    while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
-        await asyncio.sleep(MOMENT_S)
+    await until(lambda: one.leadership_lost)
     assert "cut off" in str(one.leadership_lost[0])
     for host in (one, two):
         await host.stop()
@@ -176,11 +176,9 @@ async def test_a_commit_waits_until_the_log_answers(hosts: list[Host]) -> None:
     one = hosts[0]
     one.member.is_cut = True
     writing = asyncio.ensure_future(one.database.append(message()))
-    while not one.replica._is_appending:  # noqa: ASYNC110 - another thread
-        await asyncio.sleep(MOMENT_S)
+    await until(lambda: one.replica._is_appending)
     one.clock.advance(ms=2000)
-    while one.replica.trouble != "the log takes no records":  # noqa: ASYNC110 - another thread
-        await asyncio.sleep(MOMENT_S)
+    await until(lambda: one.replica.trouble == "the log takes no records")
     assert not writing.done()
     one.member.is_cut = False
     assert len(await writing) == 1
@@ -276,8 +274,7 @@ async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
     await one.start()
     await one.database.append(message())
     one.shared.records.clear()
-    while not one.leadership_lost:  # noqa: ASYNC110 - a test of time
-        await asyncio.sleep(MOMENT_S)
+    await until(lambda: one.leadership_lost)
     assert "the log ends with record 0, and 2 was in it" in str(one.leadership_lost[0])
     await one.stop()
 

@@ -20,9 +20,10 @@ from storage.maintenance.inspect import inspect
 from storage.rows.kv import U64, Space, WriteTxn
 from storage.rows.names import key_of
 from storage.rows.records import ConsumerRow
-from tests.storage.maintenance.devices import Flood, device, publish
 from tests.storage.maintenance.stores import Files
+from tests.support.device import Device
 from tests.support.processes import Ended, Serving, run, serving
+from tests.support.publishers import Flood, publish
 
 pytestmark = pytest.mark.campaign
 
@@ -45,12 +46,12 @@ def broker(
 
 def offline_session(process: Serving, client_id: str, topic_filter: str) -> None:
     """A session that is there and has had nothing."""
-    with device(process, client_id) as client:
+    with Device(process.port, client_id) as client:
         client.subscribe(topic_filter)
 
 
 def present(process: Serving, client_id: str) -> bool:
-    with device(process, client_id) as client:
+    with Device(process.port, client_id) as client:
         return client.session_present
 
 
@@ -115,9 +116,9 @@ def test_a_backup_of_a_broker_that_was_killed_has_what_it_acknowledged(
         publish(process, "t", b"1", b"2", b"3")
     ok(run("backup", str(tmp_path / "backup"), "--data", str(data)))
     ok(run("restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")))
-    with broker(tmp_path / "new", kind) as process, device(process, "sleeper") as client:
+    with broker(tmp_path / "new", kind) as process, Device(process.port, "sleeper") as client:
         assert client.session_present
-        assert client.payloads(3) == [b"1", b"2", b"3"]
+        assert client.take(3) == [b"1", b"2", b"3"]
 
 
 # ------------------------------------------------------------------ restore, copy, sidecar
@@ -163,17 +164,17 @@ def test_after_a_restore_sessions_resume_within_it_and_are_reset_beyond_it(
     move_ahead(data, kind, b"ahead")
     with broker(data, kind) as process:
         publish(process, "t", b"new")
-        with device(process, "within") as client:
+        with Device(process.port, "within") as client:
             assert client.session_present
-            assert client.payloads(3) == [b"1", b"2", b"new"]
-        with device(process, "ahead") as client:
+            assert client.take(3) == [b"1", b"2", b"new"]
+        with Device(process.port, "ahead") as client:
             assert not client.session_present
             assert client.is_quiet()
         assert not present(process, "later")
         assert present(process, "within")  # it is bound to the new generation
-    with broker(kept, kind) as process, device(process, "within") as client:
+    with broker(kept, kind) as process, Device(process.port, "within") as client:
         assert client.session_present
-        assert client.payloads(3) == [b"1", b"2", b"3"]  # what was replaced is all there
+        assert client.take(3) == [b"1", b"2", b"3"]  # what was replaced is all there
 
 
 def test_after_a_restore_the_strict_choice_resets_every_session(tmp_path: Path, kind: Kind) -> None:
@@ -184,12 +185,12 @@ def test_after_a_restore_the_strict_choice_resets_every_session(tmp_path: Path, 
         ok(run("backup", str(backup), "--data", str(data)))
     ok(run("restore", str(backup), "--data", str(data), "--force"))
     with broker(data, kind, on_change="reset") as process:
-        with device(process, "within") as client:
+        with Device(process.port, "within") as client:
             assert not client.session_present
             assert client.is_quiet()
             client.subscribe("t")
             publish(process, "t", b"2")
-            assert client.payloads(1) == [b"2"]  # its PUBACK shows that it has read the CONNACK
+            assert client.take(1) == [b"2"]  # its PUBACK shows that it has read the CONNACK
             assert client.is_quiet()
         assert present(process, "within")  # the fresh session is of this generation
 
@@ -210,9 +211,9 @@ def test_a_copy_and_a_lost_sidecar_are_told_as_another_generation(
     else:
         (data / f"{database_file(data, kind).name}.identity.json").unlink()
     assert counts(data)["mints"]
-    with broker(data, kind) as process, device(process, "lenient") as client:
+    with broker(data, kind) as process, Device(process.port, "lenient") as client:
         assert client.session_present
-        assert client.payloads(1) == [b"1"]
+        assert client.take(1) == [b"1"]
     with broker(data, kind, on_change="reset") as process:
         assert not present(process, "strict")
         assert present(process, "lenient")  # it was bound to this generation
@@ -235,9 +236,9 @@ def test_a_migrated_broker_goes_on_where_it_was(tmp_path: Path, kind: Kind) -> N
     ended = ok(run(*arguments))
     assert f"configure `store: {other}`" in ended.out
     assert counts(data)["kind"] == other
-    with broker(data, other) as process, device(process, "sleeper") as client:
+    with broker(data, other) as process, Device(process.port, "sleeper") as client:
         assert client.session_present
-        assert client.payloads(2) == [b"1", b"2"]
+        assert client.take(2) == [b"1", b"2"]
 
 
 # ---------------------------------------------------------------------------------- check
@@ -251,10 +252,10 @@ def test_after_a_repair_only_who_lost_something_is_reset_before_connack(
     with broker(data, kind) as process:
         offline_session(process, "on-a", "a")
         offline_session(process, "on-b", "b")
-        with device(process, "has-a") as client:
+        with Device(process.port, "has-a") as client:
             client.subscribe("a")
             publish(process, "a", b"a1")
-            assert client.payloads(1) == [b"a1"]
+            assert client.take(1) == [b"a1"]
         publish(process, "b", b"b1")
         publish(process, "a", b"a2")
         refused = run("check", "--data", str(data))
@@ -270,14 +271,14 @@ def test_after_a_repair_only_who_lost_something_is_reset_before_connack(
     assert "'on-b'" not in ended.out
     ok(run("check", "--data", str(data)))
     with broker(data, kind, on_change="reset") as process:
-        with device(process, "on-a") as client:
+        with Device(process.port, "on-a") as client:
             assert not client.session_present
-        with device(process, "on-b") as client:
+        with Device(process.port, "on-b") as client:
             assert client.session_present
-            assert client.payloads(1) == [b"b1"]
-        with device(process, "has-a") as client:
+            assert client.take(1) == [b"b1"]
+        with Device(process.port, "has-a") as client:
             assert client.session_present
-            assert client.payloads(1) == [b"a2"]
+            assert client.take(1) == [b"a2"]
 
 
 def test_a_file_that_cannot_be_opened_stops_the_broker_until_it_is_repaired(
@@ -293,11 +294,11 @@ def test_a_file_that_cannot_be_opened_stops_the_broker_until_it_is_repaired(
     assert refused.code == 1
     assert run("check", "--data", str(files.data)).code == 1
     ok(run("check", "--repair", "--data", str(files.data)))
-    with broker(files.data, kind) as process, device(process, "sleeper") as client:
+    with broker(files.data, kind) as process, Device(process.port, "sleeper") as client:
         assert not client.session_present
         client.subscribe("t")
         publish(process, "t", b"2")
-        assert client.payloads(1) == [b"2"]
+        assert client.take(1) == [b"2"]
 
 
 def test_a_store_can_be_replaced_twice_in_one_second(tmp_path: Path) -> None:

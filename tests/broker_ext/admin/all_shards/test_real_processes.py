@@ -6,13 +6,13 @@ import signal
 import urllib.error
 import urllib.request
 
-import paho.mqtt.client as mqtt
 import pytest
 from typer.testing import CliRunner
 
 from broker_ext.admin.client import call
 from broker_ext.cli import app
 from tests.broker_ext.shards.served import client_id_on, served
+from tests.support.device import Device
 from tests.support.ports import HOST
 
 COUNT = 2
@@ -20,13 +20,8 @@ GROUP = "$share/workers/jobs/#"
 
 
 def subscribe_and_leave(broker, client_id, topic_filter):
-    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id, clean_session=False)
-    granted = []
-    client.on_subscribe = lambda *_: granted.append(True)
-    client.connect(HOST, broker.port)
-    client.subscribe(topic_filter, 1)
-    broker.wait_for(lambda: client.loop(0.05) == 0 and granted)
-    client.disconnect()
+    with Device(broker.port, client_id) as device:
+        device.subscribe(topic_filter)
     broker.wait_for(lambda: not call(broker.data, "session", client_id=client_id)["connected"])
 
 

@@ -1,84 +1,23 @@
-"""Real MQTT clients for the tests of operations."""
+"""Publishers for a broker process: one message at a time, or a flood."""
 
 from __future__ import annotations
 
 import contextlib
-import queue
 import socket
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
-
-from paho.mqtt.client import Client, MQTTMessage
-from paho.mqtt.enums import CallbackAPIVersion
 
 from broker_ext.wire import Connack, Connect, Decoder, Puback, Publish, encode
+from tests.support.device import Device
 from tests.support.processes import Serving
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 QOS_1 = 0x02
 
 
-class Device:
-    """A paho client, connected. session_present: of its CONNACK."""
-
-    def __init__(self, client: Client, session_present: bool, inbox: queue.Queue[bytes]) -> None:
-        self.client = client
-        self.session_present = session_present
-        self._inbox = inbox
-
-    def subscribe(self, topic_filter: str, qos: int = 1) -> None:
-        done = threading.Event()
-        self.client.on_subscribe = lambda *_: done.set()
-        self.client.subscribe(topic_filter, qos)
-        assert done.wait(REPLY_TIMEOUT_S)
-
-    def payloads(self, count: int) -> list[bytes]:
-        """The next ``count`` messages."""
-        return [self._inbox.get(timeout=REPLY_TIMEOUT_S) for _ in range(count)]
-
-    def is_quiet(self) -> bool:
-        """Whether nothing more comes for a moment."""
-        try:
-            self._inbox.get(timeout=0.3)
-        except queue.Empty:
-            return True
-        return False
-
-
-@contextmanager
-def device(broker: Serving, client_id: str) -> Iterator[Device]:
-    """Connect with a session that is kept; disconnect when the block ends."""
-    inbox: queue.Queue[bytes] = queue.Queue()
-    connected: queue.Queue[bool] = queue.Queue()
-
-    def on_message(_client: Client, _data: Any, message: MQTTMessage) -> None:
-        inbox.put(bytes(message.payload))
-
-    def on_connect(_client: Client, _data: Any, flags: Any, *_: Any) -> None:
-        connected.put(flags.session_present)
-
-    client = Client(CallbackAPIVersion.VERSION2, client_id, clean_session=False)
-    client.on_message = on_message
-    client.on_connect = on_connect
-    host, port = broker.address
-    client.connect(host, port)
-    client.loop_start()
-    try:
-        yield Device(client, connected.get(timeout=REPLY_TIMEOUT_S), inbox)
-    finally:
-        client.disconnect()
-        client.loop_stop()
-
-
 def publish(broker: Serving, topic: str, *payloads: bytes) -> None:
     """Publish at QoS 1, each after the acknowledgement of the one before."""
-    with device(broker, "publisher") as publisher:
-        for payload in payloads:
-            info = publisher.client.publish(topic, payload, qos=1)
-            info.wait_for_publish(REPLY_TIMEOUT_S)
-            assert info.is_published()
+    with Device(broker.port, "publisher") as publisher:
+        publisher.deliver(topic, *payloads)
 
 
 class Flood(threading.Thread):
