@@ -259,8 +259,6 @@ class Dispatcher:
         self._suspect = 0
         """Id of a claimed message that may have killed the broker (rule 3), 0 = none."""
         self._search = QueueSearch()
-        self._worked_ms = 0
-        """When a search last found that the destination accepts other messages than the first."""
         self._is_claiming = False
         self._is_stopping = False
 
@@ -293,7 +291,9 @@ class Dispatcher:
         if 0 < oldest_due_ms <= self._clock.now_ms():
             self.is_due = True
             if self.pauses.is_unclear and not self._sender.ordered:
-                self._search.begin()
+                self._search.begin(self._clock.now_ms())
+        elif not oldest_due_ms and not self.leased:
+            self._search.note_stable()
         self._dispatch()
 
     async def stop(self, grace_s: float) -> None:
@@ -423,15 +423,15 @@ class Dispatcher:
         if sent.is_unclear:
             self._search.note_error(message)
             # Without this exception, the same bad messages would pause the sink again at once.
-            is_bad_message = message.due_ms <= self._worked_ms and not self.pauses.is_failing
+            is_bad_message = self._search.blames(message) and not self.pauses.is_failing
             if is_search or is_bad_message:
                 return
         else:
             self._search.reset()
-            if is_search and sent.failure in {Failure.NONE, Failure.REJECTED}:
-                self.pauses.end()
-                if step is SearchStep.UNTRIED:
-                    self._worked_ms = now_ms
+            if sent.failure in {Failure.NONE, Failure.REJECTED}:
+                self._search.note_answer(message, step, now_ms)
+                if is_search:
+                    self.pauses.end()
         if self.pauses.note(sent, now_ms):
             pause_s = (self.pauses.until_ms - now_ms) / 1000
             why = sent.failure.name.lower(), sent.detail

@@ -10,13 +10,23 @@ message that the endpoint accepts:
 
 A failed send of a search does not count as an attempt, and the message keeps its place. A search
 begins at most once a second, and only if there are new messages.
+
+An overloaded endpoint accepts a few requests at random. Searches would end each of its pauses, and
+the backlog would use up its retries. A bad message fails every time, so a successful retry shows
+that the endpoint itself is *unstable*. The sink then waits out its pauses without searching.
 """
 
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Final
 
-from storage.api.outbox import Message
+from storage.api.outbox import Failure, Message
+
+UNSTABLE_MS: Final = 300_000
+"""The longest time for which a successful retry prevents searches."""
+STABLE_AFTER_ACCEPTED: Final = 10
+"""An endpoint that accepts this many messages in a row is stable again."""
 
 
 class SearchStep(Enum):
@@ -39,17 +49,42 @@ class QueueSearch:
         self.step = SearchStep.NONE
         self.has_new_messages = True
         self.tried_through = (0, 0)
+        self._worked_ms = 0
+        """When a search last found that the endpoint accepts other messages than the first."""
+        self._unstable_until_ms = 0
+        self._accepted_in_a_row = 0
 
-    def begin(self) -> None:
+    def begin(self, now_ms: int) -> None:
         """Begin a search if there are new messages, unless a search is running."""
+        if now_ms < self._unstable_until_ms:
+            return
         if self.has_new_messages and self.step is SearchStep.NONE:
             self.step, self.has_new_messages = SearchStep.FIRST, False
 
     def note_error(self, message: Message) -> None:
         """Note a server error, also outside a search."""
+        self._accepted_in_a_row = 0
         self.tried_through = max(self.tried_through, (message.due_ms, message.id))
         if self.step is SearchStep.FIRST:
             self.step = SearchStep.UNTRIED
+
+    def note_answer(self, message: Message, step: SearchStep, now_ms: int) -> None:
+        """Note that the endpoint has accepted or rejected a message, also outside a search."""
+        self._accepted_in_a_row += 1
+        if self._accepted_in_a_row >= STABLE_AFTER_ACCEPTED:
+            self.note_stable()
+        elif message.failure is Failure.INDETERMINATE:
+            self._unstable_until_ms, self._worked_ms = now_ms + UNSTABLE_MS, 0
+        elif step is SearchStep.UNTRIED:
+            self._worked_ms = now_ms
+
+    def note_stable(self) -> None:
+        """Allow searches again."""
+        self._unstable_until_ms = 0
+
+    def blames(self, message: Message) -> bool:
+        """Return whether a search has found the endpoint working since the message became due."""
+        return message.due_ms <= self._worked_ms
 
     def finish(self) -> None:
         """End the search, because every message that is due has been tried."""

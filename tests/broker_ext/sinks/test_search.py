@@ -6,6 +6,7 @@ import pytest
 
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.sinks.dispatcher import ERRORS_BEFORE_PAUSE
+from broker_ext.sinks.search import STABLE_AFTER_ACCEPTED, UNSTABLE_MS
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.steps import advance, backlog, drained, message, publish, sink
 from tests.support.mqtt import running
@@ -112,3 +113,34 @@ async def test_a_search_stops_at_an_answer_about_the_endpoint(answer):
         await publish(broker, b"1", b"2")
         await run_for(broker, 5)
         assert len(receiver.requests) == 1
+
+
+@pytest.mark.promise("P17")
+async def test_an_endpoint_that_fails_most_requests_does_not_use_up_the_retries():
+    async with webhook(workers=1, retry=(1, 2, 4)) as (broker, receiver):
+        receiver.decide = lambda _: Answer(502 if len(receiver.requests) % 10 else 204)
+        await publish(broker, *[b"reading"] * 30)
+        for _ in range(30):
+            await publish(broker, b"reading")
+            await run_for(broker, 1)
+        assert (await backlog(broker)).dead == 0
+        assert len(receiver.requests) < 90
+
+
+@pytest.mark.parametrize(
+    ("queued", "accepted", "wait_ms"),
+    [(0, 0, 0), (1, STABLE_AFTER_ACCEPTED, 0), (1, 0, UNSTABLE_MS)],
+    ids=["empty queue", "accepted messages", "time"],
+)
+async def test_searches_resume_after_a_successful_retry(queued, accepted, wait_ms):
+    async with webhook(workers=1, retry=(1, 3600)) as (broker, receiver):
+        decide, receiver.decide = receiver.decide, lambda _: Answer(503)
+        await publish(broker, *BAD[:queued], b"retried")
+        await run_for(broker, 0)
+        receiver.decide = decide
+        await run_for(broker, 3)
+        assert healthy(receiver) == [b"retried"] * 2
+        await advance(broker, ms=wait_ms)
+        await publish(broker, *[b"reading"] * accepted, *BAD, b"fire")
+        await run_for(broker, 2)
+        assert b"fire" in healthy(receiver)
