@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from broker_ext.shards.log.records import CONTENTS, RecordCodec, RecordContents
 from storage.api.errors import StoreLocked
 from storage.maintenance.files import locked
 from tests.broker_ext.cluster.nodes import ROOT
@@ -92,3 +93,22 @@ async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, 
         for device in DEVICES:
             assert await (await deployment.resume(device)).payloads(2) == [b"1", b"2"]
     await until(deployment.has_ended)
+
+
+READ_AND_WRITE_RECORD = """
+import sys
+from broker_ext.shards import records
+
+codec, record = records.RecordCodec(0, bytes(8), lambda: None), sys.stdin.buffer.read()
+records.read_header(record)
+sys.stdout.buffer.write(*codec.pack(codec.unpack([record], records.CONTENTS), 1000))
+"""
+
+
+@pytest.mark.parametrize("store_format", [16])
+def test_shards_without_fingerprints_share_the_log_during_an_upgrade(release):
+    codec, packet_ids = RecordCodec(0, bytes(8), lambda: None), [(b"device", 1, b"first", 7)]
+    (record,) = codec.pack(RecordContents(packet_ids=packet_ids, fingerprints=[2**64 - 1]), 1000)
+    program = [sys.executable, "-c", READ_AND_WRITE_RECORD]
+    written = subprocess.check_output(program, cwd=release, input=record)
+    assert codec.unpack([written], CONTENTS) == RecordContents(packet_ids=packet_ids)
