@@ -91,7 +91,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> object:
-    """Import a public name when it is asked for: clients need neither amqtt nor the store."""
+    """Import public names lazily, because the client library needs neither amqtt nor the store."""
     module = next((module for module, names in _MODULES.items() if name in names), None)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

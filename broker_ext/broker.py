@@ -1,4 +1,4 @@
-"""One broker: makes its parts, starts and stops them, and runs its periodic work."""
+"""Creates the parts of a broker, starts and stops them in order, and runs their periodic work."""
 
 from __future__ import annotations
 
@@ -55,24 +55,23 @@ from storage.system.timeline import ClockReading, Timeline
 log = logging.getLogger("amqtt_durable")
 
 TICK_S: Final = 0.5
-"""Time between two searches for silent clients."""
+"""The interval of frequent checks, such as for keep-alive timeouts and due wills."""
 EXPIRE_MAX: Final = 100
+"""The maximum number of expired sessions that one commit deletes."""
 PURGE_S: Final = 600.0
-"""Time between two searches of the outbox for messages that ended weeks ago."""
+"""The interval at which old, finished messages are purged from the outbox."""
 DRAIN_S: Final = 3.0
-"""Time that a stop waits for the store, twice."""
+"""How long a stopping broker waits each time it flushes its writes to the store."""
 CLOSE_S: Final = 2.0
-"""Time that clients have to read their last answers and close, when the broker stops."""
+"""How long clients have to read their last packets and disconnect when the broker stops."""
 
 
 class BrokerShard(SharedLog, HomeShard, ShardView, Protocol):
-    """The shard that a broker is. The broker calls these methods in their order."""
+    """The additional life cycle of a broker that is a shard. The methods are called in this
+    order."""
 
     def attach(self, broker: Broker) -> None:
-        """Use the parts of a broker, and take its place in those that publish.
-
-        wills: all that the store had when it was opened.
-        """
+        """Connect the shard to the broker's parts, so that they publish through the shared log."""
         ...
 
     async def load(self) -> None:
@@ -80,11 +79,11 @@ class BrokerShard(SharedLog, HomeShard, ShardView, Protocol):
         ...
 
     async def catch_up(self) -> None:
-        """Read the log to its end, and fence the shard's last process. Raises StoreError."""
+        """Read the log to its end, and fence the shard's previous process. Raises StoreError."""
         ...
 
     async def flush(self) -> None:
-        """Wait a few seconds at most for the log to take all that waits: the broker stops."""
+        """Before a stop, wait a few seconds at most for pending writes to reach the log."""
         ...
 
     async def close(self) -> None:
@@ -93,11 +92,11 @@ class BrokerShard(SharedLog, HomeShard, ShardView, Protocol):
 
 
 class Broker:
-    """The durable half of a broker. Call ``start`` and ``load`` before the listeners bind.
+    """The broker, apart from its amqtt integration. Call ``start`` and ``load`` before listening.
 
-    cluster: the nodes of the broker's cluster. None = the broker is alone.
-    shard: the shard that the broker is. None = there are no shards.
-    is_loaded: the broker serves clients, which a standby does not.
+    cluster: the nodes of the broker's cluster, or None without a cluster.
+    shard: the broker's connection to the shared log, or None without shards.
+    is_loaded: the broker serves clients. False on a standby.
     """
 
     def __init__(
@@ -193,7 +192,7 @@ class Broker:
         self.reissued = ReissuedDeadLetters(self.committer, self.groups, self.online)
         router.load(opened.filters)
         self.wills.load(opened.wills)
-        # without filters and wills, which may be as many as the sessions
+        # Free the filters and wills, whose memory grows with the number of sessions.
         self.opened = replace(opened, filters={}, wills=())
         consumers = Consumers(
             self.committer,
@@ -232,7 +231,7 @@ class Broker:
     async def _fit_limits(self, bytes_max: int) -> None:
         """Lower the default limits that a small disk has no space for."""
         if self.shard is not None and bytes_max:
-            # a power of two, so that shards on like disks have the same limits
+            # Round down to a power of two, so that shards on similar disks get the same limits.
             bytes_max = 1 << bytes_max.bit_length() - 1
         lowered: dict[str, Any] = self.settings.fitted_to(bytes_max)
         if "max_dead_bytes" in lowered:  # a lower default must not delete what is stored
@@ -283,13 +282,13 @@ class Broker:
         try:
             await self.history.load()
         except RecordDamaged as error:
-            # no traceback: it says nothing about the disk
+            # A traceback would not help to find damage on the disk.
             log.error(  # noqa: TRY400
                 "history_filters are not in force: %s; see amqtt-durable check", error
             )
 
     async def stop(self) -> None:
-        """End every session in good order, write everything, close the store."""
+        """End all sessions, commit the pending writes, and close the store."""
         self.registry.stopping = self.groups.stopping = True
         await self._timers.cancel()
         await self.retention.close()
@@ -330,7 +329,7 @@ class Broker:
         try:
             await asyncio.wait_for(self.committer.drain(), DRAIN_S)
         except TimeoutError:
-            # without a traceback, which says nothing about the disk
+            # A traceback would not explain why the disk is stalled.
             log.error(  # noqa: TRY400
                 "the store does not take the last writes; they were never acknowledged"
             )
@@ -352,7 +351,7 @@ class Broker:
                     if result is not None:
                         await result
                 except StoreError as error:
-                    # the committer logs it; here it is only put off until the next time
+                    # The committer logs the error, and the next interval tries again.
                     log.debug("%s is put off: %s", call.__name__, error)
                 except Exception:
                     log.exception("%s failed", call.__name__)
@@ -368,7 +367,7 @@ class Broker:
 
     @property
     def timeline(self) -> Timeline:
-        """Gives the dates of broker times. A standby has only its own clock."""
+        """Converts broker times to dates. A standby uses its own clock."""
         return self.committer.timeline if self.is_loaded else Timeline()
 
     def _checkpoint(self) -> None:
@@ -386,12 +385,15 @@ class Broker:
 
     @property
     def bytes_max(self) -> int:
-        """Largest size of the history, 0 = no limit. A shard may borrow
-        (``shards.coordination.disk_share``)."""
+        """The size limit of the history, or 0 for no limit.
+
+        A shard may borrow more space (``shards.coordination.disk_share``).
+        """
         configured = self.settings.max_bytes
         return self.opened.bytes_max if configured is None else configured
 
     async def _expire(self) -> None:
+        """Delete expired retained messages and sessions."""
         if not self.committer.can_delete:
             return
         while not self.committer.full and self.retained.expire():
@@ -451,5 +453,5 @@ class Broker:
         self.sinks.wake()
 
     def destinations(self) -> dict[str, str]:
-        """Return sink -> scheme and host of its destination."""
+        """Return the scheme and host of each sink's destination, by the sink's name."""
         return {one.name: one.destination for one in self.settings.sinks}

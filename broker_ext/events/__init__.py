@@ -1,10 +1,14 @@
-"""Events and receipts as messages under ``$events/``, each committed with what it reports.
+"""Publishes events and receipts as MQTT messages under ``$events/``.
 
-service        makes the others, and connects them to a broker
-publisher      topics and JSON, and the way into the open batch
-presence       connected and disconnected
-receipts       delivered and dropped
-outcomes       the one exit of a delivery, for what happens in the event loop
-reports        deleted sessions and dropped backlogs, for what happens in the store
-receipt_pages  the receipts of one report
+An event tells a backend what happened to a connection or session. A receipt tells whether a
+subscriber acknowledged a message. Both are committed together with the change that they describe.
+
+    service        creates the other parts, and connects them to a broker
+    publisher      builds the topic and JSON of an event, and adds the event to the open batch
+    presence       the events ``connected`` and ``disconnected``
+    receipts       the receipts ``delivered`` and ``dropped``
+    outcomes       records how each delivery ends, in the event loop
+    reports        publishes events and receipts for data that the store has deleted
+    receipt_pages  publishes the receipts of one report, a page at a time
+    report_cache   keeps unpublished reports in memory
 """

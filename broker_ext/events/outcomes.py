@@ -1,16 +1,11 @@
-"""The one exit of a delivery: what became of a message for a subscriber.
+"""Records how each delivery ends: acknowledged by its subscriber, or dropped.
 
-Whoever ends a delivery in the event loop says so here, and nowhere else. That counts a drop, keeps
-it for ``trace``, and publishes the receipt. Messages that end while they are queued on disk have no
-delivery: the store reports those (``events.reports``).
+The drop counters, the ``trace`` command and the receipts must agree. So all code that ends a
+delivery in the event loop reports the outcome here. The caller must settle the delivery in the same
+iteration of the loop. The receipt is then in the same batch, and a crash undoes both or neither.
 
-Rule 1. The caller ends the delivery in the same turn of the loop, so its receipt is in the same
-        batch. A crash undoes both or neither.
-Rule 2. A delivery forgets its message when it is sent, and keeps what its receipt needs.
-Rule 3. An acknowledgement of a delivery whose message is not read yet is ignored. The message is
-        sent again in a moment, as if the acknowledgement had come a little later.
-Rule 4. A stale message without receipts is counted by each reader that passes over it, once. If
-        none has, compaction counts it for all. The store may not know yet how far a reader is.
+A message that is deleted while queued on disk has no delivery. The store reports such messages
+(``events.reports``).
 """
 
 from __future__ import annotations
@@ -27,17 +22,17 @@ from broker_ext.wire import Puback, Pubrec, Reason
 from storage.api import GROUP_COPY, RETAINED_COPY, Entry
 
 DROPS_MAX: Final = 10_000
-"""The newest drops that ``trace`` knows with their subscribers."""
+"""How many recent drops are remembered for ``trace``."""
 
 
 class DeliveryOutcomes:
-    """The ends of all deliveries of a broker.
+    """Counts, remembers and publishes the outcomes of all deliveries of a broker.
 
     A ``name`` is the client id of a subscriber, or the shared subscription of a group.
 
-    receipts: None = the option ``receipts`` is empty.
-    drops: (name, offset) -> the reason as in a receipt, the newest last.
-    forgotten: reason -> the highest offset that has left ``drops``.
+    receipts: publishes the receipts. None if the option ``receipts`` is empty.
+    drops: the reason for each recent drop, by subscriber name and offset, oldest first.
+    forgotten: for each reason, the highest offset that was evicted from ``drops``.
     """
 
     def __init__(self, metrics: Metrics, receipts: Receipts | None = None) -> None:
@@ -46,21 +41,24 @@ class DeliveryOutcomes:
         self.drops: OrderedDict[tuple[bytes, int], str] = OrderedDict()
         self.forgotten: dict[str, int] = {}
         self._passed: OrderedDict[int, None] = OrderedDict()
-        """The offsets of the stale messages that readers have last passed over."""
+        """The offsets of the expired or superseded messages that cursors have recently skipped."""
 
     def has_receipt(self, entry: Entry) -> bool:
         """Whether a message gets receipts."""
         return self.receipts is not None and entry.qos > 0 and self.receipts.wants(entry.topic)
 
     def prepare(self, inflight: InFlightMessage) -> Command | None:
-        """Keep what the receipt of a delivery needs (rule 2). Returns None if it gets none."""
+        """Copy the data for a delivery's receipt, because the message is freed once it is sent.
+
+        Returns that data, or None if the delivery gets no receipt.
+        """
         entry, state = inflight.entry, inflight.state
         is_retained = state & (RETAINED_COPY | GROUP_COPY) == RETAINED_COPY
         if inflight.command is None and entry and not is_retained and self.has_receipt(entry):
             inflight.command = Command.of(entry)
         return inflight.command
 
-    # ------------------------------------------------------------------------------- the ends
+    # ------------------------------------------------------------------------------- outcomes
 
     def acknowledged(
         self, name: bytes, window: Window, packet: Puback | Pubrec, *, fits_any_qos: bool = False
@@ -68,7 +66,9 @@ class DeliveryOutcomes:
         """Note an acknowledgement, before the window handles it.
 
         fits_any_qos: the message was sent with QoS 1, whatever QoS its delivery has.
-        Returns False if the acknowledgement has to be ignored (rule 3).
+        Returns False if the acknowledgement must be ignored, because the message has not been read
+        from the store yet and a receipt may need it. The message will be resent shortly, as if the
+        acknowledgement had arrived a little later.
         """
         inflight = window.inflights.get(packet.packet_id)
         if (
@@ -92,7 +92,7 @@ class DeliveryOutcomes:
     ) -> None:
         """Note that a subscriber will never acknowledge a message.
 
-        what: its delivery, or the message if it has none. That has the QoS of the subscriber.
+        what: the delivery. If there is no delivery, the message with the subscriber's QoS.
         more: further fields of the receipt.
         """
         if isinstance(what, InFlightMessage):
@@ -107,7 +107,8 @@ class DeliveryOutcomes:
         if reason is DropReason.NEVER_ACKNOWLEDGED and self.receipts is not None:
             entry = what.entry if isinstance(what, InFlightMessage) else what
             if entry is not None and entry.topic.startswith(PREFIX):
-                self.receipts.publisher.gap(name, reason.name.lower(), 1)  # it may be a receipt
+                # The lost event may be a receipt.
+                self.receipts.publisher.gap(name, reason.name.lower(), 1)
 
     def _may_be_sent(self, inflight: InFlightMessage) -> bool:
         """Return whether any client may have received the message of a delivery.
@@ -125,14 +126,17 @@ class DeliveryOutcomes:
             self.receipts.dropped(name, command, NO_SUBSCRIBER, in_flight=True)
 
     def passed_over(self, name: bytes, offset: int, reason: DropReason) -> None:
-        """Note a drop whose receipt is not made here, if it has one. It may be known already: a
-        cursor goes back, and after a restart a group finds deleted what the store reports."""
+        """Count and remember a drop, without publishing a receipt.
+
+        A drop that is already known is not counted again. Repetitions occur when a cursor moves
+        back, and when a restarted group misses a message that the store also reports.
+        """
         if (name, offset) not in self.drops:
             self._metrics.drop(reason)
         self.remember(name, offset, reason.name.lower())
 
     def passed_stale(self, name: bytes, offset: int, reason: DropReason) -> None:
-        """Note that a reader passes over a stale message (rule 4)."""
+        """Count a stale message that a cursor skips, unless compaction has counted it already."""
         if (b"", offset) not in self.drops:
             self.passed_over(name, offset, reason)
             self._passed[offset] = None
@@ -140,13 +144,16 @@ class DeliveryOutcomes:
                 self._passed.popitem(last=False)
 
     def deleted_stale(self, offset: int, reason: DropReason) -> None:
-        """Note that compaction has deleted a stale message which was queued (rule 4)."""
+        """Count a stale queued message that compaction deleted, unless a cursor counted it already.
+
+        Both can find the same message, because the stored cursor lags behind the real cursor.
+        """
         if offset not in self._passed:
             self._metrics.drop(reason)
         self.remember(b"", offset, reason.name.lower())
 
     def remember(self, name: bytes, offset: int, reason: str) -> None:
-        """Keep a drop for ``trace``. name: b"" = all who had the message queued."""
+        """Remember a drop for ``trace``. An empty name means all subscribers of the message."""
         if offset > 0:
             self.drops[name, offset] = reason
             if len(self.drops) > DROPS_MAX:

@@ -1,13 +1,15 @@
-"""The events ``connected`` and ``disconnected``.
+"""Publishes the events ``connected`` and ``disconnected``, in pairs even across a crash.
 
-The store has a journal of the connections that have had the first event and not the second. Those
-that are found at start died with the broker. A batch with such events adds one row for all of them:
-a row for each connection would make a wake a tenth more expensive. Now and then one row with all
-open connections replaces the others.
+The store has a journal of the connections whose ``connected`` event has no ``disconnected`` event
+yet. Connections that are in the journal at start died with the broker, and get that event then.
 
-During a gap (``events.publisher``) the journal keeps what the readers believe. When the gap ends,
-they get the events that make it true again: of the connections that have ended meanwhile, and of
-those that have begun and are still open.
+Each batch adds one journal row for all its changes, because a row per connection would make a
+device's wake-up about 10 % more expensive. From time to time, one row with all open connections
+replaces the other rows.
+
+While events are suspended (a gap, see ``events.publisher``), the journal keeps the connections that
+subscribers believe to be open. After the gap, subscribers get ``disconnected`` for the connections
+that have closed, and ``connected`` for new connections that are still open.
 """
 
 from __future__ import annotations
@@ -27,44 +29,44 @@ JOURNAL: Final = StateKind[dict[bytes, bytes | None]](b"\x00online\x00", dict[by
 """The rows of the journal. Their keys end with a serial number."""
 ROWS_MIN: Final = 64
 CONNECTIONS_A_ROW: Final = 16
-"""The journal may have ROWS_MIN rows, and one more for so many open connections."""
+"""The journal is compacted at ROWS_MIN rows, plus one row per CONNECTIONS_A_ROW connections."""
 CRASH: Final = "crash"
 """The reason of ``disconnected`` for a connection that ended with the broker or its node."""
 ID_BYTES: Final = 8
-"""The id of a connection is the begin of its incarnation."""
+"""A connection's id consists of the first bytes of its incarnation."""
 
 _GAP: Final = b"gap"
-"""In the journal, in place of an id: a gap has begun, and the value is its reason."""
+"""The journal key that marks a gap in progress. The value is the gap's reason."""
 _END: Final = b"\0"
-"""In the journal, behind a client id: the connection has ended. The reason follows, and after a
-crash another _END and the kind of its session."""
+"""Follows the client id in the journal value of a closed connection. Then comes the reason, and
+after a crash another _END and the kind of session."""
 
 
 class Presence:
-    """Publishes the begin and the end of each connection."""
+    """Publishes the start and the end of each connection."""
 
     def __init__(self, publisher: EventPublisher) -> None:
         self._publisher = publisher
         self._committer = publisher.committer
         self._open: dict[bytes, bytes] = {}
-        """The journal: the client id of each connection that the readers take for open, by id."""
+        """The journal's content: the client id, by connection id, of each announced connection."""
         self._untold: dict[bytes, tuple[bytes, dict[str, object], int]] = {}
         """Client id, fields and time of each open connection that has begun during a gap."""
         self._changes: dict[bytes, bytes | None] = {}
-        """The next row. None = the connection has ended."""
+        """The next journal row. A value of None deletes its key."""
         self._rows: list[bytes] = []
         self._last_row = 0
         publisher.on_collect, publisher.on_gap = self._write, self._gap_changed
 
     async def recover(self, states: Iterable[bytes]) -> list[bytes]:
-        """End the connections that the last run of the broker has left. Raises StoreError.
+        """Publish ``disconnected`` for connections that the last run left open. Raises StoreError.
 
         Returns the client ids of the clean sessions that ended with that run.
         """
         self._rows, store = JOURNAL.among(states), self._committer.store
         left: dict[bytes, bytes | None] = {}
         for row in await asyncio.gather(*(JOURNAL.read(store, key) for key in self._rows)):
-            left |= row or {}  # else it is damaged, and check reports it
+            left |= row or {}  # `amqtt-durable check` reports a damaged row
         gap_reason = left.pop(_GAP, None)
         journal = {key: value for key, value in left.items() if value is not None}
         crashed = [key for key, value in journal.items() if _END not in value]
@@ -89,18 +91,19 @@ class Presence:
     async def connected(
         self, client_id: bytes, incarnation: bytes, fields: dict[str, object]
     ) -> None:
-        """Publish ``connected``, and wait for its commit. CONNACK follows.
+        """Publish ``connected`` and wait for its commit, before CONNACK is sent.
 
-        Call ``disconnected`` in any case. Raises StoreUnavailable.
+        Raises StoreUnavailable. The caller must call ``disconnected`` later, even after an error.
         """
-        if self._committer.failing_since is not None:  # or the events of each attempt would pile up
+        # Fail early, or the events of repeated connection attempts would pile up.
+        if self._committer.failing_since is not None:
             raise StoreUnavailable("the store cannot write")
         now_ms = self._committer.clock.now_ms()
         if self._publish_begin(incarnation[:ID_BYTES], client_id, fields, now_ms):
             await self._committer.barrier(fails_if_full=True)
 
     def disconnected(self, incarnation: bytes, reason: str) -> None:
-        """Publish ``disconnected``, if the connection has had its ``connected``."""
+        """Publish ``disconnected``, if ``connected`` was published for the connection."""
         connection_id = incarnation[:ID_BYTES]
         self._untold.pop(connection_id, None)
         if (client_id := self._open.get(connection_id)) is not None:
@@ -109,7 +112,7 @@ class Presence:
     def _publish_begin(
         self, connection_id: bytes, client_id: bytes, fields: dict[str, object], at_ms: int
     ) -> bool:
-        """Returns whether the event is in the open batch."""
+        """Publish ``connected``, or postpone it during a gap. Return whether it was published."""
         names = {"client_id": text_of(client_id), "connection": connection_id.hex()}
         is_published = self._publisher.add("connected", client_id, names | fields, at_ms=at_ms)
         if self._publisher.gap_reason:
@@ -119,7 +122,10 @@ class Presence:
         return is_published
 
     def _publish_end(self, connection_id: bytes, ended: bytes) -> None:
-        """ended: the client id and what follows it in the journal."""
+        """Publish ``disconnected``, or postpone it during a gap.
+
+        ended: the connection's journal value, in the format that ``_END`` describes.
+        """
         client_id, *about = ended.split(_END)
         fields: dict[str, object] = {"client_id": text_of(client_id)}
         fields["connection"] = connection_id.hex()
@@ -133,7 +139,8 @@ class Presence:
             self._catch_up()
 
     def _catch_up(self) -> None:
-        """Publish what the readers have missed: the ends first, as they precede the next begins."""
+        """Publish postponed events. A client's ``disconnected`` must precede its new
+        ``connected``."""
         for connection_id, value in list(self._open.items()):
             if _END in value:
                 self._publish_end(connection_id, value)
@@ -142,7 +149,7 @@ class Presence:
             self._publish_begin(connection_id, *about)
 
     def _note(self, key: bytes, value: bytes | None) -> None:
-        """Change the journal with the open batch. None deletes."""
+        """Set a journal value with the open batch, or delete the key if the value is None."""
         if value is None:
             self._open.pop(key, None)
         else:
@@ -151,7 +158,7 @@ class Presence:
         self._committer.join(self._publisher, Wait.BRIEFLY)
 
     def _write(self) -> None:
-        """Add the changes to the batch that has their events, and is being closed."""
+        """Write the journal's changes to the closing batch, which contains the matching events."""
         if not self._changes:
             return
         changes, self._changes = self._changes, {}

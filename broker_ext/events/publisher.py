@@ -1,11 +1,11 @@
-"""Publishes events: JSON on ``$events/KIND/NAME``, in the batch that is open when they happen.
+"""Publishes each event as JSON on ``$events/KIND/NAME``, in the batch of the event's cause.
 
-An event may happen in the middle of a delivery, where the router must not be entered again. So it
-waits for the end of the loop's turn, or for the batch to close if that comes first.
+An event can occur while a message is being routed, and the router is not reentrant. So events are
+queued until the next iteration of the event loop, or until the batch closes if that comes first.
 
-Events take space that sessions need. So they stop for a *gap* when too many were published on a
-nearly full disk, or wait for a stalled store. One event says that it begins, and one that it has
-ended.
+Events must not use up space that sessions need. Publishing is therefore suspended when too many
+events were written to a nearly full disk, or are waiting for a stalled store. Such a period is a
+*gap*. One ``gap`` event announces its start, and another its end.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ log = logging.getLogger("amqtt_durable.receipts")
 
 PREFIX: Final = b"$events/"
 QOS: Final = 2
-"""So each subscriber chooses its QoS."""
+"""Events have the highest QoS, so each subscriber gets the QoS with which it subscribed."""
 LEVEL_BYTES_MAX: Final = 3072
-"""The longest client id of the default limit fits, even if each of its bytes is escaped."""
+"""The longest topic level. A client id within the default limit fits, even if fully escaped."""
 NEARLY_FULL_BYTES_MAX: Final = 256 << 10
-"""Events that are still published on a nearly full disk, before a gap begins."""
+"""How many bytes of events are published on a nearly full disk before a gap begins."""
 GAP_LOOK_S: Final = 0.5
-"""Time between two looks whether a gap can end."""
+"""The interval between checks whether a gap can end."""
 DISK_FULL: Final = "disk-full"
 STORE_STALLED: Final = "store-stalled"
 
@@ -48,8 +48,8 @@ _encode: Final = msgspec.json.Encoder().encode
 def level_of(name: bytes) -> bytes:
     """Return a client id as one level of a topic.
 
-    Percent-encoding hides what would end the level, or make a client refuse the topic. A level that
-    is too long is cut, and ends with "%%" and a hash of the name.
+    Separators, wildcards and unprintable characters are percent-encoded. A level that is too long
+    is truncated, and ends with "%%" and a hash of the name.
     """
     level = name
     if not _PLAIN(name):
@@ -66,15 +66,16 @@ def level_of(name: bytes) -> bytes:
 
 
 def subscriber_name(client_id: bytes) -> bytes:
-    """Return the name of a subscriber in receipts. Only that of a bridge is not its client id."""
+    """Return a subscriber's name in receipts: its client id, with "$" for a bridge's leading
+    NUL."""
     return b"$" + client_id[1:] if client_id.startswith(BRIDGE) else client_id
 
 
 class EventPublisher:
-    """The one way from an event to the router.
+    """Encodes events, and passes them to the router.
 
-    events, bytes: what was published since the start.
-    gap_reason: why no events are published now, "" = they are.
+    events, bytes: the number and size of the events published since the start.
+    gap_reason: why publishing is suspended, or "" if it is not.
     """
 
     def __init__(self, router: Router) -> None:
@@ -89,7 +90,7 @@ class EventPublisher:
         self.on_collect: Callable[[], None] = lambda: None
         """Called when the open batch has all its events, and is being closed."""
         self.on_gap: Callable[[], None] = lambda: None
-        """Called when a gap has begun, and before the event that it has ended."""
+        """Called when a gap begins, and again before the end of the gap is announced."""
 
     @property
     def uncommitted_bytes(self) -> int:
@@ -107,9 +108,9 @@ class EventPublisher:
         """Publish an event with the open batch. Returns whether it is published.
 
         name: the last level of the topic, before it is escaped.
-        fields: those of the JSON object, beside ``event`` and ``at_ms``.
+        fields: the fields of the JSON object, other than ``event`` and ``at_ms``.
         properties: the encoded MQTT 5 properties of the event.
-        at_ms: the broker time of the event, 0 = now.
+        at_ms: the broker time of the event. The default is now.
         """
         if self.gap_reason and not self._end_gap():
             return False
@@ -136,7 +137,7 @@ class EventPublisher:
         self.bytes += size
         self._bytes_while_full = self._bytes_while_full + size if committer.is_nearly_full else 0
         if not self._waiting:
-            # first, so that the subscribers' claims are in the same batch as a rule
+            # Schedule the flush first, so that the subscribers' claims usually join this batch.
             asyncio.get_running_loop().call_soon(self.flush)
             committer.join(self)
         self._waiting.append((topic, payload, properties))
@@ -148,7 +149,7 @@ class EventPublisher:
         self.committer.after(partial(setattr, self, "_committed_bytes", self.bytes))
 
     def flush(self) -> None:
-        """Publish the waiting events. The caller is not in the middle of a delivery."""
+        """Publish the queued events. Must not be called in the middle of a delivery."""
         if self._is_publishing:
             return
         waiting, publish = self._waiting, self.router.publish
@@ -167,18 +168,18 @@ class EventPublisher:
     # ------------------------------------------------------------------------------------ gaps
 
     def gap(self, name: bytes, reason: str, messages: int = 0, **more: object) -> None:
-        """Say that a subscriber has lost messages, whose receipts may be missing.
+        """Publish a ``gap`` event: a subscriber has lost messages, and receipts may be missing.
 
-        name: b"" = any subscriber.
-        messages: how many, 0 = that is not known.
-        more: further fields.
+        name: the subscriber, or b"" if any subscriber may be affected.
+        messages: the number of lost messages, or 0 if unknown.
+        more: further fields of the event.
         """
         name = subscriber_name(name)
         fields = {"client_id": text_of(name) or None, "reason": reason, **more}
         self.add("gap", name, {**fields, "messages": messages or None, "ended": True})
 
     def _trouble(self) -> str:
-        """Return why no further event may be published, "" = one may."""
+        """Return the reason to suspend publishing, or "" if there is none."""
         committer = self.committer
         if committer.is_nearly_full and self._bytes_while_full > NEARLY_FULL_BYTES_MAX:
             return DISK_FULL
@@ -190,7 +191,7 @@ class EventPublisher:
         self._queue(PREFIX + b"gap/", "gap", fields | {"ended": has_ended}, b"", 0)
 
     def begin_gap(self, reason: str) -> None:
-        """Publish nothing until the store has room. The readers know of this gap."""
+        """Suspend publishing until the store recovers. The gap must have been announced already."""
         self.gap_reason = reason
         self.on_gap()
         self._look_later()
@@ -211,7 +212,7 @@ class EventPublisher:
             return False
         self.gap_reason = ""
         self.on_gap()
-        if not self.gap_reason:  # else the events that were missed have begun another one
+        if not self.gap_reason:  # the postponed events may have started another gap
             log.warning("events and receipts are published again")
             self._add_gap_for_all(reason, has_ended=True)
         return not self.gap_reason

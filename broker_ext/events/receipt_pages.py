@@ -1,6 +1,8 @@
-"""Publishes the receipts of one report, a page at a time.
+"""Turns a report of deleted messages, or a dropped backlog, into ``dropped`` receipts.
 
-A page and the progress past it are in one batch, so a crash neither loses nor repeats a receipt.
+One deletion can need thousands of receipts, which would delay other clients if they were all in one
+commit. So the receipts are published in pages. Each page is committed together with the progress
+through the report, so a crash neither loses nor repeats a receipt.
 """
 
 from __future__ import annotations
@@ -42,13 +44,14 @@ from storage.engine.owed import addressed, is_owed
 from storage.topics.filters import Filters
 
 PAGE: Final = 256
-"""After so many messages, the next ones wait for a commit. So bystanders wait for one page."""
+"""The receipts per commit. Other clients wait for at most one page."""
 
 _COUNTED: Final = {
     one.name.lower(): one
     for one in (DropReason.EXPIRED, DropReason.SUPERSEDED, DropReason.RETENTION)
 }
-"""The drops that are counted with their receipts. A backlog is counted when it is dropped."""
+"""The drops that are counted when their receipt is published. The messages of a dropped backlog
+were already counted when the backlog was dropped."""
 
 
 def by_filter(subscriptions: Iterable[Subscription]) -> Filters[Subscription]:
@@ -62,7 +65,7 @@ def by_filter(subscriptions: Iterable[Subscription]) -> Filters[Subscription]:
 def _is_lost(entry: Entry, name: bytes, subscriptions: Filters[Subscription]) -> bool:
     """Return whether a subscriber was owed a queued message, and will not receive it any more.
 
-    name, subscriptions: as in a ``PendingMessages``.
+    name, subscriptions: the subscriber, as described by ``PendingMessages``.
     """
     offset, is_own = entry.offset, entry.origin == name
     matching = addressed(subscriptions.match(entry.topic), offset, is_own=is_own)
@@ -81,10 +84,13 @@ def _from(offset: int, pending: PendingMessages) -> PendingMessages:
 
 
 class ReceiptPages:
-    """Fills the page. Its methods return whether the report is finished, and raise StoreError.
+    """Adds receipts to the current page.
 
-    has_quota: whether the readers of receipts can take another one.
-    size: how many messages were looked at since the last commit.
+    ``of_messages`` and ``of_backlog`` return True when all receipts are published. Otherwise,
+    commit the page and call them again. Reads may raise StoreError.
+
+    has_quota: returns whether the subscribers of receipts can accept another receipt.
+    size: how many receipts and finished reports the page contains.
     """
 
     def __init__(
@@ -110,11 +116,11 @@ class ReceiptPages:
     def _dropped(self, name: bytes, entry: Entry, reason: str, *, in_flight: bool) -> None:
         if (command := self._receipts.command_of(entry)) is not None:
             self._receipts.dropped(name, command, reason, in_flight=in_flight)
-            if reason == UNSUBSCRIBED:  # the other backlogs are recorded losses
+            if reason == UNSUBSCRIBED:  # for other reasons, the list of losses has the backlog
                 self._outcomes.remember(name, entry.offset, reason)
 
     def of_messages(self, key: bytes, report: MessagesDeleted) -> bool:
-        """Publish receipts of messages that have ended for several subscribers."""
+        """Publish a receipt for each deleted message and each subscriber that was owed it."""
         for done, pending in enumerate(report.subscribers):
             subscriptions, unacknowledged = by_filter(pending.subscriptions), set(pending.in_flight)
             for entry, reason in report.messages:
@@ -124,13 +130,13 @@ class ReceiptPages:
                     continue
                 if not (in_flight or _is_lost(entry, pending.name, subscriptions)):
                     continue
-                if self.is_full and entry.offset:  # copies have no offset to go on from
+                if self.is_full and entry.offset:  # a retained copy has no offset to resume from
                     subscribers = [_from(entry.offset, pending), *report.subscribers[done + 1 :]]
                     rest = replace(report, subscribers=subscribers)
                     self._committer.submit(REPORTS.put(rest, key))
                     self._kept.keep(key, rest)
                     return False
-                # only a limit ends a delivery in flight, stale or not
+                # Only a limit deletes an in-flight message, even if the message is stale.
                 why = "retention" if in_flight and reason in _COUNTED else reason
                 was_fresh = why == "expired" and entry.expires_ms > pending.dropped_ms
                 if pending.dropped_for and (was_fresh or why == "retention"):
@@ -144,7 +150,7 @@ class ReceiptPages:
         return True
 
     async def of_backlog(self, consumer_id: int) -> bool:
-        """Publish receipts of a dropped backlog: first of what was in flight."""
+        """Publish the receipts of a dropped backlog, in-flight messages first, then delete it."""
         snapshot = await self._committer.store.snapshot(backlog_name(consumer_id))
         if snapshot is None or (backlog := snapshot.consumer.dropped) is None:
             return True
@@ -160,6 +166,7 @@ class ReceiptPages:
         return True
 
     async def _in_flight(self, consumer_id: int, backlog: DroppedBacklog, claim: Claim) -> bool:
+        """Publish the receipts of one claim. Return False if the page fills up first."""
         name, owner = backlog.subscriber, (consumer_id, DROPPED_INCARNATION)
         left = {one.offset: one for one in claim.deliveries}
         commands = await self._receipts.read(name, list(left))
@@ -167,7 +174,7 @@ class ReceiptPages:
         await deletions.wait()
         for command in commands:
             if command.offset <= deletions.through:
-                continue  # a limit has reported it meanwhile
+                continue  # a limit has deleted and reported the message meanwhile
             if self.is_full:
                 rest = claim._replace(deliveries=tuple(left.values()))
                 self._committer.submit(Advance(*owner, claims=[rest]), ignore)
@@ -179,18 +186,19 @@ class ReceiptPages:
         return True
 
     async def _queued(self, snapshot: Snapshot, backlog: DroppedBacklog) -> bool:
+        """Publish receipts for the next range of queued messages. Return True at the end."""
         consumer, committer = snapshot.consumer, self._committer
         name, through = backlog.subscriber, min(backlog.last_offset(committer.last), committer.last)
         if consumer.cursor >= through or not snapshot.subscriptions:
             return True
         router = self._receipts.publisher.router
-        # from the store: the committer's memory also has what compaction has reported
+        # Bypass the cache, which still has messages that compaction has deleted and reported.
         reader = Reader(committer, snapshot.subscriptions, router=router)
         entries, at, lost = await reader.next(consumer.cursor)
         if lost is not None and isinstance(lost.__cause__, EntryDamaged):
             self._receipts.publisher.gap(name, "damaged")
         entries = await self._without_stale(entries)
-        after = committer.deletions.through  # a limit has reported the others meanwhile
+        after = committer.deletions.through  # a limit has deleted and reported older entries
         subscriptions = by_filter(snapshot.subscriptions)
         for entry in entries:
             if after < entry.offset <= through and _is_lost(entry, name, subscriptions):
@@ -206,8 +214,9 @@ class ReceiptPages:
     async def _without_stale(self, entries: list[Entry]) -> list[Entry]:
         """Have the store report the stale entries, and return the other entries.
 
-        The caller must use the result without waiting, and without asking the clock again. An
-        entry that was fresh here and stale there would get its receipt from neither side.
+        The caller must use the result immediately, and must not check for expiry again. An entry
+        that expired between the two checks would get no receipt from either the store or the
+        caller.
         """
         stale = StaleMessages(self._receipts.publisher.router)
         while True:
@@ -221,4 +230,4 @@ class ReceiptPages:
 
 
 def ignore(_outcome: object) -> None:
-    """Take the outcome of a write to a dropped backlog, which a full disk may have deleted."""
+    """Ignore the outcome of a write to a dropped backlog, which a full disk may have deleted."""

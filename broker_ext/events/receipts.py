@@ -1,4 +1,6 @@
-"""Publishes receipts: what became of a message with QoS 1 or 2, for each of its subscribers.
+"""Publishes receipts, which tell a backend whether each subscriber acknowledged a message.
+
+Only QoS 1 and 2 messages whose topics match the ``receipts`` option get receipts.
 
 If the last clean member of a group leaves just before the broker crashes, the group's messages in
 memory may get no receipt.
@@ -23,13 +25,13 @@ from storage.api.errors import EntryDamaged, EntryGone
 from storage.topics.filters import Filters, is_shared
 
 NO_SUBSCRIBER: Final = "no_subscriber"
-"""The reason for a message that no subscriber takes with QoS 1 or 2."""
+"""The drop reason for a message that has no subscriber with QoS 1 or 2."""
 SHARD_UNKNOWN: Final = "shard-unknown"
-"""The reason of a ``gap`` that stands for it, if no shard can know that."""
+"""The reason of the ``gap`` that is published if it is unknown whether a shard has a subscriber."""
 
 
 def granted_qos(audience: Audience, no_local: int = 0) -> int | None:
-    """Return the highest QoS of the subscribers, None = there are only sinks, if any.
+    """Return the highest QoS of the subscribers other than sinks, or None if there are none.
 
     An offline session counts with QoS 1.
 
@@ -48,7 +50,7 @@ class Receipts:
     A ``name`` is the client id of a subscriber, or the shared subscription of a group.
 
     wants: whether the messages of a topic get receipts.
-    has_group: whether a group that follows the history takes a topic.
+    has_group: whether a durable group subscribes to a topic.
     has_shards: a message of a group may have been sent by another shard, which handed it back.
     restored_through: the messages up to this offset come from a backup, so they may have been sent
         after the backup was made.
@@ -90,9 +92,9 @@ class Receipts:
     def dropped(
         self, name: bytes, command: Command, reason: str, *, in_flight: bool, **more: object
     ) -> bool:
-        """Publish that a subscriber will never acknowledge a message. Returns as ``add``.
+        """Publish that a subscriber will never acknowledge a message. Returns the same as ``add``.
 
-        in_flight: False = the message was never sent.
+        in_flight: the message may have been sent to the subscriber.
         """
         in_flight |= self.has_shards and is_shared(name)
         in_flight |= 0 < command.offset <= self.restored_through
@@ -103,14 +105,14 @@ class Receipts:
         self.add("gap", b"", command, reason=SHARD_UNKNOWN, messages=1)
 
     def command_of(self, stored: Entry) -> Command | None:
-        """Return what the receipts of a message of the history say, None = it gets none."""
+        """Return the receipt data of a stored message, or None if the message gets no receipts."""
         entry = plain_entry(stored)
         return Command.of(entry) if entry.qos and self.wants(entry.topic) else None
 
     async def read(self, name: bytes, offsets: Sequence[int]) -> list[Command]:
-        """Read those of a subscriber's messages in flight that get receipts. Raises StoreError.
+        """Read the receipt data of a subscriber's in-flight messages. Raises StoreError.
 
-        A message that a limit has deleted has a report of its own.
+        Messages that a limit has deleted are left out, because the store reports them separately.
         """
         commands: list[Command] = []
         left = list(offsets)
@@ -129,10 +131,10 @@ class Receipts:
         return commands
 
     def rerouted(self, message: Entry, audience: Audience) -> None:
-        """Like ``routed``, for a message that was logged for a subscription that has failed."""
+        """Repeat the check of ``routed`` for a message whose subscription could not be saved."""
         if not self.has_shards:
             self.routed(message, audience)
-        elif not granted_qos(audience):  # but this shard has answered that it has a subscriber
+        elif not granted_qos(audience):  # this shard has already reported having a subscriber
             self.unknown(Command.of(message))
 
     def routed(self, message: Entry, audience: Audience) -> bool:
@@ -145,5 +147,5 @@ class Receipts:
             return False
         if not self.dropped(b"", Command.of(message), NO_SUBSCRIBER, in_flight=qos is not None):
             return False
-        self.publisher.flush()  # now, so that a crowded store pauses the publisher
+        self.publisher.flush()  # immediately, so that back pressure applies to the publisher
         return True

@@ -1,7 +1,7 @@
-"""Keeps the reports that wait for their turn in memory, too.
+"""Caches unpublished reports, so that publishing their receipts needs no read of the store.
 
-Reports are published one after the other, and while a fleet returns, each read of the store waits
-for a pass over the history. So receipts would fall behind by a pass for each report.
+Reports are published one after another. While many devices catch up, each read of the store waits
+for a scan of the history. Without the cache, receipts would fall behind by one scan per report.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from storage.api.reports import REPORTS, MessagesDeleted, SessionDeleted
 from storage.api.states import StateReads
 
 BYTES_MAX: Final = 8 << 20
-"""Reports beyond this are only in the store."""
+"""The size of the cache. Further reports have to be read from the store."""
 ITEM_BYTES: Final = 200
-"""What a report takes in memory beside its packed value."""
+"""The estimated memory of a cached report, in addition to its packed value."""
 
 
 class ReportCache:
@@ -26,7 +26,7 @@ class ReportCache:
         self._bytes = 0
 
     def keep(self, key: bytes, report: MessagesDeleted) -> None:
-        """Keep a report as the store has it, or is about to, if there is room."""
+        """Cache a report that is stored or being stored, if the cache has room."""
         self.forget(key)
         packed = REPORTS.put(report, key).packed
         if self._bytes + len(packed) + ITEM_BYTES <= BYTES_MAX:
@@ -39,7 +39,10 @@ class ReportCache:
             self._bytes -= len(packed) + ITEM_BYTES
 
     async def take(self, key: bytes) -> SessionDeleted | MessagesDeleted | None:
-        """Return a report, and free its copy. None = it is gone or damaged. Raises StoreError."""
+        """Return a report and free its copy. Raises StoreError.
+
+        Returns None if the report is missing or damaged.
+        """
         packed = self._packed.get(key)
         self.forget(key)
         return await REPORTS.read(self._store, key) if packed is None else REPORTS.decode(packed)

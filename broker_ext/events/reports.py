@@ -1,11 +1,14 @@
-"""Publishes what the store has deleted: sessions, backlogs and stale messages.
+"""Publishes the events and receipts for sessions, backlogs and messages that the store deleted.
 
-``storage.api.reports`` says how the store keeps them. The event of a deleted session is published
-at once, so it comes before the next event of its client. Receipts follow a page at a time
-(``events.receipt_pages``), as their readers have room for them (``retention.report_pace``).
+A store operation cannot publish a message. So a deletion leaves a report, or a *dropped backlog*: a
+record that keeps a former subscriber's messages until they have receipts (``storage.api.reports``).
 
-What waits takes space: a dropped backlog keeps its messages. So it is given up for a ``gap`` when
-the history has to shrink, when the disk is full, and when more than DUE_MAX reports wait.
+The event for a deleted session is published immediately, so that it precedes the client's next
+event. Receipts follow a page at a time (``events.receipt_pages``), only as fast as their
+subscribers, the *readers*, consume them (``retention.report_pace``).
+
+Unpublished receipts occupy disk space. They are abandoned, and replaced by a ``gap`` event, when
+the history has to shrink, when the disk is full, or when more than DUE_MAX reports are waiting.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ from storage.api.reports import (
 from storage.system.tasks import Tasks
 
 NO_CONNACK: Final = "no connack"
-"""Why a connection, and a session that it has made, end if the CONNECT fails after all."""
+"""The reason for ending a connection, and the session that it created, if its CONNECT fails."""
 
 log = logging.getLogger("amqtt_durable.receipts")
 
@@ -64,11 +67,11 @@ AGAIN_S: Final = 0.5
 """Time until the next attempt after the store could not be read or written."""
 QUOTA_RETRY_S: Final = 0.05
 STALL_S: Final = 1.0
-"""Readers without room are asked again soon at first, and after STALL_S every STALL_S."""
+"""An exhausted quota is polled every QUOTA_RETRY_S at first, and after STALL_S every STALL_S."""
 DUE_MAX: Final = 100_000
-"""Reports that may wait for their readers."""
+"""How many reports may wait for slow readers."""
 NAMED_MAX: Final = 16
-"""Backlogs that are given up with a ``gap`` each. More have one ``gap`` for all subscribers."""
+"""Up to this many abandoned backlogs get a ``gap`` event each. More share one event."""
 
 _INCARNATION: Final = b"events, receipts"[:INCARNATION_BYTES]
 RESTORED_THROUGH: Final = StateKind[int](b"\x00restored-through", int)
@@ -79,7 +82,7 @@ _Due: TypeAlias = bytes | int
 
 
 class Quota(NamedTuple):
-    """What the readers of receipts can take."""
+    """How many receipts, and how many bytes, the readers can accept."""
 
     messages: int
     bytes: int
@@ -92,14 +95,14 @@ async def _unlimited_quota() -> Quota | None:
 class Reports:
     """The reports of one broker. Call ``load`` and ``start`` before clients connect.
 
-    has_events: deleted sessions are published.
-    quota: asks what may be published now, None = nothing.
+    has_events: whether to publish events for deleted sessions.
+    quota: returns how much may be published now, or None if receipts have to wait.
     """
 
     def __init__(self, receipts: Receipts, outcomes: DeliveryOutcomes, *, has_events: bool) -> None:
         self.quota: Callable[[], Awaitable[Quota | None]] = _unlimited_quota
         self._quota_until = Quota(0, 0)
-        """In terms of the publisher's counts."""
+        """The values of the publisher's counters at which the current quota is used up."""
         self.outcomes = outcomes
         self._receipts = receipts
         self._publisher = receipts.publisher
@@ -109,38 +112,40 @@ class Reports:
         self._has_events = has_events
         self._due: deque[_Due] = deque()
         self._offsets: dict[bytes, range] = {}
-        """By the key of each due report: where its messages are."""
+        """The offsets of the messages in each waiting report, by the report's key."""
         self._given_up = range(0)
-        """Where the messages are of all reports that were given up."""
+        """A range that includes the messages of all abandoned reports."""
         self._tasks = Tasks()
         self._task: asyncio.Task[None] | None = None
         self._idle = asyncio.Event()
         self._idle.set()
         self._changing = asyncio.Lock()
-        """Is locked while a report is read and changed."""
+        """Locked while a report is being read and updated."""
         self._must_commit = False
-        """The store does not have the last change of a report yet."""
+        """Whether an update of a report must be committed before the report is read again."""
         self._is_running = False
 
     # ------------------------------------------------------------------------------- life cycle
 
     async def load(self) -> None:
-        """Find the dropped backlogs of the last run, before this one makes any. Raises
-        StoreError."""
+        """Queue the dropped backlogs that the last run left. Raises StoreError.
+
+        Call this method before any new backlog is dropped.
+        """
         store = self._committer.store
         async for consumer in records_of(store, DROPPED_PREFIX):
-            with suppress(RecordDamaged):  # check reports it
+            with suppress(RecordDamaged):  # `amqtt-durable check` reports the damage
                 if (backlog := await store.snapshot(consumer.client_id)) is None:
                     continue
                 for subscription in backlog.subscriptions:
-                    if subscription.qos:  # the router has counted it, but nothing is logged for it
+                    if subscription.qos:  # no new message may be stored for a dropped backlog
                         self._publisher.router.count(subscription.filter, -1)
                 self._close([backlog])
 
     async def start(self, states: Sequence[bytes], filters: Sequence[bytes]) -> None:
         """Publish what the last run has left, and tell the store what to report from now on.
 
-        filters: those of the messages that get receipts.
+        filters: the topic filters of the messages that get receipts.
         Raises StoreError.
         """
         for key in UNREPORTED.among(states):
@@ -149,7 +154,7 @@ class Reports:
         for key in REPORTS.among(states):
             if (report := await self._kept.take(key)) is not None:
                 self.add([StoredReport(key, report)])
-        self._is_running = True  # only now: the receipts of a backlog follow its event
+        self._is_running = True  # only now, so that a session's event precedes its receipts
         if self._due:
             self._start()
         try:
@@ -185,6 +190,7 @@ class Reports:
         self._committer.submit(RESTORED_THROUGH.put(self._committer.last))
 
     async def _configure(self, filters: Sequence[bytes]) -> None:
+        """Store the filters in the REPORTING record, which tells the store what to report."""
         committer, is_wanted = self._committer, self._has_events or bool(filters)
         stored = await committer.store.snapshot(REPORTING)
         had = set() if stored is None else {one.filter for one in stored.subscriptions}
@@ -206,7 +212,7 @@ class Reports:
         )
 
     async def close(self) -> None:
-        """Publish no more receipts. The next start continues."""
+        """Stop publishing receipts. The remaining receipts are published after the next start."""
         self._is_running = False
         await self._tasks.cancel()
         self._idle.set()
@@ -226,12 +232,11 @@ class Reports:
         return any(isinstance(due, int) for due in self._due)
 
     def may_be_unreported(self, offset: int) -> bool:
-        """Whether an unpublished report may have a message, so that ``outcomes`` lacks its
-        drops."""
+        """Return whether a message may be in an unpublished report, unknown to ``outcomes``."""
         return any(offset in offsets for offsets in (self._given_up, *self._offsets.values()))
 
     def has_reader_beside(self, client_id: bytes) -> bool:
-        """Whether another subscriber than this one is online for all receipts of reports."""
+        """Return whether any other online client subscribes to all ``dropped`` receipts."""
         audience = self._publisher.router.audience(PREFIX + b"dropped/")
         receivers = (*audience.durable, *audience.direct) if audience is not None else ()
         return any(receiver.client_id != client_id for receiver, _, _ in receivers)
@@ -239,7 +244,7 @@ class Reports:
     # --------------------------------------------------------------------------- from the store
 
     def add(self, reported: Sequence[Reported]) -> None:
-        """Take what a batch has left. The outcomes of its operations were just handed out."""
+        """Accept the reports and dropped backlogs of a batch, after its operations' callbacks."""
         backlogs = []
         for one in reported:
             if isinstance(one, Snapshot):
@@ -254,13 +259,13 @@ class Reports:
                     self._offsets[one.key] = range(min(offsets), max(offsets) + 1)
                 self._start()
         if backlogs:
-            # after the callers that await these outcomes: they tell the router
+            # Run after the tasks that await the deletions, because those tasks update the router.
             asyncio.get_running_loop().call_soon(self._close, backlogs)
             self._start()
 
     def _session_deleted(self, report: SessionDeleted) -> None:
         kind, code, reason, at_ms, *_ = report.cause
-        if not self._has_events or reason == NO_CONNACK:  # no client has had that session
+        if not self._has_events or reason == NO_CONNACK:  # the client never saw this session
             return
         if kind == "expired":
             reason = kind  # whether the timer or a CONNECT has found it
@@ -289,7 +294,8 @@ class Reports:
                 continue
             if record.dropped is not None and record.dropped.through is None:
                 committer.submit(CloseBacklog(record.id, committer.last), ignore)
-                self._must_commit |= committer.full  # that commit fails, which frees the backlog
+                # That commit will fail, and ``_run`` then abandons the backlog.
+                self._must_commit |= committer.full
             self._due.append(record.id)
         self._start()
 
@@ -320,16 +326,16 @@ class Reports:
                 except StoreError as error:
                     log.debug("receipts are put off: %s", error)  # the committer logs it
                     if self._committer.full:
-                        with suppress(StoreError):  # the next attempt finds them again
+                        with suppress(StoreError):  # the next attempt finds the backlogs again
                             await self.give_up_backlogs(DISK_FULL)
-                        self._idle.set()  # retention has to work now
+                        self._idle.set()  # retention must not wait for these receipts
                     await asyncio.sleep(AGAIN_S)
         finally:
             self._task = None
             self._idle.set()
 
     async def _publish_next(self) -> None:
-        """Commit the page, wait for room, or add to the page. Raises StoreError."""
+        """Commit the page, wait for quota, or add receipts to the page. Raises StoreError."""
         pages = self._pages
         is_done = not self._due or pages.is_full or self._committer.is_crowded
         if self._must_commit or (pages.size and is_done):
@@ -348,7 +354,7 @@ class Reports:
                     self._must_commit = True
 
     async def _add_to_page(self, due: _Due) -> bool:
-        """Returns whether the report is finished."""
+        """Add receipts of a report or dropped backlog. Return whether all are published."""
         try:
             if isinstance(due, int):
                 return await self._pages.of_backlog(due)
@@ -357,7 +363,7 @@ class Reports:
             log.error("receipts are lost: %s; see amqtt-durable check", error)  # noqa: TRY400
             return True
         except StoreError:
-            self._must_commit = True  # a part of it may be on the page
+            self._must_commit = True  # some receipts may already be on the page
             raise
         return not isinstance(report, MessagesDeleted) or self._pages.of_messages(due, report)
 
@@ -398,25 +404,31 @@ class Reports:
         await self._give_up(reason, lambda due: isinstance(due, int))
 
     async def _give_up(self, reason: str, is_unwanted: Callable[[_Due], bool]) -> None:
+        """Delete the selected reports and backlogs, and publish ``gap`` instead of their
+        receipts."""
         committer = self._committer
         async with self._changing:
             await committer.barrier()
             unwanted = list(filter(is_unwanted, self._due))
             for name, messages in await self._missing(unwanted):
-                self._publisher.gap(name, reason, messages)  # first: a crash may come in between
+                # Publish before deleting, so that a crash in between cannot hide the gap.
+                self._publisher.gap(name, reason, messages)
             for begin in range(0, len(unwanted), PAGE):
                 await asyncio.gather(*map(self._delete, unwanted[begin : begin + PAGE]))
             deleted = set(unwanted)
             self._due = deque(due for due in self._due if due not in deleted)
 
     async def _missing(self, unwanted: list[_Due]) -> list[tuple[bytes, int]]:
-        """Return the subscribers that go without receipts, and at most how many. b"" = any."""
+        """Return each subscriber that loses receipts, with an upper bound for their number.
+
+        The result ``[(b"", 0)]`` means that any subscriber may be affected.
+        """
         backlogs = [due for due in unwanted if isinstance(due, int)]
         if len(backlogs) < len(unwanted) or len(backlogs) > NAMED_MAX:
             return [(b"", 0)]
         store, missing = self._committer.store, []
         for name in map(backlog_name, backlogs):
-            with suppress(RecordDamaged):  # check reports it
+            with suppress(RecordDamaged):  # `amqtt-durable check` reports the damage
                 snapshot = await store.snapshot(name)
                 if snapshot is not None and (backlog := snapshot.consumer.dropped) is not None:
                     owed = await store.backlog(name, through=backlog.through)
@@ -426,7 +438,7 @@ class Reports:
 
     async def _delete(self, due: _Due) -> None:
         if isinstance(due, int):
-            with suppress(Fenced, RecordDamaged):  # it is gone already, or check reports it
+            with suppress(Fenced, RecordDamaged):  # already deleted, or `check` reports it
                 await self._committer.delete(Discard(due, DROPPED_INCARNATION))
         else:
             self._kept.forget(due)

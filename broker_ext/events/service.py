@@ -1,4 +1,4 @@
-"""Makes the parts that publish events and receipts, and connects those that the options ask for."""
+"""Sets up a broker's events and receipts, according to the options ``events`` and ``receipts``."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ CLIENTS_PER_GAP_MAX: Final = 500
 
 
 class SharedSubscriptions(Protocol):
-    """What receipts need of the groups, which stand above them."""
+    """The part of ``sessions.groups`` that receipts need. This package must not import sessions."""
 
     def takes(self, topic: bytes) -> bool:
-        """Whether a group that follows the history takes the messages of a topic."""
+        """Return whether a durable group subscribes to a topic."""
         ...
 
     def name_of(self, client_id: bytes) -> bytes:
@@ -38,8 +38,8 @@ class SharedSubscriptions(Protocol):
 class EventService:
     """The events and receipts of one broker.
 
-    states: the keys of those that the store had when it was opened.
-    presence: None = the option ``events`` is off.
+    states: the keys of the states that the store had when it was opened.
+    presence: publishes the events of connections. None if the option ``events`` is off.
     """
 
     def __init__(
@@ -67,14 +67,16 @@ class EventService:
         router.committer.on_reports = self.reports.add
 
     async def start(self) -> None:
-        """Publish what the last run of the broker has left. Call this when the sinks and
-        ``history_filters`` are in force, and before clients connect. Raises StoreError."""
+        """Publish the events and receipts that the last run left unpublished. Raises StoreError.
+
+        Call this method after sinks and ``history_filters`` are loaded, and before clients connect.
+        """
         left, self._left = self._left, []
         clean_sessions = await self._presence.recover(left)
         if self._settings.receipts:
             self._publish_crash(clean_sessions)
         filters = [name.encode() for name in self._settings.receipts]
-        if self._settings.shards is not None:  # the copies of groups
+        if self._settings.shards is not None:  # also match the private copies of groups
             filters += [PRIVATE + b"+/" + name for name in filters]
         if self._settings.events or filters:
             # shards publish a gap of their own
@@ -95,6 +97,7 @@ class EventService:
             self.publisher.gap(CLEAN_SESSIONS, CRASH, clients=clients)
 
     def _loss_recorded(self, lost: LostBacklog, is_remote: bool) -> None:
+        """Publish the event for a skipped gap, or for a bridge that lost its remote session."""
         name = lost.client_id
         if is_remote:
             if self._settings.events:
