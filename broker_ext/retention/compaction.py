@@ -1,4 +1,9 @@
-"""Drives the store's compaction, and keeps publishers from running ahead of it."""
+"""Schedules the store's compaction, and slows publishers down when compaction falls behind.
+
+Compaction indexes new messages and deletes messages that no consumer needs. It shares commits with
+live traffic, so a run consists of many short ``Prune`` operations. After each operation, publishers
+get a new allowance of bytes, which depends on the space left below the limits of the history.
+"""
 
 from __future__ import annotations
 
@@ -19,25 +24,26 @@ from storage.system.tasks import spawn
 
 PRUNE_BLOCKS_MAX: Final = 128
 PRUNE_TOPICS_MIN: Final = 2048
-"""Blocks and topics that one commit compacts: some 5 ms. Under load it takes twice as many topics
-as messages have arrived since the last one, so that it catches up."""
+"""The blocks and topics that one commit compacts, in about 5 ms. To catch up under load, a commit
+handles twice as many topics as messages have arrived since the previous commit."""
 PAUSE_S: Final = 0.01
 """The longest pause between two such commits."""
 YOUNG_MS: Final = 5000
 """How long a message may wait for its acknowledgement before it is indexed."""
 STEP_BYTES_MIN: Final = 256 << 10
 STEP_BYTES_MAX: Final = 1 << 20
-"""New messages that start a compaction before its timer does; fewer when a limit is near."""
+"""How many new bytes start a compaction before its timer. The step shrinks near a limit."""
 AHEAD_BYTES_MAX: Final = 32 << 20
-"""How far publishers may run ahead. Each commit of a long compaction adds STEP_BYTES_MAX."""
+"""How many bytes may be published during a run. Each commit of the run adds STEP_BYTES_MAX."""
 SPARE: Final = 16
-"""Within one part in so many of a limit, everything that no consumer needs is deleted at once."""
+"""Within 1/SPARE of a limit, all messages that no consumer needs are deleted immediately."""
 RETURNING_MIN: Final = 64
 RETURNING_FILTERS_MIN: Final = 1024
 RETURN_S_MAX: Final = 120.0
-"""While so many sessions catch up, or some with so many filters, old blocks and their index are
-left alone, for so long at most. The sessions free them bit by bit, and afterwards most are deleted
-whole. Besides, live messages share their commits with this work."""
+"""A fleet is *returning* while this many sessions, or sessions with this many filters, catch up.
+Old blocks and their index are then not compacted, for at most RETURN_S_MAX. Most of these blocks
+can be deleted whole afterwards, and rewriting them earlier would delay the commits of live
+messages."""
 
 
 class Admission(Enum):
@@ -45,19 +51,19 @@ class Admission(Enum):
 
     TO_THE_LIMIT = auto()
     BEYOND = auto()
-    """One part in SPARE more, while the largest backlogs are looked for."""
+    """Publishers may exceed the limit by 1/SPARE, as during the search for large backlogs."""
     PAUSED = auto()
     SUBSCRIBERS = auto()
     """Only clients with deliveries in flight are read, since their acknowledgements make room."""
 
 
 class Compaction:
-    """Deletes messages that no consumer is owed, and the oldest ones when a limit says so.
+    """Deletes messages that no consumer is owed, and the oldest messages when a limit requires it.
 
-    bytes_max, messages_max: the limits of the history, 0 = none.
+    bytes_max, messages_max: the limits of the history, or 0 for no limit.
     wake: starts a run when enough has been published.
     on_pruned: is called with the outcome of each commit.
-    state: the history after the last commit of a run, None = there was none yet.
+    state: the state of the history after the last compaction, or None before the first.
     """
 
     def __init__(
@@ -86,7 +92,7 @@ class Compaction:
         committer.pace(Pace(wake, STEP_BYTES_MIN, ahead_bytes))
 
     def note_lagging(self, subscriptions: Collection[int]) -> None:
-        """Note how many subscriptions each online session has that catches up now."""
+        """Detect a returning fleet, given the number of subscriptions of each lagging session."""
         if len(subscriptions) < RETURNING_MIN and sum(subscriptions) < RETURNING_FILTERS_MIN:
             self._return_ends_s = None
         elif self._return_ends_s is None:
@@ -108,18 +114,20 @@ class Compaction:
             committer, state = self._committer, self.state
             if state is not None and state.floor == committer.head:
                 if committer.is_crowded:
-                    self.give_up()  # no message is left to make room
+                    self.give_up()  # the history is empty, so no space can be freed
                 return state
             prune, head = self._prune(indexes_all=indexes_all, forces=forces), committer.head
-            await committer.barrier()  # what was claimed before it expired is in flight by then
+            # Commit pending claims first, so that messages claimed before their expiry count as in
+            # flight.
+            await committer.barrier()
             self._ahead_at = committer.appended_bytes + AHEAD_BYTES_MAX
             while True:
                 begun_s = committer.clock.monotonic()
                 arrived, self._head = committer.head - self._head, committer.head
                 topics_max = max(PRUNE_TOPICS_MIN, 2 * arrived)
                 is_urgent = indexes_all or forces or committer.full or committer.is_nearly_full
-                revisits = is_urgent or not self._is_fleet_returning  # it may have begun meanwhile
-                # these receipts free no space, so paused publishers do not wait for them
+                revisits = is_urgent or not self._is_fleet_returning  # can change during a run
+                # Reporting superseded messages frees no space, so skip that while publishers wait.
                 prune = replace(prune, ends_superseded=self._admission is not Admission.PAUSED)
                 more, state = await self._whole_step(
                     replace(prune, upto=head, topics_max=topics_max, revisits=revisits)
@@ -131,8 +139,11 @@ class Compaction:
                 await asyncio.sleep(min(committer.clock.monotonic() - begun_s, PAUSE_S))
 
     async def _whole_step(self, prune: Prune) -> tuple[bool, LogState]:
-        """Take a step that goes on if its run is cancelled, by a stop or a timeout. The store
-        deletes in any case, so readers have to wait for that, and to hear of it."""
+        """Run ``_step``, shielded from cancellation by a stop or a timeout.
+
+        A submitted deletion commits in any case, so readers must still wait for it and learn its
+        result.
+        """
 
         async def step() -> tuple[bool, LogState] | StoreError:
             try:
@@ -151,7 +162,7 @@ class Compaction:
     async def _step(self, prune: Prune) -> tuple[bool, LogState]:
         """Commit one operation, and return whether work is left and the state of the history.
 
-        Readers wait if the operation may make receipts of their queued messages.
+        Cursors pause if the operation may report their queued messages as dropped.
         """
         committer = self._committer
         has_receipts = bool(self._settings.receipts)
@@ -175,7 +186,7 @@ class Compaction:
         metrics = self._metrics
         metrics.pruned_blocks += outcome.blocks
         metrics.drop(DropReason.RETENTION, outcome.forced)
-        if outcome.expired or outcome.superseded:  # a reader would count them again
+        if outcome.expired or outcome.superseded:  # a read from the cache would count them again
             self._committer.deletions.note_some(self._committer.head)
         self.on_pruned(outcome)
 
@@ -196,13 +207,13 @@ class Compaction:
         )
 
     def exceeded(self, state: LogState) -> str:
-        """Return the option whose limit the history exceeds, "" = none."""
+        """Return the name of the option whose limit the history exceeds, or ""."""
         if 0 < self.messages_max < state.messages:
             return "max_messages"
         return "max_bytes" if 0 < self.bytes_max < state.bytes else ""
 
     def limit(self, option: str) -> int:
-        """Return the value of ``max_messages`` or ``max_bytes``, 0 = none."""
+        """Return the value of ``max_messages`` or ``max_bytes``, or 0 for no limit."""
         return self.messages_max if option == "max_messages" else self.bytes_max
 
     def excess(self, option: str) -> int:
@@ -229,6 +240,6 @@ class Compaction:
         self._committer.pace(Pace(self._wake, at + step, at + capacity))
 
     def give_up(self) -> None:
-        """Let publishers go on, because no room can be made now."""
+        """Stop pausing publishers, because no space can be freed now."""
         self._admission = Admission.TO_THE_LIMIT
         self._committer.pace(Pace(self._wake, self._committer.appended_bytes + STEP_BYTES_MAX))

@@ -1,7 +1,7 @@
-"""The consumers as retention sees them: who may have a large backlog, and what each is owed.
+"""Gives retention one interface to all consumers, to count their backlogs and reset sessions.
 
-``storage.engine.consumers.backlogs`` has the one definition of a backlog. Everything here only
-chooses whose backlog is counted, so that the cost does not grow with the sessions that have none.
+The store does the counting (``storage.engine.consumers.backlogs``). Retention asks only about
+consumers that may have a backlog, so the cost does not grow with the number of idle sessions.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from storage.topics.filters import is_shared
 
 
 class Sessions(Protocol):
-    """What retention needs of the sessions, which stand above it."""
+    """The part of the session registry that retention needs. Retention must not import sessions."""
 
     @property
     def owners(self) -> Container[bytes]:
@@ -31,7 +31,7 @@ class Sessions(Protocol):
         ...
 
     def lagging(self) -> dict[int, int]:
-        """Return consumer id -> subscriptions of the online sessions that are behind the head."""
+        """Return the number of subscriptions of each lagging online session, by consumer id."""
         ...
 
     def paused(self) -> list[int]:
@@ -56,9 +56,9 @@ class Consumers:
     """All consumers of a broker. Its coroutines raise StoreError.
 
     others: returns the records of the groups, sinks and connected bridges.
-    lend_record: opens the record of a bridge for a skip, by its client id; None = it is no bridge.
+    lend_record: opens a bridge's record by client id, for a skip. Yields None for other consumers.
     reports: publishes the receipts of dropped backlogs, which keep their messages until then.
-    publishers: who fills the backlogs.
+    publishers: statistics about the clients that publish most.
     """
 
     committer: Committer
@@ -84,7 +84,7 @@ class Consumers:
         return [*self.sessions.lagging(), *self.sessions.paused(), *others]
 
     async def count(self, consumer_ids: Iterable[int]) -> list[CountedBacklog]:
-        """Count the backlogs of these consumers. Empty ones are left out."""
+        """Count the backlogs of these consumers. Empty and internal backlogs are left out."""
         now_ms = self.committer.clock.now_ms()
         counted = await self.committer.store.backlogs(sorted(set(consumer_ids)), now_ms)
         return [
@@ -98,7 +98,8 @@ class Consumers:
         )
 
     async def reset(self, client_id: bytes, after: int, through: int, option: str) -> None:
-        """Reset a session that loses the messages between two offsets to a limit."""
+        """Reset a session because of a limit. The session loses the messages between two
+        offsets."""
         error = ResumeHistoryUnavailable(after, through)
         snapshot = await self.committer.store.snapshot(client_id)
         publishers = self.behind(snapshot.subscriptions if snapshot else (), option)

@@ -1,20 +1,22 @@
-"""``max_messages`` and ``max_bytes``: who gives way when the whole history is too large.
+"""Enforces ``max_messages`` and ``max_bytes``, the limits of the whole history.
 
-The history is made to fit in this order:
+When the history is too large, some consumer may have to lose messages. These measures are tried in
+order, from the least to the most harmful, until the history fits:
 
-1. Messages that no consumer is owed are deleted, whatever ``retain_for`` says. So are dropped
-   backlogs: when their receipts are published, or without them if that takes too long.
-2. Queued messages with QoS 0 are dropped.
-3. The consumers that are owed most give way, one after the other, until it fits. A session is
-   reset. A group, sink or bridge has no client to tell, so it skips its oldest messages. With
-   ``on_history_pruned: skip`` this step is left out.
-4. The oldest messages are deleted, whoever is owed them.
+- Delete messages that no consumer is owed, regardless of ``retain_for``. Delete dropped backlogs
+  once their receipts are published, or without receipts if publishing takes too long.
+- Drop queued QoS 0 messages.
+- Reset the sessions with the largest backlogs, one after another. A group, sink or bridge has no
+  client to notify, so it skips its oldest messages. ``on_history_pruned: skip`` omits this measure.
+- Delete the oldest messages, even if consumers are owed them.
 
-A count only names candidates. Publishers wait while a candidate is counted again and gives way.
-They do not wait for its CONNECT, which may be slow, or wait for its last will as a publisher.
+Backlogs change during the search, so each candidate is counted again before it loses messages.
+Publishers are paused meanwhile. They continue if the reset has to wait for the candidate's CONNECT,
+which may be slow, or may itself be waiting to publish a will.
 
-A fleet that is owed the same messages frees nothing until its last session is reset. Its sessions
-are reset in pages that share their commits, and small messages and wills pass meanwhile.
+If many sessions are owed the same messages, no space is freed until the last session is reset.
+These sessions are reset in pages that share commits, and small messages and wills are accepted
+meanwhile.
 """
 
 from __future__ import annotations
@@ -44,35 +46,37 @@ from storage.commit.committer import ENTRY_OVERHEAD_BYTES
 from storage.system.tasks import spawn
 
 GRACE_S: Final = 0.25
-"""How long publishers wait at a limit for an online consumer to catch up, before it gives way."""
+"""How long publishers wait for an online consumer to catch up, before the consumer loses
+messages."""
 GRACES_MAX: Final = 8
-"""The wait is repeated while the history shrinks fast enough to fit after so many waits."""
+"""The wait is repeated while the history shrinks fast enough to fit within this many waits."""
 PAGE: Final = 64
-"""Sessions with equal backlogs that are reset together."""
+"""How many sessions with equal backlogs are reset together."""
 ROOM_BYTES_MAX: Final = 8 << 20
-"""Small messages that pass while a fleet is reset, but at most one part in SPARE of the limit."""
+"""The bytes of small messages accepted during a mass reset, but at most 1/SPARE of the limit."""
 RECEIPTS_WAITS: Final = 20
 """How many times GRACE_S the limit waits for the receipts of dropped backlogs."""
 CANDIDATES_MIN: Final = 64
-"""The largest backlog is looked for among the subscribers of so many of the fullest filters, as
-many consumers with the most filters, and as many with the most deliveries in flight."""
+"""The search for the largest backlog counts the subscribers of this many of the fullest filters,
+this many consumers with the most filters, and this many with the most in-flight deliveries."""
 NAMES_BYTES: Final = 256
-"""What a message may take in the history beyond what it counts for in a backlog: its topic, its
-publisher and its share of a block."""
+"""A message's estimated overhead in the history, which a backlog's size does not include: the
+topic, the publisher and a share of the block."""
 
 
 def surplus(amount: int, limit: int) -> int:
-    """Return how much is to be freed of an amount to leave some room below its limit (0 = none)."""
+    """Return how much to free to get 1/SPARE below an exceeded limit. A limit of 0 is no limit."""
     return amount - limit + limit // SPARE if 0 < limit < amount else 0
 
 
 def _amount(option: str) -> Callable[[ConsumerBacklog | LogState], int]:
-    """Return what a limit measures."""
+    """Return a getter for the quantity that an option limits: ``messages`` or ``bytes``."""
     return attrgetter(option.removeprefix("max_"))
 
 
 def _largest(counted: Iterable[CountedBacklog], option: str, count: int) -> list[CountedBacklog]:
-    """Return the largest backlogs, but none that is half as large as the first or less."""
+    """Return up to ``count`` of the largest backlogs, each more than half the size of the
+    largest."""
     amount = _amount(option)
     largest = nlargest(count, counted, key=lambda one: (amount(one.owed), one.owed))
     return [one for one in largest if 2 * amount(one.owed) > amount(largest[0].owed)]
@@ -92,10 +96,10 @@ def _may_free(owed: ConsumerBacklog, option: str) -> int:
 
 
 class HistoryLimit:
-    """Makes the history fit.
+    """Shrinks the history to its limits.
 
     resets: whether sessions are reset, instead of skipping gaps.
-    forced_by: the option that has last deleted the oldest messages, "" = none has.
+    forced_by: the option that last forced the deletion of the oldest messages, or "".
     """
 
     def __init__(
@@ -117,8 +121,7 @@ class HistoryLimit:
         self.forced_by = ""
 
     async def enforce(self) -> None:
-        """Make the history fit, and let publishers go on, also if it does not. Raises
-        StoreError."""
+        """Shrink the history, then unpause publishers, even after a failure. Raises StoreError."""
         compaction = self._compaction
         async with self._enforcing:
             fits = False
@@ -132,7 +135,7 @@ class HistoryLimit:
                     compaction.give_up()
 
     async def _make_room(self) -> bool:
-        """Returns whether the history fits now."""
+        """Apply the measures in order, and return whether the history now fits."""
         count, exhausted = 1, set[int]()
         while option := await self._exceeded():
             if await self._drop_qos0():
@@ -146,7 +149,7 @@ class HistoryLimit:
                 return not self._compaction.exceeded(await self._compaction.run(forces=True))
             if any(map(self._is_online, largest)):
                 if self._committer.full:
-                    return False  # what it gives up would have to be written, and there is no room
+                    return False  # an online consumer's loss cannot be written to a full disk
                 if await self._consumers_catch_up(option):
                     break
             if not await self._take_until_it_fits(largest, option, exhausted):
@@ -157,7 +160,7 @@ class HistoryLimit:
         return True
 
     def _keep_room(self, option: str) -> None:
-        """Let small messages and wills pass, because many sessions may have to be reset."""
+        """Accept small messages and wills, because many sessions may have to be reset."""
         room = self._compaction.limit(option) // SPARE
         if option == "max_messages":
             room *= ENTRY_OVERHEAD_BYTES
@@ -178,10 +181,10 @@ class HistoryLimit:
     async def _take_until_it_fits(
         self, largest: list[CountedBacklog], option: str, exhausted: set[int]
     ) -> bool:
-        """Take from these backlogs in turn. Returns False if a session cannot be reset now.
+        """Reduce these backlogs in turn. Return False if a session cannot be reset now.
 
-        Equal backlogs have the same messages, which stay until the last of them is given up. The
-        history is measured again whenever what was taken may have been enough.
+        Equal backlogs are assumed to share their messages, so all of them are reduced together. The
+        history is measured again whenever enough space may have been freed.
         """
         excess = self._compaction.excess(option)
         for owed, equal in groupby(largest, attrgetter("owed")):
@@ -192,17 +195,17 @@ class HistoryLimit:
             for page in _pages(equal):
                 for counted in await self._take_from_all(page, option):
                     if is_client(counted.client_id):
-                        return False  # its CONNECT hangs, which must not cost the next largest
+                        return False  # its CONNECT hangs; do not reset another session instead
                     exhausted.add(counted.consumer_id)
             excess -= _may_free(owed, option)
         return True
 
     async def _exceeded(self) -> str:
-        """Stop publishers, delete what no consumer is owed, and return the option whose limit the
-        history still exceeds, "" = none."""
+        """Pause publishers and delete unneeded messages. Return the option still exceeded, or
+        ""."""
         reports = self._consumers.reports
         for _ in range(RECEIPTS_WAITS):
-            if reports.is_busy:  # what was reset still takes room
+            if reports.is_busy:  # dropped backlogs occupy space until their receipts are published
                 self._compaction.admit(Admission.BEYOND)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(reports.published(), GRACE_S)
@@ -227,7 +230,7 @@ class HistoryLimit:
         messages = surplus(state.messages, limits.messages_max)
         size = surplus(state.bytes, limits.bytes_max)
         with committer.deletions.pending():
-            await committer.barrier()  # the store has to know which were sent
+            await committer.barrier()  # the store must know which messages were sent
             dropped = await committer.delete(DropQos0(b"", messages, size))
             if dropped:
                 committer.deletions.note_qos0_drop(committer.head)
@@ -237,7 +240,10 @@ class HistoryLimit:
     async def _find_largest(
         self, option: str, count: int, exhausted: set[int]
     ) -> list[CountedBacklog]:
-        """exhausted: the groups and sinks that have nothing more to give up."""
+        """Return up to ``count`` of the largest backlogs.
+
+        exhausted: the ids of groups and sinks that cannot skip any more messages.
+        """
         self._compaction.admit(Admission.BEYOND)
         order = BacklogOrder(option.removeprefix("max_"))
         candidates = await self._committer.store.first_candidates(order, max(count, CANDIDATES_MIN))
@@ -249,13 +255,14 @@ class HistoryLimit:
         return not is_client(client_id) or client_id in self._consumers.sessions.owners
 
     async def _admit_while_connecting(self, client_id: bytes) -> None:
+        """Unpause publishers whenever a reset is waiting for the client's CONNECT."""
         while True:
             await asyncio.sleep(GRACE_S)
             if self._consumers.sessions.is_connecting(client_id):
                 self._compaction.give_up()
 
     async def _take_from_all(self, page: list[CountedBacklog], option: str) -> list[CountedBacklog]:
-        """Take from several backlogs at once. Returns the backlogs that have freed nothing."""
+        """Reduce several backlogs concurrently. Return the backlogs that could not be reduced."""
         outcomes = await asyncio.gather(
             *(self._take_from(counted, option) for counted in page), return_exceptions=True
         )
@@ -265,8 +272,10 @@ class HistoryLimit:
         return [counted for counted, has_freed in zip(page, outcomes, strict=True) if not has_freed]
 
     async def _take_from(self, counted: CountedBacklog, option: str) -> bool:
-        """Reset a session, or have a group or sink skip, unless its backlog has halved since it was
-        counted. Returns False if that has freed nothing."""
+        """Reset a session, or make another consumer skip messages. Return False if that fails.
+
+        A consumer is spared if its backlog has halved since it was counted.
+        """
         amount, owed = _amount(option), await self._consumers.recount(counted)
         if 2 * amount(owed) < amount(counted.owed):
             return True
@@ -282,7 +291,8 @@ class HistoryLimit:
             return False
         state = await self._committer.store.log()
         wanted = surplus(amount(state), self._compaction.limit(option))
-        wanted = max(min(wanted, amount(owed) // 2), 1)  # then another one may be the largest
+        # Skip at most half, because another backlog may then be the largest.
+        wanted = max(min(wanted, amount(owed) // 2), 1)
         return await skip(
             self._consumers, self._losses, counted, option, lambda some: amount(some) >= wanted
         )

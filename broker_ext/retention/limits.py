@@ -1,12 +1,15 @@
-"""How long messages stay in the history, and which consumers lose some.
+"""Runs the three background tasks that bound the size of the history.
 
-Rule 1. A message that no consumer is owed is deleted after ``retain_for``, wherever it is in the
-        history. A message that is older than ``max_age`` is deleted in any case.
-Rule 2. Only what a session is owed can reset it, counted at that moment. QoS 0 yields first.
-Rule 3. A session that loses a message to a limit is reset at once. The log names the option, and
-        the next CONNECT tells the client.
-Rule 4. Compaction, the limit of the history and the limits of sessions are three tasks. Compaction
-        starts the other two, and waits for neither.
+- ``Compaction`` deletes each message that no consumer is owed, after ``retain_for``. It also
+  deletes all messages that are older than ``max_age``.
+- ``HistoryLimit`` enforces ``max_messages`` and ``max_bytes``.
+- ``SessionLimits`` enforces the limits of each session's backlog.
+
+Compaction starts the other two tasks when they are needed, and does not wait for them.
+
+A limit drops QoS 0 messages first, and resets a session only because of messages that the session
+is owed at that moment. The reset is immediate: the log names the option, and the next CONNACK tells
+the client.
 """
 
 from __future__ import annotations
@@ -29,13 +32,17 @@ from storage.api.errors import StoreError
 from storage.system.tasks import Tasks
 
 RECOUNT_S: Final = 0.5
-"""How often a long compaction may learn whether a fleet returns. That looks at each session."""
+"""The minimum interval between counts of lagging sessions during a long compaction. Each count
+visits every online session."""
 
 log = logging.getLogger("amqtt_durable.store")
 
 
 class Retention:
-    """Runs the three tasks. bytes_max: the limit of the history, 0 = none."""
+    """Starts and stops the three tasks.
+
+    bytes_max: the size limit of the history, or 0 for no limit.
+    """
 
     def __init__(
         self,
@@ -65,17 +72,18 @@ class Retention:
         self._recount_s = 0.0
 
     def wake(self) -> None:
-        """Start compaction unless it runs: by the clock, and whenever enough was published."""
+        """Start compaction unless it is running. Called by a timer, and after enough new
+        messages."""
         if "compaction" in self._running and self._committer.clock.monotonic() >= self._recount_s:
             self._note_lagging()
         self._start("compaction", self._compact_and_start_others)
 
     async def urgent(self) -> dict[bytes, BacklogSize]:
-        """See ``UrgentSessions.sessions``."""
+        """Return the sessions that are most at risk of losing messages, with their backlogs."""
         return await self.urgency.sessions()
 
     async def close(self) -> None:
-        """End the tasks, and let publishers go on."""
+        """Cancel the tasks, and unpause publishers."""
         self._is_closed = True
         await self._tasks.cancel()
         self.compaction.give_up()
@@ -93,7 +101,7 @@ class Retention:
         self.compaction.note_lagging(self._consumers.sessions.lagging().values())
 
     async def _compact(self) -> LogState | None:
-        """Returns the state of the history afterwards, None = the store cannot delete now."""
+        """Compact, and return the history's new state, or None if the store cannot delete now."""
         state = None
         try:
             if self._committer.can_delete:

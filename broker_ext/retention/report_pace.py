@@ -1,13 +1,13 @@
-"""How many receipts the readers of ``$events/dropped/`` can take without meeting a limit.
+"""Paces ``dropped`` receipts, so that they do not push their subscribers (*readers*) over a limit.
 
-A reset may make more receipts than the backlog had messages, and larger ones. So receipts of
-reports fill a reader's backlog only up to its *share*: half of the limits of a session, and an
-eighth of those of the history. The rest waits until the reader has caught up.
+Resetting a session can produce more and larger receipts than the session had messages. So receipts
+from reports fill a reader's backlog only up to its *share*: half of the session limits, and an
+eighth of the history limits. The remaining receipts wait until the reader has caught up.
 
-An abandoned reader must not keep the receipts from a reader that is online. So the wait has a
-deadline, READER_TIMEOUT_S after it began. All offline readers share that deadline, except that a
-reader which has just disconnected gets READER_TIMEOUT_S to return. After the deadline, receipts are
-published while another reader is online, and a full reader meets its own limits.
+An abandoned reader must not block the receipts for an online reader. So the wait ends after
+READER_TIMEOUT_S. All offline readers share that deadline, except that a reader which has just
+disconnected gets READER_TIMEOUT_S to return. After the deadline, receipts are published while
+another reader is online, and the ordinary limits apply to the full reader.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _DROPPED: Final = PREFIX + b"dropped/"
 
 
 def _share(of_session: int, of_history: int) -> int:
-    """of_history: 0 = no limit."""
+    """Return a reader's share of a session limit and a history limit (0 for no history limit)."""
     return max(min(of_session // 2, of_history // HISTORY_PART or of_session), 2)
 
 
 class ReportPace:
-    """Measures the backlogs of the readers.
+    """Computes the quota for receipts from the backlogs of their readers.
 
-    half: of the share. So much may be published if no reader has more.
+    half: half of the share. This is the quota while no reader's backlog is larger.
     has_reader_elsewhere: a reader is online on another shard.
     """
 
@@ -53,10 +53,11 @@ class ReportPace:
         )
         self.half = Quota(self._share.messages // 2, self._share.bytes // 2)
         self._full: dict[bytes, int] = {}
-        """The client id of each reader without room -> when the wait for it began, in ms."""
+        """When the wait for each full reader began, in ms, by client id."""
 
     async def quota(self) -> Quota | None:
-        """Return what may be published now, None = nothing. Raises StoreError."""
+        """Return how much may be published now, or None if receipts must wait. Raises
+        StoreError."""
         if await self._is_still_waiting():
             return None
         readers = await self._readers_above_half()
@@ -74,7 +75,7 @@ class ReportPace:
         return owed.messages >= self._share.messages or owed.bytes >= self._share.bytes
 
     def _note_full(self, readers: list[Consumer]) -> None:
-        """Replace the readers without room. An offline reader joins the wait that has begun."""
+        """Update the set of full readers. An offline reader shares the running deadline."""
         now_ms = self._committer.clock.now_ms()
         self._full = {one.client_id: self._full.get(one.client_id, now_ms) for one in readers}
         began_ms = min(self._full.values(), default=now_ms)
@@ -84,14 +85,14 @@ class ReportPace:
                 self._full[reader.client_id] = max(began_ms, reader.detached_ms)
 
     def _waits_for(self, client_id: bytes) -> bool:
-        """Return whether receipts have to wait for a reader without room."""
+        """Return whether receipts have to wait for a full reader."""
         if self._committer.clock.now_ms() < self._full[client_id] + READER_TIMEOUT_S * 1000:
             return True
         reports = self._consumers.reports
         return not (self.has_reader_elsewhere or reports.has_reader_beside(client_id))
 
     async def _is_still_waiting(self) -> bool:
-        """Count the backlogs of the full readers again, which costs less than a search."""
+        """Return whether a known full reader still blocks receipts. Cheaper than a new search."""
         store, now_ms = self._committer.store, self._committer.clock.now_ms()
         for client_id in list(filter(self._waits_for, self._full)):
             with suppress(RecordDamaged):  # the reader cannot resume

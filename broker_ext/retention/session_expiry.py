@@ -8,7 +8,7 @@ from storage.api.expiry import APPLIED_EXPIRY, NEVER_S, ChangeExpiry
 from storage.commit.committer import Committer
 
 CHANGE_MAX: Final = 500
-"""The consumers that one transaction looks at."""
+"""How many consumers one transaction examines."""
 
 
 class ExpiryOption:

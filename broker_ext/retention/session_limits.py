@@ -1,8 +1,8 @@
-"""The limits that concern single sessions. No publisher waits for these searches.
+"""Enforces the limits of individual sessions, in the background and without pausing publishers.
 
-* A session that is owed more than ``max_held_messages`` or ``max_held_bytes`` first loses its
-  oldest queued messages with QoS 0. It is reset only if the others alone exceed the limit.
-* An offline session is reset as soon as a message that it was owed is deleted, as by ``max_age``.
+- A session that is owed more than ``max_held_messages`` or ``max_held_bytes`` first loses its
+  oldest queued QoS 0 messages. It is reset only if its QoS 1 and 2 messages alone exceed the limit.
+- An offline session is reset as soon as a limit such as ``max_age`` deletes a message it is owed.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from storage.api import (
 from storage.api.errors import RecordDamaged
 
 PAGE: Final = 200
-"""Consumers that are read without a pause: a few ms."""
+"""How many consumers are read at a time. A page takes a few milliseconds."""
 REST: Final = 20
-"""After a search there is a pause, so many times as long as the search took."""
+"""The pause after a search, as a multiple of the search's duration."""
 
 
 class SessionLimits:
@@ -60,7 +60,8 @@ class SessionLimits:
         self._rests_until_s = 0.0
 
     def is_due(self, state: LogState) -> bool:
-        """Return whether a search may find something, and has rested enough."""
+        """Return whether a search may find a session, and the pause after the last search is
+        over."""
         may_find = state.forced > self._searched_through or self._may_be_exceeded(state)
         return may_find and self._committer.clock.monotonic() >= self._rests_until_s
 
@@ -72,7 +73,10 @@ class SessionLimits:
         return is_large and not self._committer.full
 
     async def enforce(self, state: LogState, forced_by: str) -> None:
-        """forced_by: the option that has deleted the oldest messages. Raises StoreError."""
+        """Handle the sessions that have lost messages or exceed a limit. Raises StoreError.
+
+        forced_by: the option that has deleted the oldest messages.
+        """
         async with self._searching:
             clock = self._committer.clock
             begun_s = clock.monotonic()
@@ -105,13 +109,14 @@ class SessionLimits:
         ]
 
     def _exceeded(self, messages: int, size: int) -> str:
-        """Return the option that a backlog exceeds, "" = none."""
+        """Return the name of the option whose limit a backlog exceeds, or ""."""
         if messages > self._settings.max_held_messages:
             return "max_held_messages"
         return "max_held_bytes" if size > self._settings.max_held_bytes else ""
 
     async def _bound(self, counted: CountedBacklog) -> None:
-        """Bring a session within its limits, by what it is owed now."""
+        """Count a session's backlog again, and drop QoS 0 messages or reset the session as
+        needed."""
         while True:
             owed = await self._consumers.recount(counted)
             promised = owed.messages - owed.qos0_messages, owed.bytes - owed.qos0_bytes
@@ -127,7 +132,8 @@ class SessionLimits:
         size = surplus(owed.bytes, self._settings.max_held_bytes)
         committer, sessions = self._committer, self._consumers.sessions
         has_returned = client_id in sessions.owners or sessions.is_connecting(client_id)
-        if has_returned or not (messages or size):  # it would get what is counted as dropped
+        # An online client could still receive messages that were counted as dropped.
+        if has_returned or not (messages or size):
             return False
         dropped = await committer.delete(DropQos0(client_id, messages, size))
         if dropped:
@@ -138,8 +144,11 @@ class SessionLimits:
     # ---------------------------------------------------------------------- deleted messages
 
     async def _reset_losers(self, floor: int, option: str) -> None:
-        """Reset the offline sessions that were owed deleted messages, or record that they will skip
-        them, as groups do. Other consumers notice when they read."""
+        """Reset the offline sessions that were owed deleted messages.
+
+        For groups, and with ``on_history_pruned: skip``, only record the gap. Other consumers
+        notice the loss at their next read.
+        """
         skips = self._settings.on_history_pruned == "skip"
         was_skipping, self._is_skipping = self._is_skipping, False
         recorded = {
@@ -175,6 +184,6 @@ class SessionLimits:
                     yield owner
 
     async def _snapshot(self, client_id: bytes) -> Snapshot | None:
-        with suppress(RecordDamaged):  # its CONNECT reports that
+        with suppress(RecordDamaged):  # the client's next CONNECT reports the damage
             return await self._store.snapshot(client_id)
         return None

@@ -1,7 +1,8 @@
-"""Moves a group, sink or bridge past its oldest messages, at a limit of the history.
+"""Makes a group, sink or bridge skip its oldest messages when the history exceeds a limit.
 
-A skip is the same whether the consumer runs or has left the configuration: its stored cursor moves
-in the commit that records the loss. One that runs is paused meanwhile, and its cursor follows.
+These consumers cannot be reset, because they have no client to notify. Instead, the stored cursor
+moves forward, in the commit that records the loss. This also works for a consumer that is no longer
+configured. A running consumer is paused meanwhile, and its cursor in memory moves too.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ async def skip(
     option: str,
     is_enough: Callable[[ConsumerBacklog], bool],
 ) -> bool:
-    """Give up the fewest of the oldest queued messages that are enough. Returns whether there were
-    any. Raises StoreError.
+    """Skip a consumer's oldest queued messages, and return whether any were skipped.
 
-    option: the limit, for the record of the loss.
+    option: the name of the limit, which is recorded with the loss.
+    is_enough: returns whether skipping this part of the backlog frees enough space.
+
+    Raises StoreError.
     """
     committer, client_id = consumers.committer, counted.client_id
     async with _paused(consumers, counted) as record:
@@ -52,7 +55,7 @@ async def skip(
 
 @asynccontextmanager
 async def _paused(consumers: Consumers, counted: CountedBacklog) -> AsyncIterator[Record | None]:
-    """Keep a consumer at its stored position. Gives its record, None = it does not run."""
+    """Pause a consumer and save its position. Yield its record, or None if it is not running."""
     async with consumers.lend_record(counted.client_id) as lent:
         running = (one for one in consumers.others() if one.consumer_id == counted.consumer_id)
         record = lent or next(running, None)
@@ -71,7 +74,7 @@ async def _paused(consumers: Consumers, counted: CountedBacklog) -> AsyncIterato
 async def _oldest(
     committer: Committer, snapshot: Snapshot, is_enough: Callable[[ConsumerBacklog], bool]
 ) -> tuple[int, int]:
-    """Return the lowest offset up to which the queued messages are enough, and their number."""
+    """Bisect for the shortest sufficient prefix of a backlog. Return its last offset and length."""
     names = [sub.filter for sub in snapshot.subscriptions if sub.qos]
     client_id, now_ms = snapshot.consumer.client_id, committer.clock.now_ms()
 

@@ -1,4 +1,8 @@
-"""The sessions that an operator should look at first, and what each is owed."""
+"""Finds the sessions that are most at risk of losing messages, to show them to operators.
+
+Counting every backlog would be too slow. So only the store's top candidates by size, expiry and age
+are counted, and the result is cached.
+"""
 
 from __future__ import annotations
 
@@ -13,24 +17,23 @@ from storage.api import BacklogOrder, CountedBacklog, is_client
 from storage.api.errors import RecordDamaged, StoreError
 
 URGENT_MAX: Final = 100
-"""The first so many sessions are counted in each order: about a page of a list."""
+"""How many candidates are counted for each sort order: about one page of a list."""
 URGENT_REST: Final = 50
-"""The last answer is given again for so many times as long as it took: a page may be open all
-day."""
+"""A result is cached for this multiple of the time that counting took, because a dashboard may stay
+open all day."""
 INDEX_S_MAX: Final = 1.0
 """How long the count waits for compaction to index the newest messages."""
 NEAR: Final = 0.8
-"""A session is urgent when its backlog has this share of a limit, or this share of the time until
-it loses messages has passed."""
+"""A session is urgent when its backlog reaches this fraction of a limit, or when this fraction of
+the time until it loses messages has passed."""
 DAY_MS: Final = 86_400_000
 
 
 class BacklogSize(NamedTuple):
-    """What a session is owed.
+    """The size of a session's backlog.
 
-    messages, bytes: see ``ConsumerBacklog``.
-    loses_ms: when the session will lose some of it, 0 = not soon (see
-        ``UrgentSessions._loses_ms``).
+    messages, bytes: the number and size of the owed messages.
+    loses_ms: when the session will lose messages to its expiry or ``max_age``, or 0 if not soon.
     """
 
     messages: int
@@ -41,7 +44,7 @@ class BacklogSize(NamedTuple):
 class UrgentSessions:
     """Counts the most urgent sessions.
 
-    counted_ms: when the last answer was counted.
+    counted_ms: when the cached result was counted.
     uncounted: an estimate of what all other sessions are owed together. Only with ``retain_for``,
         because otherwise the size of the history says how much is owed.
     """
@@ -108,13 +111,13 @@ class UrgentSessions:
         )
 
     async def _loses_ms(self, counted: CountedBacklog, soon_ms: int) -> int:
-        """Return when a session expires, or ``max_age`` deletes its oldest message; 0 = later.
+        """Return when a session expires or loses a message to ``max_age``, or 0 if not soon.
 
-        A time counts if it is before ``soon_ms``, and NEAR of the wait for it is over. Devices that
-        sleep for some hours of a one-day expiry are not at risk.
+        A time is soon if it is before ``soon_ms``, and the fraction NEAR of the interval has
+        passed. So a device that sleeps for a few hours of a one-day expiry is not reported.
         """
         store = self._committer.store
-        waits: list[tuple[int, int]] = []  # each from a time, until a time
+        waits: list[tuple[int, int]] = []  # the start and the end of each interval
         if 0 < counted.deadline_ms < soon_ms:
             with suppress(RecordDamaged):  # `check` reports it
                 snapshot = await store.snapshot(counted.client_id)
