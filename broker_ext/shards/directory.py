@@ -1,14 +1,13 @@
-"""The data directory of a sharded broker, and the checks that come before a store is opened.
+"""The data directory of a sharded broker, and the checks that run before a store is opened.
 
-shards.json          the id of this broker's shards, and their number
-shard-0/, shard-1/   an ordinary data directory each, with a ``shard.json`` that names it
-nats/                the shared log, if the broker runs its own nats-server
+A shard that opened the wrong store would not find its clients' sessions. So a *manifest* identifies
+the broker, and a *label* identifies each shard's directory.
 
-Rule 1. Every check comes before the first write, so a refusal changes nothing.
-Rule 2. The manifest is written last. Labels without it, and without stores, are those of a first
-        start that did not finish.
-Rule 3. A shard's directory may be missing only in a cluster, where a replica fetches a snapshot. An
-        empty one is a new disk, and gets its label again, whenever its shard starts.
+    shards.json          the manifest: the id of the broker, and the number of shards
+    shard-0/, shard-1/   an ordinary data directory each, with the label ``shard.json``
+    nats/                the shared log, if the broker runs its own nats-server
+
+All checks run before the first write, so a refused directory is left unchanged.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ NATS: Final = "nats"
 LOG: Final = "jetstream"
 """The directory in NATS in which nats-server keeps the log."""
 RETIRED: Final = "retired"
-"""The name of the log while `rekey` deletes it."""
+"""The name of the log's directory while `rekey` deletes the log."""
 WORKSPACE: Final = "restoring"
-"""The directory in which a restore builds the files of the directory above."""
+"""The subdirectory in which a restore builds the new files of a directory."""
 FORMAT: Final = 1
 
 _NO_CONTENT: Final = frozenset({"lost+found", "lock", f"{LABEL}.new", WORKSPACE})
-"""What a directory may have and still count as empty."""
+"""A directory that contains only these names counts as empty."""
 
 
 class ShardsManifest(msgspec.Struct, frozen=True):
@@ -60,9 +59,9 @@ class ShardLabel(msgspec.Struct, frozen=True):
 
 
 class _Versioned(msgspec.Struct, frozen=True):
-    """What is read of a manifest first.
+    """The fields of a manifest that are checked before the rest is decoded.
 
-    unfinished: the command that is building the directory, or was killed while it did.
+    unfinished: the command that is building the directory, or was killed while building it.
     """
 
     format: int = FORMAT
@@ -78,12 +77,12 @@ def shard_directory(data: Path, index: int) -> Path:
 
 
 def has_log(data: Path) -> bool:
-    """Return whether a data directory has a shared log. In a cluster it has none."""
+    """Return whether a data directory contains a shared log. With a cluster, it does not."""
     return any((data / NATS / LOG).glob("*/streams/*"))
 
 
 def read_manifest(data: Path) -> ShardsManifest | None:
-    """Return the manifest, None = the directory has no shards. Raises StoreUnusable."""
+    """Return the manifest, or None if the directory has no shards. Raises StoreUnusable."""
     found = _read(data / MANIFEST, _Versioned)
     if found is not None and found.unfinished:
         raise _refusal(data, f"`amqtt-durable {found.unfinished}` has not finished: run it again")
@@ -97,7 +96,7 @@ def read_manifest(data: Path) -> ShardsManifest | None:
 
 
 def read_label(directory: Path) -> ShardLabel | None:
-    """Return the label, None = the directory is not that of a shard. Raises StoreUnusable."""
+    """Return the label, or None if the directory has no label. Raises StoreUnusable."""
     return _read(directory / LABEL, ShardLabel)
 
 
@@ -111,10 +110,7 @@ def _read(file: Path, kind: type[T]) -> T | None:
 
 
 def check_directory(data: Path, shards: ShardSettings | None) -> None:
-    """Refuse a directory whose store is not for the broker with these options.
-
-    Raises StoreUnusable.
-    """
+    """Raise StoreUnusable if a directory does not match the broker's ``shards`` options."""
     if shards is not None and shards.index is None:
         raise _refusal(data, "only `amqtt-durable serve` starts the processes of `shards`")
     if (manifest := read_manifest(data)) is not None:
@@ -132,10 +128,13 @@ def check_directory(data: Path, shards: ShardSettings | None) -> None:
 
 
 def check_layout(data: Path, count: int, *, is_replica: bool = False) -> ShardsManifest | None:
-    """Refuse a data directory that is not for so many shards. Raises StoreUnusable.
+    """Check that a data directory is new, or has ``count`` shards. Raises StoreUnusable.
 
-    is_replica: the shards are nodes of a cluster.
-    Returns the manifest, None = the directory is new.
+    Returns the manifest, or None if the directory is new. An empty shard directory is accepted as a
+    new disk.
+
+    is_replica: the shards are nodes of a cluster. Only then may a shard's directory be missing,
+        because a replica can fetch a snapshot.
     """
     manifest = read_manifest(data)
     if manifest is None:
@@ -251,7 +250,11 @@ def prepare_shard(data: Path, manifest: ShardsManifest, index: int, *, is_replic
 
 
 def write_layout(data: Path, count: int) -> ShardsManifest:
-    """Label the directories of new shards. The manifest is written last. Raises OSError."""
+    """Write the labels and the manifest of a new data directory. Raises OSError.
+
+    The manifest is written last. So labels without a manifest and without stores come from a first
+    start that did not finish.
+    """
     manifest = ShardsManifest(os.urandom(8).hex(), count)
     for index in range(count):
         write_label(data, manifest, index)

@@ -1,4 +1,9 @@
-"""One shard: makes its parts, and is the broker's way into the shared log."""
+"""Turns a broker into a shard.
+
+A shard must not route a published message directly, because other shards may have subscribers. The
+router and the sessions therefore call ``Shard``, which creates and connects the parts that write
+and read the shared log.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +42,9 @@ from storage.encryption.keys import Keyring
 class Shard:
     """Implements ``broker_ext.broker.BrokerShard``.
 
-    keys: returns the keys of the store, None = nothing is encrypted.
-    sync: puts all commits of the store on the disk. None = each commit does.
-    give_way: ends the process or restarts the broker, because the shard cannot go on.
+    keys: returns the store's encryption keys, or None without encryption.
+    sync: flushes all commits to the disk. It is None if every commit is already synced.
+    give_way: ends the process or restarts the broker when the shard cannot continue.
     is_rekeying: returns whether the store may be rewriting all its files.
     """
 
@@ -85,7 +90,7 @@ class Shard:
         effects = RecordEffects(
             broker, self._codec, writer, table, groups, delivery, self._outgoing, polls
         )
-        cluster = broker.cluster  # its commits wait for NATS
+        cluster = broker.cluster  # a cluster's commits also wait for NATS
         disk = DiskWatch(lambda: self._is_rekeying() or bool(cluster and cluster.trouble))
         self._lifecycle = ShardLifecycle(
             effects, self._bypass, keys, self._sync, disk, self._give_way
@@ -109,7 +114,7 @@ class Shard:
         await self._started.close()
 
     def reload(self) -> list[str]:
-        """Read the certificates and credentials for NATS again. Returns what has failed."""
+        """Reload the certificates and credentials for NATS, and return any error messages."""
         try:
             if self._lifecycle is not None:
                 self._lifecycle.member.reload()
@@ -144,7 +149,8 @@ class Shard:
         return is_bridge or home_of(client_id, self.count) == self.index
 
     def has_history_for(self, client_id: bytes) -> bool:
-        # another id may be at home on shard 0 too, but only by chance, and not after a split
+        # Shard 0 keeps the history for followers. Another client id may also hash to shard 0, but
+        # only by chance, and a split may move that client.
         return client_id.startswith(FOLLOWER)
 
     def publisher(self, client: Client, snapshot: Snapshot) -> Publisher:
@@ -155,14 +161,15 @@ class Shard:
         if not self._connects.admits(connect.client_id, user, reached_s):
             raise StoreUnavailable("its client has connected again meanwhile")
         is_crowded = self._committer.reserved_bytes > self._committer.bytes_max
-        if self._has_events and is_crowded and self._writer.is_stuck:  # they would pile up
+        if self._has_events and is_crowded and self._writer.is_stuck:  # events would pile up
             raise StoreUnavailable("the shared log takes no events")
         if not connect.clean_start:
             await self._started.monitor.confirm()
 
     async def barrier(self, client_id: bytes) -> None:
         writer, own = self._writer, self._writer.last_of(client_id)
-        # contents in flight may be older than what another shard has acknowledged since
+        # The record in flight is no barrier: it may precede a message that another shard has
+        # already acknowledged.
         await writer.wait_for(writer.next() if own is None or own is writer.in_flight else own)
 
     async def save_packet_ids(self, client_id: bytes) -> None:
@@ -192,9 +199,9 @@ class Shard:
         await self._started.member.store_all()
 
     async def scrub_log(self, note_wait: Callable[[str], None]) -> None:
-        """Clear the log's files of all earlier records. A standby leaves that to the owner.
+        """Erase all earlier records from the log's files. Does nothing on a standby node.
 
-        note_wait: is called now and then with what holds it up, "" = nothing does.
+        note_wait: is called repeatedly with the reason for a delay, or with "" if there is none.
         """
         if self._lifecycle is not None:
             await self._lifecycle.scrub_log(note_wait)

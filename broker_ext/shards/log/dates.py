@@ -1,4 +1,8 @@
-"""Expiry in the shared log. Each shard has its own broker time, so a record has dates instead."""
+"""Converts expiry times between a shard and the shared log.
+
+Each store measures time on its own timeline (*broker time*), which means nothing to another shard.
+So records contain wall-clock times in milliseconds, called *dates*.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +12,20 @@ from storage.commit.committer import Committer
 
 
 def date_now_ms(committer: Committer) -> int:
-    """Return the date of this moment."""
+    """Return the current wall-clock time."""
     return committer.timeline.date_of(committer.clock.now_ms())
 
 
 def shift_ms(committer: Committer) -> int:
-    """Return what has to be added to a broker time of now or later to get its date."""
+    """Return the difference that converts a current or future broker time to a date."""
     now_ms = committer.clock.now_ms()
     return committer.timeline.date_of(now_ms) - now_ms
 
 
 def logged(message: Entry, committer: Committer, flags: int = 0) -> LoggedMessage:
-    """Return a message as a record has it.
+    """Convert a message to its form in a record.
 
-    flags: further ones, beside the QoS and RETAIN of the message.
+    flags: flags to set in addition to the message's QoS and RETAIN.
     """
     _, topic, payload, qos, own_flags, origin, expires_ms, properties = message
     date_ms = expires_ms + shift_ms(committer) if expires_ms else 0
@@ -29,5 +33,5 @@ def logged(message: Entry, committer: Committer, flags: int = 0) -> LoggedMessag
 
 
 def expiry_ms(date_ms: int, committer: Committer) -> int:
-    """Return the broker time at which a message of a record expires, 0 = never."""
+    """Convert an expiry date to broker time. In both forms, 0 means no expiry."""
     return max(date_ms - shift_ms(committer), 1) if date_ms else 0

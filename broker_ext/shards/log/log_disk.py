@@ -1,12 +1,11 @@
-"""The disk of the shared log, on one machine. The log must not fill it.
+"""Keeps the shared log from filling the disk, when NATS runs on the shards' machine.
 
-NATS needs free space to delete records, and so does a shard on the same disk to catch up.
+NATS needs free space to delete records, and a shard on the same disk needs free space to catch up.
+So the shards stop appending in time:
 
-Rule 1. A large log takes no record near the point where a store is nearly full. It then counts as
-        full: the shard that pins it catches up, or is given up.
-Rule 2. A small log, whose trim would free nothing, takes records until only the reserve is free.
-Rule 3. NATS writes a marker for each deleted record, and frees a file only when all shards have
-        deleted theirs. So a trim goes only as far as the markers fit.
+- A large log stops growing shortly before the stores would find the disk nearly full. The log then
+  counts as full, until the shard that prevents trimming catches up or is given up.
+- Trimming a small log would free nothing, so a small log may grow until only the reserve is free.
 """
 
 from __future__ import annotations
@@ -20,30 +19,38 @@ from broker_ext.shards.directory import LOG
 from storage.disk.space import DiskSpace, reserve_bytes
 
 BLOCK_BYTES: Final = 8 << 20
-"""The largest block of nats-server."""
+"""The largest file in which nats-server stores records."""
 LARGE_BYTES: Final = 2 * BLOCK_BYTES
-"""A trim may leave the first and the last file. A small disk has a quarter."""
+"""From this size on, a log counts as large, because a trim may leave the first and last file.
+
+The threshold is at most a quarter of the disk.
+"""
 CATCH_UP_BYTES: Final = 4 * BLOCK_BYTES
-"""What a shard may store before the log frees anything behind it. A small disk has an eighth."""
+"""The space that a lagging shard may need before its progress frees a file of the log.
+
+At most an eighth of the disk is kept free for this purpose.
+"""
 MARKER_BYTES: Final = 32
 REFUSAL: Final = "its disk is nearly full"
 
 
 def file_bytes(directory: Path) -> int:
-    """Return the size of the files with records in the directory of NATS."""
+    """Return the total size of the record files in the NATS directory."""
     size = 0
-    with suppress(OSError):  # NATS has just deleted one
+    with suppress(OSError):  # NATS has just deleted a file
         for file in (directory / LOG).rglob("*.blk"):
             size += file.stat().st_size
     return size
 
 
 class LogDisk:
-    """One shard's share of the free space, from one ``look`` to the next.
+    """One shard's share of the free space, which each call of ``look`` recalculates.
 
-    count: how many shards there are.
-    is_filled: see rule 1.
-    trim_max: see rule 3. It counts the records of all shards.
+    count: the number of shards.
+    is_filled: the log is large, and has used all the space that it may use.
+    trim_max: how many record numbers one trim may span, including other shards' records. NATS
+        writes a marker for each deleted record, but frees a file only after all shards have deleted
+        their records in that file. The markers must fit on the disk until then.
     """
 
     def __init__(self, directory: Path, count: int) -> None:
@@ -67,7 +74,7 @@ class LogDisk:
         self.trim_max = free // (MARKER_BYTES * (self._count + 1))
 
     def takes(self, size: int) -> bool:
-        """Return whether some contents may be sent, and count them if so."""
+        """Return whether the share permits a write. If so, deduct ``size`` from the share."""
         if self._share <= 0:
             return False
         self._share -= size

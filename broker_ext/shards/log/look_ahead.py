@@ -1,13 +1,11 @@
-"""What a stalled shard takes from the end of the log, while its position stays behind.
+"""Lets a stalled shard keep writing to the shared log.
 
-A shard whose disk is nearly full stores no messages, so it cannot read on. But only its sessions
-can free the space, and they need it to write: wills, events, memberships, and the record of its
-start.
+A shard whose disk is nearly full cannot store messages, so its reader stops. Only the shard's
+sessions can free space. To serve them, the shard must write wills, events, group memberships and
+its start record, and a write completes only when the shard reads the record back.
 
-Rule 1. The shard fetches its own records, in their order, and applies what only their writer does.
-        That acknowledges them. Their messages are routed when the reader comes to them.
-Rule 2. Pushed messages with QoS 0 are delivered at once (P11), and the reader then passes over all
-        with QoS 0 up to there (P18).
+So the shard fetches its own records ahead of its position, in order, and applies only the effects
+that concern a record's writer. The messages are routed later, when the reader reaches them.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from storage.api.errors import StoreError, StoreUnavailable
 
 
 class LookAhead:
-    """One shard's view past its position."""
+    """Reads records beyond the position of a stalled shard."""
 
     def __init__(
         self, stream: SharedStream, reader: SharedLogReader, effects: RecordEffects
@@ -33,14 +31,18 @@ class LookAhead:
         self._effects = effects
         self._codec = effects.codec
         self._fetched = 0
-        """The last own record that was fetched."""
+        """The number of this shard's last record that was fetched."""
         self._fragments: list[bytes] = []
-        """The records of the unfinished contents up to there."""
+        """The fetched fragments of contents that are not complete yet."""
         self._has_news = asyncio.Event()
 
     def pushed(self, number: int, record: bytes) -> None:
-        """Take a record that the reader has left. A large message with QoS 0 is not delivered."""
-        with suppress(ValueError, StoreError):  # the reader reports it when it comes to it
+        """Handle a record that NATS has pushed while the reader is stalled.
+
+        QoS 0 messages are delivered immediately (P11), unless the record is a fragment. The reader
+        later skips all QoS 0 messages up to this record, so none arrives twice (P18).
+        """
+        with suppress(ValueError, StoreError):  # the reader will report the error
             header = read_header(record)
             if header.shard == self._codec.shard:
                 self._has_news.set()
@@ -48,12 +50,12 @@ class LookAhead:
                 self._effects.delivery.route_ahead(number, self._codec.unpack([record], CONTENTS))
 
     def look_again(self) -> None:
-        """Fetch a record in flight, whose push may be lost (periodic)."""
+        """Fetch the record in flight, in case its push was lost. Called periodically."""
         if self._effects.writer.in_flight is not None:
             self._has_news.set()
 
     async def run(self) -> None:
-        """Acknowledge this shard's records while it is stalled, until this is cancelled."""
+        """Read back this shard's records whenever the reader is stalled. Runs until cancelled."""
         while await self._has_news.wait():
             self._has_news.clear()
             with suppress(StoreUnavailable):  # the record stays in flight, so the writer is stuck

@@ -1,13 +1,12 @@
-"""The pace at which a running shard catches up.
+"""Slows a shard that is catching up, so that it does not overrun its clean sessions.
 
-A clean session has only a queue in memory. A shard that has lagged would route in a moment what was
-published over seconds, and overrun the queue of a subscriber that otherwise keeps up.
+A clean session has only a queue in memory. After lagging, a shard would route several seconds of
+messages at once, and overflow the queue of a subscriber that normally keeps up.
 
-Rule 1. A record waits while one of its clean subscribers, or a group of them, has a queue.
-Rule 2. It waits for PACE of the time by which it has followed the record before it, at most. So a
-        subscriber with a third of its speed to spare loses nothing, and no subscriber makes a shard
-        lag, or lag more.
-Rule 3. A queue that is full is not waited for: its subscriber is too slow anyway.
+So a record is delayed while one of its clean subscribers, or a group of them, has queued messages.
+The delay is at most PACE times the original interval since the previous record. A subscriber that
+is a third faster than the publishers therefore loses nothing, and no subscriber can increase the
+shard's lag.
 """
 
 from __future__ import annotations
@@ -24,16 +23,16 @@ from broker_ext.shards.log.records import RecordContents
 
 PACE: Final = 0.75
 GAP_S_MAX: Final = 1.0
-"""A longer time between two records counts as this, because a clock may have been set."""
+"""The longest interval between two records that counts, because a clock may have been set."""
 SLACK_S: Final = 0.05
-"""A wait that has taken too long by so much is made up for by the next records."""
+"""If a delay overruns, the next delays are shortened by up to this time in total."""
 LOOK_AGAIN_S: Final = 0.001
 
 
 class CatchUpPace:
     """Decides when the next record is routed.
 
-    receivers: returns who gets the messages with QoS >= 1 of some contents from memory.
+    receivers: returns the receivers that queue a record's QoS 1 and 2 messages in memory.
     """
 
     def __init__(
@@ -47,7 +46,10 @@ class CatchUpPace:
         """When the last record was due."""
 
     async def wait(self, contents: RecordContents) -> None:
-        """Wait until the next contents may be routed."""
+        """Wait until the next record may be routed.
+
+        A full queue causes no delay, because its subscriber is too slow anyway.
+        """
         gap_s = min(max(contents.date_ms - self._date_ms, 0) / 1000, GAP_S_MAX)
         self._date_ms = max(self._date_ms, contents.date_ms)  # the clocks of hosts differ
         due_s, now_s = self._due_s + PACE * gap_s, self._loop.time()

@@ -1,9 +1,8 @@
-"""A shard's position in the shared log, in its store.
+"""Stores how far a shard has read the shared log, so that a restart continues from there.
 
-Rule 1. The position goes with every commit that follows a record, so the store has exactly the
-        effects of the records up to it. The table of memberships goes along when it has changed.
-Rule 2. A position alone causes a commit only by the clock, and only if it has moved.
-Rule 3. The log is kept from the position that is on the disk, not from the one that is committed.
+Every commit that follows a record also writes the position, and the table of group memberships if
+that has changed. The store therefore contains exactly the effects of the records up to the
+position.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ T = TypeVar("T")
 
 
 async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | None, Memberships]:
-    """Return the stored position (None = there is none) and the memberships. Raises StoreError.
+    """Return the stored position, or None, and the group memberships. Raises StoreError.
 
-    keys: those of the states that the store had when it was opened.
+    keys: the keys of all states that the store had when it was opened.
     """
     position = await _read(store, POSITION) if POSITION.among(keys) else None
     memberships = await _read(store, MEMBERS) if MEMBERS.among(keys) else {}
@@ -41,14 +40,14 @@ async def _read(store: Store, kind: StateKind[T]) -> T:
 
 
 class PositionKeeper:
-    """Writes the position of one shard.
+    """Saves one shard's position, and tracks which records the shard still needs.
 
-    current: returns the position now.
-    sync: puts all commits on the disk. None = each commit does.
-    needs: the first record that has to stay for this shard, 0 = all.
-    needs_own: likewise among its own records, for what only their writer does
+    current: returns the current position.
+    sync: flushes all commits to the disk. It is None if every commit is already synced.
+    needs: the first record that the log must keep for this shard. With 0, all records are kept.
+    needs_own: the first of the shard's own records that it still needs as their writer
         (``messages.effects``).
-    has_new_memberships: the table has changed since it was last written.
+    has_new_memberships: the membership table has changed since it was last saved.
     """
 
     def __init__(
@@ -68,12 +67,12 @@ class PositionKeeper:
         self._committed_needs = 0, 0
 
     def moved(self) -> None:
-        """Have the position written with the next commit."""
+        """Save the position with the next commit, without causing a commit."""
         self._has_moved = True
         self._committer.accompany(self)
 
     def forget(self) -> None:
-        """Keep the whole log, because the shard will take another position."""
+        """Make the log keep all records, because the shard is about to adopt a new position."""
         self.needs, self.needs_own = self._committed_needs = 0, 0
 
     def collect(self) -> None:
@@ -87,17 +86,20 @@ class PositionKeeper:
 
     def _saved(self, position: LogPosition, outcome: Outcome) -> None:
         if not isinstance(outcome, BaseException):
-            # the record at the position stays, so that a start can compare it
+            # The log must keep the record at the position, because a start verifies its header.
             needs = min(position.at, position.read_from)
             self._committed_needs = needs, max(needs, position.own_through)
 
     def save(self) -> None:
-        """Commit the position, if it has moved."""
+        """Request a commit if the position has moved. Called periodically."""
         if self._has_moved:
             self._committer.join(self, Wait.BRIEFLY)
 
     async def update_needs(self) -> None:
-        """Release the records whose effects are on the disk. Raises StoreUnavailable."""
+        """Sync the store, and advance ``needs`` and ``needs_own``. Raises StoreUnavailable.
+
+        A commit alone must not permit trimming, because a power cut can undo an unsynced commit.
+        """
         committed = self._committed_needs
         if committed != (self.needs, self.needs_own) and self._sync is not None:
             await self._sync()

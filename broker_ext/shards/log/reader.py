@@ -1,9 +1,10 @@
-"""Reading the shared log: every record once, in its order.
+"""Reads the shared log, and applies every record once and in order.
 
-Rule 1. A pushed record is taken only if it is the next one, and the store has capacity. All others
-        are fetched by their numbers later. So a slow shard costs a position, not memory.
-Rule 2. Only the leader of the stream can say that a record is gone.
-Rule 3. A record that cannot be decoded or decrypted is never passed over. The shard stalls there.
+NATS pushes each new record to all shards, but a push can be lost or arrive while the store is busy.
+The reader applies a pushed record only if it is the next record and the store has capacity. All
+other records are fetched by number later, so a slow shard buffers nothing.
+
+A record that cannot be decoded or decrypted is never skipped. The shard stalls at that record.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from storage.commit.committer import Committer
 from storage.log.requests import number_of
 
 TURN_BYTES: Final = 16 << 10
-"""After so many bytes of records, clients get a turn of the event loop."""
+"""After this many bytes of records, the reader yields to the event loop."""
 CAPACITY_AGAIN_S: Final = 0.005
 NO_SPACE_AGAIN_S: Final = 0.25
 RETRY_S: Final = 0.25
@@ -41,35 +42,35 @@ log = logging.getLogger("amqtt_durable.shards")
 
 
 class LogGap(Exception):
-    """The log does not have what a shard has to read next. The text says what is missing."""
+    """The log lacks the record that a shard must read next. The message gives the details."""
 
 
 class RecordHandler(Protocol):
-    """What a reader hands its records to."""
+    """Applies the records that a reader has decoded."""
 
     async def prepare(self, header: RecordHeader, contents: RecordContents) -> None:
         """Read from the store what ``take`` needs for the next record."""
         ...
 
     def take(self, number: int, header: RecordHeader, contents: RecordContents | None) -> None:
-        """Apply the next record. The reader's position has moved to it already.
+        """Apply the next record. The reader's position already includes the record.
 
-        contents: None = the record is a fragment, and not the last one.
+        contents: is None for every fragment except the last.
         """
         ...
 
 
 class SharedLogReader:
-    """One shard's position in the shared log.
+    """Reads the shared log for one shard.
 
-    at: the last record that was applied.
+    at: the number of the last record that was applied.
     digest: the header of that record.
-    known: the highest number of a record that is known to be there.
-    problem: why the next record cannot be applied, "" = it can.
-    may_use_reserve: it reads although the disk is nearly full.
-    is_disk_late: its store does not answer (``coordination.disk_watch``).
-    is_halted: it applies no more records.
-    on_left: is called with each pushed record, and its number, while the shard is stalled.
+    known: the highest record number that is known to exist.
+    problem: why the next record cannot be read, or "" if there is no problem.
+    may_use_reserve: keep reading even if the disk is nearly full.
+    is_disk_late: the store is not responding (``coordination.disk_watch``).
+    is_halted: the reader has stopped for good.
+    on_left: receives the number and bytes of each record that is pushed during a stall.
     """
 
     def __init__(
@@ -93,9 +94,9 @@ class SharedLogReader:
         self._handler = handler
         self._pace = pace
         self._read = 0
-        """The last record that was read. After ``seek`` it is below ``at`` for a moment."""
+        """The last record read. It is below ``at`` while fragments are reread after ``seek``."""
         self._fragments: dict[int, dict[int, bytes]] = {}
-        """Shard -> the records of its unfinished contents, by their numbers."""
+        """For each shard, the fragments of its incomplete contents, by record number."""
         self._is_running = False
         self._is_paced = False
         """The next record is decoded, and waits for its subscribers."""
@@ -104,7 +105,7 @@ class SharedLogReader:
         self._bytes_in_turn = 0
 
     def seek(self, at: int, digest: bytes, read_from: int) -> None:
-        """Continue from a stored position (``rows.LogPosition``)."""
+        """Continue from a stored position (``states.LogPosition``)."""
         self.at, self.digest, self._read = at, digest, read_from - 1
         self._fragments.clear()
 
@@ -126,7 +127,7 @@ class SharedLogReader:
         return self._committer.is_nearly_full and not self.may_use_reserve
 
     def last_fragment(self, shard: int) -> int:
-        """Return the number of a shard's last record if its contents are unfinished, or 0."""
+        """Return the number of a shard's last record if more fragments must follow, or 0."""
         return max(self._fragments.get(shard, ()), default=0)
 
     def halt(self) -> None:
@@ -138,13 +139,13 @@ class SharedLogReader:
         self.known = max(self.known, number)
 
     def look_again_if_idle(self) -> None:
-        """Fetch the records that are known and were not pushed (periodic)."""
+        """Fetch known records if none was read since the last call. Called periodically."""
         if self.known > self._read == self._read_at_last_look:
             self._has_news.set()
         self._read_at_last_look = self._read
 
     async def pushed(self, message: Msg) -> None:
-        """Take a record that the stream has pushed."""
+        """Apply a record that NATS has pushed, or arrange to fetch the record later."""
         number = number_of(message)
         self.note_stored(number)
         if number == self._read + 1 and self._is_running and self._has_capacity:
@@ -155,7 +156,7 @@ class SharedLogReader:
                 self.on_left(number, message.data)
 
     async def run(self) -> None:
-        """Take pushed records, and fetch the others, until this is cancelled. Raises LogGap."""
+        """Apply pushed records and fetch missed records, until cancelled. Raises LogGap."""
         self._is_running = True
         try:
             while True:
@@ -186,11 +187,12 @@ class SharedLogReader:
         for number, record in enumerate(records, start=after + 1):
             if not await self._wait_for_capacity():
                 return
-            if number == self._read + 1:  # else it was pushed meanwhile, or the last one stalls
+            if number == self._read + 1:  # else a push was faster, or the previous record failed
                 await self._take(record)
 
     async def _from_leader(self, number: int) -> list[bytes]:
-        # in this order: a record that is missing after it was counted has been deleted
+        # Only the stream's leader can confirm a deletion. Ask for the end of the log first: a
+        # record up to that end that is missing afterwards must have been deleted.
         last = (await self._stream.state()).last
         record = await self._stream.record(number)
         if record is not None:
@@ -205,7 +207,7 @@ class SharedLogReader:
         return self._committer.takes_reserved and not (self.lacks_space or self._is_paced)
 
     async def _wait_for_capacity(self) -> bool:
-        """Wait while the store is only busy. Returns whether a record may be taken."""
+        """Wait while the store is merely busy. Returns whether a record may be applied."""
         while not (self._has_capacity or self.is_stalled):  # noqa: ASYNC110 - publishers' limit differs
             await asyncio.sleep(CAPACITY_AGAIN_S)
         return self._has_capacity
@@ -232,7 +234,9 @@ class SharedLogReader:
                 self._is_paced = False
             if self.is_halted:
                 return
-        if header.flags & LAST:  # no sooner: a position that is committed meanwhile needs them
+        # Forget the fragments only now. A position that is committed during the waits above must
+        # still point to the first fragment.
+        if header.flags & LAST:
             self._fragments.pop(header.shard, None)
         self._read, self.problem = number, ""
         if number > self.at:
@@ -247,7 +251,7 @@ class SharedLogReader:
         """Return the contents that a record completes, unless they were applied before."""
         records = {number: record}
         if not header.flags & FIRST:
-            if header.shard not in self._fragments:  # they were applied
+            if header.shard not in self._fragments:  # the contents were applied earlier
                 return None
             records = self._fragments[header.shard] | records
         if not header.flags & LAST:

@@ -1,4 +1,4 @@
-"""A record of the shared log, in bytes.
+"""The byte layout of a record in the shared log.
 
     u8   FORMAT
     u8   flags: 1 = the first fragment, 2 = the last fragment, 4 = encrypted
@@ -7,15 +7,9 @@
     u64  serial number within that process
     ...  a fragment of ``RecordContents`` in MessagePack, encrypted as a cluster's batches are
 
-Rule 1. Contents that do not fit in one record go into several, between which other shards may
-        write. They count at the last one. If their shard begins others first, they never happened.
-Rule 2. The header names a record uniquely. A shard stores it with its position, and so recognises a
-        log that has another record at that number.
-Rule 3. A new field of ``RecordContents`` has a default, and stands behind the others. So the
-        records of earlier formats are read by the same code.
-Rule 4. A release that raises FORMAT also raises the store format. Cluster nodes announce their
-        store format, and a shard of a newer release does not take over, and so writes no record,
-        while an older node runs (``ReplicatedStore.yields_to_older``).
+Contents that are too large for one record are split into *fragments*, and other shards may write
+between the fragments. The contents take effect at the last fragment. If their shard begins new
+contents first, the incomplete contents are discarded.
 """
 
 from __future__ import annotations
@@ -32,7 +26,12 @@ from storage.encryption.keys import Keyring
 from storage.log.records import cipher_of
 
 FORMAT: Final = 2
-"""Release 0.3.0 has written format 1, whose contents end with ``settled``."""
+"""The record format. Release 0.3.0 wrote format 1, whose contents end with ``settled``.
+
+A release that raises FORMAT must also raise the store format, which cluster nodes announce. An
+upgraded shard then does not take over, and so writes no record, while an older node is running
+(``ReplicatedStore.yields_to_older``).
+"""
 FIRST: Final = 1
 LAST: Final = 2
 _ENCRYPTED: Final = 4
@@ -41,7 +40,7 @@ HEADER_BYTES: Final = _HEADER.size
 
 QOS_BITS: Final = 3
 ONLY_RETAINED: Final = 0x80
-"""With the QoS and ``RETAINED`` in a message's flags: the message is not delivered."""
+"""A message flag: update the retained message, but deliver nothing to subscribers."""
 
 LoggedMessage: TypeAlias = tuple[bytes, bytes, int, bytes, int, bytes]
 """Topic, payload, flags, origin, date of expiry in milliseconds (0 = never), properties."""
@@ -50,13 +49,13 @@ T = TypeVar("T")
 
 
 class GroupMembership(NamedTuple):
-    """What one shard has of a group.
+    """One shard's part in the group of a shared subscription.
 
-    active_members: its online members, or 0 if they have taken no message for a while.
-    has_members: it has members, online or durable, and is not known to be down.
-    has_durable: it has durable members.
-    has_record: its group follows the history.
-    is_stalled: it does not read the log.
+    active_members: the number of online members, or 0 if they or the shard make no progress.
+    has_members: the shard has online or durable members, and is not known to be down.
+    has_durable: the shard has durable members.
+    has_record: the group has a consumer record on the shard, so its messages are stored.
+    is_stalled: the shard is not reading the log.
     """
 
     active_members: int = 0
@@ -67,11 +66,11 @@ class GroupMembership(NamedTuple):
 
 
 class PollAnswer(NamedTuple):
-    """What a shard has found for the messages of another one's record (``messages.polls``).
+    """Which messages of another shard's record had subscribers here (``messages.polls``).
 
-    number: that of the record.
-    subscribers: the place of a message -> the highest QoS that is granted for it, if any is.
-        None = the shard has passed over all records up to this one.
+    number: the number of that record.
+    subscribers: the highest granted QoS of each message with subscribers, by index in the record.
+        It is None if the answering shard has skipped all records up to ``number``.
     """
 
     number: int
@@ -86,28 +85,30 @@ class RetainedLimits(NamedTuple):
 
 
 class RecordContents(msgspec.Struct, array_like=True, gc=False):
-    """What a shard says in one go. Every shard applies the fields in this order.
+    """What a shard appends to the log at one time. Every shard applies these fields in order.
 
-    starts: the shard has started. It has no memberships but those that follow.
-    memberships: (group, the shard's membership).
-    silent: shards that seem to be down, so that their members take nothing.
-    given_up: shards that are given up, with all their memberships.
-    messages: what was published.
-    handed_back: (group, a message that the shard has no member for).
-    by_topic: the shard has ``shared_order: topic``.
-    date_ms: when the contents were first sent. 0 = that is not known.
-    polled: the places of the messages that have receipts.
-    answers: to the polls of other shards.
-    padding: means nothing, and asks the other shards for a record (``maintenance.scrubbing``).
-    retained_limits: the shard's, with ``starts``. The lowest ones hold on all shards.
+    starts: the writer has started, so ``memberships`` replaces all its earlier memberships.
+    memberships: (group, the writer's new membership).
+    silent: shards that seem to be down, whose members no longer count as online.
+    given_up: shards that were given up, and lose all their memberships.
+    messages: the published messages.
+    handed_back: (group, message) for each message that the writer returns for reassignment.
+    by_topic: the writer is configured with ``shared_order: topic``.
+    date_ms: when the contents were first sent, or 0 if unknown.
+    polled: the indexes in ``messages`` of the messages that need receipts.
+    answers: the writer's answers to the polls of other shards.
+    padding: filler, to which every other shard responds with a record (``maintenance.scrubbing``).
+    retained_limits: the writer's limits, sent with ``starts``. All shards apply the lowest limits.
 
-    Only the shard that wrote them applies the other fields:
+    Only the writer applies the remaining fields:
 
     packet_ids: (client id, consumer id, incarnation, packet id) of QoS 2 messages.
     fingerprints: one for each of ``packet_ids``. Release 0.5.0 writes none, and ignores the field.
     wills: (client id, incarnation) of the wills among the messages.
-    outgoing: the keys of the stored rows that these contents have (``outgoing``).
-    settled: (group, offset in the shard's history) of what is handed back.
+    outgoing: the keys of the stored rows that these contents include (``messages.outgoing``).
+    settled: (group, offset in the writer's history) of the stored messages in ``handed_back``.
+
+    A new field must come last and have a default, so that the same code reads earlier formats.
     """
 
     starts: bool = False
@@ -130,7 +131,11 @@ class RecordContents(msgspec.Struct, array_like=True, gc=False):
 
 
 class RecordHeader(NamedTuple):
-    """The first bytes of a record."""
+    """The first bytes of a record, which identify the record uniquely.
+
+    A shard stores the header with its position, to detect a log that has a different record at that
+    number.
+    """
 
     format: int
     flags: int
@@ -144,7 +149,7 @@ CONTENTS: Final = msgspec.msgpack.Decoder(RecordContents)
 
 
 def read_header(record: bytes) -> RecordHeader:
-    """Raises ValueError if it is no record of this release."""
+    """Decode a header. Raises ValueError if it is too short or has an unknown format."""
     try:
         header: RecordHeader = tuple.__new__(RecordHeader, _HEADER.unpack_from(record))
     except StructError:
@@ -155,12 +160,12 @@ def read_header(record: bytes) -> RecordHeader:
 
 
 class RecordCodec:
-    """Makes the records of one process, and reads those of all.
+    """Encodes the records of this process, and decodes the records of all shards.
 
     shard: the number of this shard.
-    mark: the mark of this process.
-    keys: returns the keys of the store, None = nothing is encrypted.
-    log_id: what is encrypted is bound to this log.
+    mark: random bytes that identify this process.
+    keys: returns the store's encryption keys, or None without encryption.
+    log_id: the id of the log. Encrypted contents can be decrypted only with the same id.
     """
 
     def __init__(self, shard: int, mark: bytes, keys: Callable[[], Keyring | None]) -> None:
@@ -171,9 +176,9 @@ class RecordCodec:
         self._serial = 0
 
     def pack(self, contents: object, bytes_max: int, *, shard: int | None = None) -> list[bytes]:
-        """Return the records of some contents, each of ``bytes_max`` at most.
+        """Encode contents as one or more records of at most ``bytes_max`` bytes each.
 
-        shard: in whose name, None = this one's.
+        shard: the shard that the headers name as the writer. The default is this shard.
         """
         shard = self.shard if shard is None else shard
         body, flags = _encode(contents), 0

@@ -1,12 +1,12 @@
-"""The states that a shard keeps in its store.
+"""The states in which a shard's store remembers its progress in the shared log.
 
-    POSITION   how far the shard has read the shared log. It goes with every commit
-    MEMBERS    the members of groups on all shards, as of that position
-    OUTGOING   what is committed here and is not in the shared log yet, such as events
-    POLLS      messages with receipts that no shard is known to have a subscriber for yet
+    POSITION   how far the shard has read the log
+    MEMBERS    the group memberships of all shards, as of that position
+    OUTGOING   events and other items that are committed here, but are not in the log yet
+    POLLS      messages that need receipts, and for which no shard has reported a subscriber yet
 
-The last two kinds stand in ``messages.outgoing`` and ``messages.polls``.
-A store without POSITION begins at the first record of the log.
+``messages.outgoing`` and ``messages.polls`` define the last two kinds. A store without POSITION
+begins at the first record of the log.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from storage.api import StateKind
 
 
 class LogPosition(msgspec.Struct, array_like=True, frozen=True):
-    """A shard's place in the shared log.
+    """A shard's position in the shared log.
 
-    index: the shard.
-    count: how many shards there are.
+    index: the number of the shard.
+    count: the number of shards.
     log_id: the id of the log.
-    generation: that of the store. If the store has another one now, it was restored or copied.
-    at: the last record whose messages the store has.
-    digest: of that record.
-    read_from: the first record that a start has to read. It is below ``at`` while a large message
-        of another shard has arrived only in part.
+    generation: the store's generation. If it differs now, the store was restored or copied.
+    at: the last record whose messages were applied to the store.
+    digest: the header of that record.
+    read_from: the first record that a start must read. This is the record after ``at``, or the
+        first fragment of a large message that is still incomplete.
     joined: a bit for each shard that has written to the log.
-    is_stopped: the shard has stopped in good order, so it has acknowledged nothing after ``at``.
-    own_through: the last of its own records that the shard has applied as their writer. It is above
-        ``at`` if the shard has stalled (``look_ahead``).
-    retained_limits: shard -> the limits that it has last announced.
+    is_stopped: the shard stopped cleanly, so it acknowledged no record after ``at``.
+    own_through: the last of its own records that the shard has applied as their writer. It can be
+        above ``at`` if the shard has stalled (``look_ahead``).
+    retained_limits: the limits for retained messages that each shard last announced.
     """
 
     index: int

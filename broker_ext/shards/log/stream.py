@@ -35,7 +35,7 @@ SETTLE_S: Final = 0.2
 """Well above the time in which a shard reads the stream's configuration and writes it back."""
 READ_BYTES_MAX: Final = 1 << 20
 PUSHED_BYTES_MAX: Final = 16 << 20
-"""Pushed records that may wait for the event loop. Further ones are dropped, and fetched later."""
+"""The buffer for pushed records. Records that do not fit are dropped, and fetched later."""
 RESTORE_IT: Final = (
     "stop the broker and restore a backup, or go on with what is left: `backup` it, and"
     " `restore --force` that"
@@ -52,12 +52,12 @@ log = logging.getLogger("amqtt_durable.shards")
 
 
 class SharedStreamState(NamedTuple):
-    """The shared log, as the server that leads it says.
+    """The state of the shared log, as reported by the stream's leader.
 
-    id: a random name. A stream that is made anew has another one.
+    id: a random name, which changes if the stream is created again.
     last: the number of the last record.
-    given_up: the shards that nothing is kept for while they are down.
-    first: the number of the first record that it still has.
+    given_up: the shards for which the log keeps no records while they are down.
+    first: the number of the oldest remaining record.
     """
 
     id: str
@@ -71,8 +71,8 @@ class SharedStreamState(NamedTuple):
 class SharedStream:
     """One shard's connection to the shared log. The constructor raises StoreUnusable.
 
-    record_bytes_max: the size of the largest record, after ``prepare``.
-    disk: each ``state`` looks at it.
+    record_bytes_max: the size limit of a record, which ``prepare`` sets.
+    disk: the log's disk, which each call of ``state`` measures.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class SharedStream:
     # ------------------------------------------------------------------------- setting up
 
     async def _try_subjects(self, client: NatsConnection) -> None:
-        """Show a missing permission now, and not when the subject is needed."""
+        """Publish empty messages, so that a missing permission shows up at connect time."""
         subjects = self.subjects
         for subject in (subjects.heartbeat, subjects.info, subjects.get, subjects.direct):
             await client.publish(subject)
@@ -107,13 +107,12 @@ class SharedStream:
     async def prepare(
         self, count: int, bytes_max: int, *, must_sync: bool, may_create: bool
     ) -> SharedStreamState:
-        """Wait for NATS, however long that takes, and check the stream.
+        """Wait for NATS without a time limit, and check the stream. Raises StoreUnusable.
 
-        count: how many shards there are.
-        bytes_max: the size of the log.
-        must_sync: refuse servers that acknowledge a record before their disk has it.
-        may_create: make the stream if it is missing.
-        Raises StoreUnusable.
+        count: the number of shards.
+        bytes_max: the size limit of the log.
+        must_sync: refuse servers that acknowledge a record before syncing it to disk.
+        may_create: create the stream if it is missing.
         """
         loop = asyncio.get_running_loop()
         tell_s, told = loop.time() + CONNECT_S, ""
@@ -184,21 +183,21 @@ class SharedStream:
             yield f"it does not `republish` its records to {self.subjects.pushed}"
 
     def unusable(self, reason: str) -> StoreUnusable:
-        """Return the error of a start that this log does not allow."""
+        """Return the error to raise when this log prevents the shard from starting."""
         return StoreUnusable(f"the shared log {self.subjects.stream}", reason)
 
     # ------------------------------------------------------------------- plain messages
 
     def listen(self, subject: str, listener: Listener) -> None:
-        """Hear a subject from the next ``follow`` on. Call this before the first one."""
+        """Register a listener for a subject. Call this before the first ``follow``."""
         self._listeners[subject] = listener
 
     def listen_to_answers(self, listener: Listener) -> None:
-        """Like ``listen``, for what the stream answers to ``append``."""
+        """Register a listener for the stream's replies to ``append``."""
         self.listen(self._inbox, listener)
 
     async def follow(self) -> None:
-        """Listen through one server, and change to another one if that is silent (periodic)."""
+        """Subscribe through one server, and switch if it falls silent. Called periodically."""
         with suppress(StoreUnavailable, Error, OSError):
             client = self.links.clients(self._server)[0]
             if client is self._client:
@@ -220,14 +219,14 @@ class SharedStream:
         return self._client is not None and self._client.is_connected
 
     def tell(self, subject: str, data: bytes) -> None:
-        """Send a message to the shards that listen now. It may be lost."""
+        """Publish a plain NATS message, which is not stored and may be lost."""
         self._publish(subject, data)
 
     def append(self, record: bytes, after: int, *, wants_answer: bool) -> None:
-        """Send a record, which may be lost.
+        """Send a record without waiting. The record may be lost.
 
-        after: the number of this shard's last record, 0 = it has none.
-        wants_answer: the stream is to say whether it has taken the record.
+        after: the number of this shard's last record, or 0 if the shard has no record.
+        wants_answer: ask the stream to reply whether it has stored the record.
         """
         headers, reply = {_EXPECTED: str(after)}, self._inbox if wants_answer else ""
         self._publish(self._own_subject, record, reply, headers)
@@ -261,10 +260,10 @@ class SharedStream:
         )
 
     async def resize(self, bytes_max: int) -> None:
-        """Set the size of the log, unless it has too many records for that yet.
+        """Set the log's size limit. Raises StoreUnavailable.
 
-        NATS would delete the oldest ones. Half of the size is left for those that come meanwhile.
-        Raises StoreUnavailable.
+        NATS would delete the oldest records to meet a lower limit. So the limit is lowered only if
+        the log fits into half of it, which leaves space for records that arrive meanwhile.
         """
         answer = await self._ask(self.subjects.info, {})
         config, fits = answer["config"], 2 * answer["state"]["bytes"] <= bytes_max
@@ -272,24 +271,27 @@ class SharedStream:
             await self._ask(self.subjects.update, config | {"max_bytes": bytes_max})
 
     async def mark_given_up(self, shard: int, *, is_given_up: bool) -> None:
-        """Change the shards that are given up, also of a full log. Raises StoreUnavailable."""
+        """Set or clear a shard's given-up mark. Raises StoreUnavailable.
+
+        The mark is in the stream's metadata, so this also works while the log is full.
+        """
         config = (await self._ask(self.subjects.info, {}))["config"]
         shards = _given_up(config) | {shard} if is_given_up else _given_up(config) - {shard}
         config["metadata"][_GIVEN_UP] = " ".join(map(str, sorted(shards)))
         await self._ask(self.subjects.update, config)
 
     async def clear_given_up(self, shard: int) -> None:
-        """Remove the mark of a shard that has returned, until that holds. Raises StoreUnavailable.
+        """Clear the given-up mark of a shard that has returned. Raises StoreUnavailable.
 
-        NATS replaces a configuration whole, and without a condition. So another shard that changes
-        it at the same moment writes the mark back.
+        NATS replaces the whole configuration unconditionally, so a concurrent update by another
+        shard can restore the mark. The request is repeated until the mark stays cleared.
         """
         while shard in (await self.state()).given_up:
             await self.mark_given_up(shard, is_given_up=False)
             await asyncio.sleep(SETTLE_S)
 
     async def record(self, number: int) -> bytes | None:
-        """Ask the leader for a record, None = it has none. Raises StoreUnavailable."""
+        """Fetch a record from the leader, or None if it is missing. Raises StoreUnavailable."""
         return requests.record_in(await self._ask(self.subjects.get, {"seq": number}))
 
     async def last_of(self, shard: int) -> int:
@@ -306,7 +308,7 @@ class SharedStream:
         return None if record is None else (answer["message"]["seq"], record)
 
     async def read_on(self, after: int) -> list[bytes]:
-        """Return the next records without a gap, from any server. [] = ask the leader."""
+        """Fetch consecutive records from any server. If the list is empty, ask the leader."""
         try:
             client = self.links.clients(self._server)[0]
             return await requests.read_directly(
@@ -316,7 +318,10 @@ class SharedStream:
             return []
 
     async def trim_limit(self, shard: int, below: int) -> int:
-        """Return how far towards a number the disk allows a ``trim``. Raises StoreUnavailable."""
+        """Lower ``below`` to what the free disk space lets ``trim`` delete in one step.
+
+        Raises StoreUnavailable.
+        """
         if below <= self.disk.trim_max:
             return below
         question = {"seq": 1, "next_by_subj": self.subjects.records_of(shard)}
@@ -324,7 +329,7 @@ class SharedStream:
         return min(below, int(answer["message"]["seq"]) + self.disk.trim_max) if answer else below
 
     async def trim(self, shard: int, below: int) -> None:
-        """Delete a shard's records below a number above 1. Raises StoreUnavailable."""
+        """Delete a shard's records before ``below`` (at least 2). Raises StoreUnavailable."""
         question = {"filter": self.subjects.records_of(shard), "seq": below}
         await self._ask(self.subjects.purge, question)
 

@@ -1,14 +1,8 @@
-"""Writing to the shared log.
+"""Batches a shard's messages into records, and appends the records to the shared log.
 
-Rule 1. One record of a shard is in flight. Meanwhile the next contents fill.
-Rule 2. Contents count when the shard reads them back. That is their acknowledgement: no answer can
-        get lost, and a shard that lags slows its own publishers. One that is stalled reads them
-        ahead of its position (``look_ahead``).
-Rule 3. Every shard reads every record, so records are SPACING_S times the number of shards apart.
-        Otherwise their cost would grow with the square of that number. After a pause, the first one
-        leaves at once.
-Rule 4. What waits for the log counts as waiting for the store, so that the same limit pauses
-        publishers (P12).
+Each shard has one record in flight, and meanwhile fills the next record. A write is complete when
+the shard *reads the record back* from the log. So no acknowledgement from NATS can be lost, and a
+lagging shard slows its own publishers. A stalled shard reads back through ``look_ahead``.
 """
 
 from __future__ import annotations
@@ -31,19 +25,19 @@ from storage.log.requests import WRONG_LAST_SEQUENCE, NatsRefusal, read_answer
 
 SPACING_S: Final = 0.00125
 SLOWED_SPACING_S: Final = 0.2
-"""While another shard lags far behind."""
+"""The interval between records while a running shard lags far behind."""
 SEND_AGAIN_S: Final = 0.5
 STUCK_S: Final = 3.0
-"""A log that has taken no record for so long counts as unavailable."""
+"""If a record is in flight for this long, the log counts as unavailable."""
 STUCK_AGAIN_S: Final = 0.25
 MESSAGE_BYTES: Final = 256
-"""About the memory of a message that waits, beside its topic and payload."""
+"""The approximate memory of a queued message, without its topic and payload."""
 
 
 class PendingRecord:
-    """Contents that are being filled or are in flight, and what waits for them.
+    """Record contents that are being filled or are in flight, and the callers that await them.
 
-    answers: (function, its argument) to call in their order when the contents are read back.
+    answers: (function, argument) pairs, which are called in order when the record is read back.
     publishers: the client ids that have a message in the contents.
     size: the bytes that are reserved at the committer.
     """
@@ -59,7 +53,7 @@ class PendingRecord:
         self._read_back: asyncio.Future[None] | None = None
 
     def read_back(self) -> asyncio.Future[None]:
-        """Return a future that is done when the shard has read the contents. It may be ignored."""
+        """Return a future that completes when the record is read back. Awaiting is optional."""
         if self._read_back is None:
             self._read_back = asyncio.get_running_loop().create_future()
             if self.is_read_back:
@@ -67,13 +61,13 @@ class PendingRecord:
         return asyncio.shield(self._read_back)
 
     def finish(self) -> None:
-        """Answer all who wait."""
+        """Mark the record as read back, run the callbacks and wake the waiters."""
         self.is_read_back = True
         for answer, data in self.answers:
             answer(data)
         if self._read_back is not None:
             self._read_back.set_result(None)
-        # a publisher keeps its last contents, and must not keep their messages
+        # A publisher keeps a reference to its last record, so release the messages.
         self.contents, self.answers, self.publishers = _NOTHING, [], set()
 
 
@@ -81,14 +75,18 @@ _NOTHING: Final = RecordContents()
 
 
 class SharedLogWriter:
-    """The queue of one shard's contents. It sends nothing before ``start``.
+    """Queues and sends one shard's records. Nothing is sent before ``start``.
 
-    count: how many shards there are.
+    Every shard reads every record, so the total cost would grow with the square of the number of
+    shards. To prevent that, records are sent ``SPACING_S * count`` apart. The first record after an
+    idle period is sent immediately.
+
+    count: the number of shards.
     by_topic: ``shared_order`` is ``topic``.
     last: the number of this shard's last record.
-    is_slowed: another shard lags far behind.
-    on_stored: is called with the number of a record that the log has.
-    on_sending: may complete contents that are about to be sent.
+    is_slowed: a running shard lags far behind.
+    on_stored: is called with the record's number when NATS confirms a record.
+    on_sending: may add to contents just before they are sent.
     woke_s: returns when this process last resumed after a pause, on the event loop's clock.
     """
 
@@ -110,9 +108,12 @@ class SharedLogWriter:
         self._queue: deque[PendingRecord] = deque()
         self._in_flight: PendingRecord | None = None
         self._records: deque[bytes] = deque()
-        """The records of ``_in_flight`` that are not read back. The first one is in flight."""
+        """The fragments of ``_in_flight`` that are not read back. Only the first is in flight."""
         self._has_room = False
-        """The disk of the log has taken them. All go then, because fragments pin the log."""
+        """Whether the log's disk had space for these fragments.
+
+        The space is checked once for all fragments, because incomplete contents prevent trimming.
+        """
         self._timer: asyncio.Handle | None = None
         self._begun_s = 0.0
         """When the record in flight was first sent."""
@@ -120,9 +121,9 @@ class SharedLogWriter:
         self._refusal = ""
 
     def start(self, stream: SharedStream, last: int) -> PendingRecord:
-        """Begin to send, with new contents ahead of all that wait. Returns those contents.
+        """Start sending. Returns an empty record that will be sent before all queued records.
 
-        last: the number of this shard's last record.
+        last: the number of this shard's last record in the log.
         """
         self._stream, self._bytes_max, self.last = stream, stream.record_bytes_max, last
         self._queue.appendleft(first := PendingRecord(by_topic=self._by_topic))
@@ -138,9 +139,10 @@ class SharedLogWriter:
     # ---------------------------------------------------------------------------- filling
 
     def newest(self, size: int) -> PendingRecord:
-        """Return the contents to add to, behind all that was added before.
+        """Return the last queued record, or a new record if ``size`` more bytes do not fit.
 
-        size: the bytes that the caller adds.
+        The bytes are reserved at the committer, so the same limit pauses publishers whether the log
+        or the store is slow (P12).
         """
         queue = self._queue
         size += MESSAGE_BYTES
@@ -153,11 +155,14 @@ class SharedLogWriter:
         return unwritten
 
     def next(self) -> PendingRecord:
-        """Return the contents that leave next, for what need not wait behind messages."""
+        """Return the record that is sent next, for items that may overtake queued messages.
+
+        If no record is queued, this queues an empty record.
+        """
         return self._queue[0] if self._queue else self.newest(0)
 
     def last_of(self, client_id: bytes) -> PendingRecord | None:
-        """Return the last contents that have a message of a client, and are not read back."""
+        """Return the last pending record that contains a message from a client."""
         for unwritten in (*reversed(self._queue), self._in_flight):
             if unwritten is not None and client_id in unwritten.publishers:
                 return unwritten
@@ -174,12 +179,12 @@ class SharedLogWriter:
 
     @property
     def in_flight(self) -> PendingRecord | None:
-        """The contents that were sent, and are not read back."""
+        """The record that was sent and is not read back yet."""
         return self._in_flight
 
     @property
     def tail(self) -> PendingRecord | None:
-        """The last contents that are not read back."""
+        """The last record that is queued or in flight."""
         return self._queue[-1] if self._queue else self._in_flight
 
     # ---------------------------------------------------------------------------- sending
@@ -188,7 +193,7 @@ class SharedLogWriter:
         if self._in_flight or self._timer or not self._queue or self._stream is None:
             return
         spacing_s = SLOWED_SPACING_S if self.is_slowed else self._spacing_s
-        # contents that are full spare no record by waiting
+        # Waiting cannot add more messages to a full record.
         is_full = len(self._queue) > 1 and not self.is_slowed
         wait_s = 0 if is_full else self._begun_s + spacing_s - self._loop.time()
         if wait_s > 0:
@@ -207,7 +212,7 @@ class SharedLogWriter:
 
     def _begin_record(self) -> None:
         self._begun_s = self._loop.time()
-        self._send(wants_answer=False)  # as a rule it comes back, and an answer only costs time
+        self._send(wants_answer=False)  # the record is normally pushed back, so skip the reply
 
     def _send(self, *, wants_answer: bool = True) -> None:
         self._sent_s = self._loop.time()
@@ -220,12 +225,12 @@ class SharedLogWriter:
             self._refusal = REFUSAL
 
     def send_again_if_due(self) -> None:
-        """Repeat a record that has not come back (periodic). The log takes it only once."""
+        """Resend an overdue record, which the log stores only once. Called periodically."""
         if self._records and self._loop.time() - self._sent_s > SEND_AGAIN_S:
             self._send()
 
     async def answered(self, answer: Msg) -> None:
-        """Take the stream's answer to a record. It is only a hint (rule 2)."""
+        """Handle the stream's reply, which is only a hint: ``read_back`` completes a write."""
         with suppress(StoreUnavailable):  # the stream has no leader: the record is sent again
             try:
                 self.on_stored(read_answer(answer.data).get("seq", 0))
@@ -234,14 +239,17 @@ class SharedLogWriter:
                     self._refusal = refusal.description
 
     def superseded(self, number: int) -> None:
-        """Follow a record of this shard's last process, which the log took before our first one."""
+        """Continue after a late record from this shard's previous process.
+
+        The record in flight names an outdated predecessor, and is therefore sent again.
+        """
         if number > self.last:
             self.last = number
             if self._records:
                 self._send()
 
     def read_back(self, number: int) -> None:
-        """Note that the record in flight was read from the log, and has had its effects."""
+        """Complete the record in flight, which the shard has read from the log and applied."""
         self.last, self._refusal = number, ""
         self._records.popleft()
         if self._records:
@@ -266,7 +274,7 @@ class SharedLogWriter:
         return self._stream is None or self.woke_s() < overdue_s
 
     async def wait_for(self, unwritten: PendingRecord) -> bool:
-        """Wait until contents are read back, or the writer is stuck. Returns whether they are."""
+        """Wait until a record is read back. Returns False if the writer gets stuck first."""
         read_back = unwritten.read_back()
         while not (unwritten.is_read_back or self.is_stuck):
             await asyncio.wait([read_back], timeout=STUCK_AGAIN_S)
@@ -275,5 +283,5 @@ class SharedLogWriter:
 
     @property
     def refusal(self) -> str:
-        """Why the stream has refused the record in flight, "" = it has not said so."""
+        """Why the record in flight was refused, or "" if no refusal is known."""
         return self._refusal
