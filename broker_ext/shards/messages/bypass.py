@@ -1,8 +1,9 @@
-"""Messages with QoS 0 while the shared log takes nothing (P11).
+"""Keeps QoS 0 messages flowing while the shared log accepts no records (P11).
 
-They are routed on their own shard at once, and sent to the others as plain messages of NATS. So
-they reach every shard that NATS still reaches. They have no place in the order of the log. One that
-is retained also waits for the log, and only that stores it (``delivery``).
+The publisher's shard routes such a message immediately, and sends it to the other shards as a plain
+NATS message. The message thus reaches every shard that NATS still reaches, but outside the order of
+the log. A retained message is also queued for the log, because only a log record may change the
+stored retained messages.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ _MESSAGES: Final = msgspec.msgpack.Decoder(list[LoggedMessage])
 
 
 class Bypass:
-    """One shard's way around the log."""
+    """Sends and receives one shard's QoS 0 messages outside the log."""
 
     def __init__(self, codec: RecordCodec, delivery: LogDelivery, writer: SharedLogWriter) -> None:
         self._writer = writer
         self._wills: dict[tuple[bytes, bytes], PendingRecord] = {}
-        """(Client id, topic) -> the contents with its last will, until they are read back."""
+        """The pending record with the latest will, by client id and topic."""
         self._codec = codec
         self._delivery = delivery
         self._stream: SharedStream | None = None
@@ -42,7 +43,7 @@ class Bypass:
         stream.listen(stream.subjects.bypass, self._heard)
 
     def keep_behind(self, client_id: bytes, topic: bytes, unwritten: PendingRecord) -> None:
-        """Let no message of a client on a topic pass its will, which waits for the log (P9)."""
+        """Keep a client's messages on a topic from overtaking its will in ``unwritten`` (P9)."""
         key = client_id, topic
 
         def written(_: bytes) -> None:
@@ -53,9 +54,9 @@ class Bypass:
         unwritten.answers.append((written, b""))
 
     def takes(self, message: LoggedMessage) -> bool:
-        """Deliver a message, unless it has to wait for the log. Returns whether it is delivered.
+        """Deliver a message outside the log. Returns False if it must wait behind a will.
 
-        One that is larger than a record stays on this shard.
+        A message that is larger than a record is delivered only on this shard.
         """
         topic, payload, flags, origin, date_ms, properties = message
         if (origin, topic) in self._wills:

@@ -1,19 +1,11 @@
-"""Routes the messages of a record on this shard, all in one turn of the event loop.
+"""Routes the messages that a shard reads from the shared log to its local subscribers.
 
-Rule 1. A message that no filter here matches costs one look-up in a bounded cache, unless it is
-        retained.
-Rule 2. A message of a group is routed only by the shard that it is assigned to, as a private copy.
-Rule 3. While a shard catches up after a start, it delivers nothing with QoS 0: its last process may
-        have sent that (P18).
-Rule 4. A message of a group that has neither members nor a record here is passed on, also after a
-        crash. With QoS 2 no member has had it: it is sent after the commit of its position (P15).
-Rule 5. ``expire_after`` counts from the date of a record, however late the shard reads it.
-Rule 6. An expired retained message is deleted when the log has come to that date. So it takes room
-        for the same records on all shards.
-Rule 7. Only the log changes the stored retained messages. One that comes outside its order is a
-        preview until the next record, because its own record may die with its writer.
-Rule 8. A message with receipts is sent after the commit of its position. A shard that routes it
-        again after a crash has lost subscribers, and would answer that it was never sent.
+Every shard reads every message, and most messages have no local subscriber. Unless it is retained,
+such a message costs only one lookup in a bounded cache. All messages of a record are routed in one
+turn of the event loop.
+
+A shared subscription must receive a message on only one shard. Every shard computes the same
+assignment (``group_assignment``), and the chosen shard routes a private copy to the group.
 """
 
 from __future__ import annotations
@@ -35,10 +27,10 @@ from storage.rows.names import NameCache
 from storage.topics.filters import matches, unshared
 
 _SPREAD: Final = 2_654_435_761
-"""Turns the number of a record into a first turn that follows no pattern of the writers."""
+"""Hashes a record number, so that group assignment does not follow the order of the writers."""
 TOPICS_MAX: Final = 65_536
 TOPICS_BYTES_MAX: Final = 4 << 20
-"""The cache of topics. A client can invent a topic for each message (P12)."""
+"""Limits the topic cache, because a client can use a new topic for each message (P12)."""
 
 _Interest: TypeAlias = tuple[bool, tuple[GroupAssignment, ...]]
 """Whether a filter of this shard may match a topic, and the groups of all shards that match it."""
@@ -46,10 +38,11 @@ _NO_INTEREST: Final[_Interest] = False, ()
 
 
 class LogDelivery:
-    """Hands the messages of the log to the router.
+    """Passes the messages of the log to the router.
 
     index: the number of this shard.
-    is_replaying: the shard catches up after its start.
+    is_replaying: the shard is catching up after its start. It delivers no QoS 0 messages meanwhile,
+        because its previous process may have sent them already (P18).
     """
 
     def __init__(
@@ -65,7 +58,7 @@ class LogDelivery:
         self._committer = router.committer
         self._interests: NameCache[bytes, _Interest] = NameCache(TOPICS_MAX, TOPICS_BYTES_MAX)
         self._interests_of = 0, 0
-        """The router's filters and the table of memberships that the cache is valid for."""
+        """The versions of the router's filters and the membership table that the cache reflects."""
         self._groups = groups.groups
         self._table = table
         self._shard_groups = memberships
@@ -77,9 +70,11 @@ class LogDelivery:
         """The last record whose messages with QoS 0 were delivered ahead of the position."""
 
     def route(self, number: int, contents: RecordContents, *, are_own: bool) -> None:
-        """Route the messages of the record with this number.
+        """Route the messages of a record.
 
-        are_own: this shard has written it.
+        ``expire_after`` counts from the record's date, however late the shard reads the record.
+
+        are_own: this shard wrote the record.
         """
         self._router.retained.end_previews()
         interests, by_topic = self._valid_interests(), contents.by_topic
@@ -113,11 +108,15 @@ class LogDelivery:
             self._shard_groups.pass_on(unwanted)
 
     def note_read_through(self, time_ms: int) -> None:
-        """Apply rule 6."""
+        """Allow the deletion of retained messages that had expired by ``time_ms``.
+
+        Deletion follows the dates in the log instead of the local clock. So at each record, the
+        same retained messages count against the limit on all shards.
+        """
         self._read_through_ms = max(self._read_through_ms, time_ms)
 
     def receivers(self, contents: RecordContents) -> Iterator[Receiver]:
-        """Yield who may get messages with QoS >= 1 of some contents from memory."""
+        """Yield the receivers that may queue a record's QoS 1 and 2 messages in memory."""
         interests = self._valid_interests()
         names = {name for name, _ in contents.handed_back}
         for topic in {message[0] for message in contents.messages if message[2] & QOS_BITS}:
@@ -151,10 +150,13 @@ class LogDelivery:
             self.route_unlogged(messages, are_own=False)
 
     def route_unlogged(self, messages: Iterable[LoggedMessage], *, are_own: bool) -> None:
-        """Route messages with QoS 0 outside the order of the log.
+        """Route QoS 0 messages outside the order of the log.
 
-        are_own: they have bypassed the log, and were published on this shard. Only then do groups
-            get them, because the shards may not have the same table.
+        A retained message is only *previewed*: it is served from memory until the next record. It
+        must not be stored, because its writer may crash before the message reaches the log.
+
+        are_own: the messages were published on this shard, and bypass the log. Groups receive only
+            such messages, because the shards' membership tables may differ at this moment.
         """
         for message in messages:
             topic, payload, flags, origin, date_ms, properties = message
@@ -184,7 +186,10 @@ class LogDelivery:
                 origin=origin,
                 expires_ms=expires_ms,
                 properties=properties,
-                saves_packet_id=qos > 0 and self._router.has_receipts(topic),  # rule 8
+                # Send a message with receipts only after the position is committed. Otherwise a
+                # replay after a crash could find the subscribers gone, and report that the message
+                # was never sent.
+                saves_packet_id=qos > 0 and self._router.has_receipts(topic),
                 age_ms=age_ms,
             )
         elif flags & RETAINED:
@@ -192,13 +197,16 @@ class LogDelivery:
             self._router.keep_retained(value)
 
     def _make_room(self, topic: bytes, payload: bytes, properties: bytes) -> None:
-        """Delete expired retained messages now, if a new one needs their room (rule 6)."""
+        """Delete expired retained messages now, if a new retained message needs their space."""
         retained = self._router.retained
         while not retained.takes(topic, payload, properties) and retained.expire():
             pass
 
     def _dated(self, message: LoggedMessage, date_ms: int) -> LoggedMessage:
-        """Return a group's message with the expiry of rule 5. It may be passed on much later."""
+        """Apply ``expire_after`` to a group's message, counting from the record's date.
+
+        The message carries the deadline, because it may be handed to another shard much later.
+        """
         after_ms = date_ms and self._router.rules.expire_after_ms(message[0])
         if not after_ms:
             return message
@@ -212,7 +220,11 @@ class LogDelivery:
         message: LoggedMessage,
         unwanted: list[tuple[bytes, LoggedMessage]],
     ) -> None:
-        """Route a message of a group that is assigned to this shard, or add it to ``unwanted``."""
+        """Route a message that is assigned to this shard's part of a group.
+
+        If the group has neither members nor a record here, for example after a crash, the message
+        is added to ``unwanted`` for reassignment.
+        """
         name, prefix, _ = assignment
         group = self._groups.get(name)
         if group is not None and (group.members or group.durable):
@@ -229,6 +241,8 @@ class LogDelivery:
             origin=origin,
             expires_ms=expiry_ms(date_ms, self._committer) if date_ms else 0,
             properties=properties,
-            saves_packet_id=flags & QOS_BITS == 2,  # the position stands for it (rule 4)
+            # Send a QoS 2 message only after the position is committed. Then a message that is
+            # replayed and reassigned after a crash cannot have reached a member (P15).
+            saves_packet_id=flags & QOS_BITS == 2,
             flags=flags & RETAINED,
         )

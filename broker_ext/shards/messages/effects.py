@@ -1,7 +1,11 @@
-"""What one record does to a shard. All of it is in the batch that has the record's position.
+"""Applies a record of the shared log to a shard.
 
-Some of it is done only by the shard that wrote the record, and only once: that may be ahead of the
-position (``log.look_ahead``), so it has a position of its own.
+A record's effects are committed in the same batch as the shard's position, so a crash neither loses
+nor repeats them. Every shard routes the messages and updates the group memberships.
+
+The shard that wrote the record also stores QoS 2 packet ids, deletes published wills and outgoing
+rows, and settles handed-back deliveries. A stalled shard applies these *writer's effects* ahead of
+its position (``log.look_ahead``), so they have a separate position, ``own_through``.
 """
 
 from __future__ import annotations
@@ -26,19 +30,19 @@ log = logging.getLogger("amqtt_durable.shards")
 
 
 def _ignore(_: Outcome) -> None:
-    """A record that was deleted meanwhile needs no packet id."""
+    """Ignore a refused write: a session that was deleted meanwhile needs no packet id."""
 
 
 @dataclass(slots=True)
 class RecordEffects:
-    """Implements ``reader.RecordHandler``.
+    """Implements ``log.reader.RecordHandler``.
 
     joined: a bit for each shard that has written to the log.
-    own_through: see ``LogPosition``.
-    retained_limits: likewise. It is replaced, not changed.
+    own_through: the last record whose writer's effects this shard has applied.
+    retained_limits: the limits that each shard last announced. Never modify this dict in place.
     has_fenced: a record of this process is in the log, so no earlier process can write.
-    on_moved: is called after each record, with whether it has changed the memberships.
-    on_fatal: is called with the reason why the shard cannot go on. Nothing may be committed then.
+    on_moved: is called after each record, with whether the record changed any membership.
+    on_fatal: is called with the reason if the shard cannot continue. It must stop all commits.
     """
 
     broker: Broker
@@ -54,7 +58,7 @@ class RecordEffects:
     retained_limits: dict[int, RetainedLimits] = field(default_factory=dict)
     has_fenced: bool = False
     _own_read: int = 0
-    """Like ``own_through``, but it may be a fragment."""
+    """Like ``own_through``, but also advances at each fragment."""
     on_moved: Callable[[bool], None] = field(init=False)
     on_fatal: Callable[[str], None] = field(init=False)
 
@@ -78,14 +82,14 @@ class RecordEffects:
     def take_ahead(
         self, number: int, header: RecordHeader, contents: RecordContents | None
     ) -> None:
-        """Apply the next record of this shard as its writer. The reader has not come to it."""
+        """Apply only the writer's effects of a record that the reader has not reached yet."""
         with self._applying(number):
             if self._is_unapplied(number) and not self._ends_shard(header):
                 self.on_moved(False)
                 self._take_own(number, header, contents)
 
     def limit_retained(self, limits: dict[int, RetainedLimits]) -> None:
-        """Keep what every shard can keep, so that all have the same retained messages."""
+        """Apply the lowest limits of all shards, so that all retain the same messages."""
         self.retained_limits = limits
         retained, known = self.broker.retained, limits.values() or [self.own_limits]
         retained.messages_max = min(one.messages for one in known)
@@ -93,7 +97,7 @@ class RecordEffects:
 
     @property
     def own_limits(self) -> RetainedLimits:
-        """Those that this shard is configured with."""
+        """This shard's configured limits for retained messages."""
         settings = self.broker.settings
         return RetainedLimits(settings.max_retained_messages, settings.max_retained_bytes)
 
@@ -102,7 +106,7 @@ class RecordEffects:
         try:
             yield
         except Exception:
-            # to go on would pass over the rest of the record; the next start reads it again
+            # Continuing would skip the rest of the record. The next start reads the record again.
             log.exception("record %d of the shared log could not be applied", number)
             self.on_fatal("it has met an unexpected error")
 
@@ -110,20 +114,21 @@ class RecordEffects:
         return number > self.own_through and number > self._own_read
 
     def _ends_shard(self, header: RecordHeader) -> bool:
-        """End the shard if it cannot go on after a record of its own. Returns whether it has."""
+        """End this process and return True if a newer process of the shard wrote the record."""
         is_replaced = header.mark != self.codec.mark and self.has_fenced
         if is_replaced:
             self.on_fatal("another process writes for it")
         return is_replaced
 
     def _apply(self, number: int, header: RecordHeader, contents: RecordContents) -> set[bytes]:
-        """Do what every shard does. Returns the groups whose memberships have changed."""
+        """Apply the effects common to all shards. Returns the groups whose memberships changed."""
         changed: set[bytes] = set()
         is_own = header.shard == self.codec.shard
         self.joined |= 1 << header.shard
         if (limit := contents.retained_limits) is not None:
             self.limit_retained(self.retained_limits | {header.shard: limit})
-        for shard in contents.given_up if is_own else ():  # a second verdict finds no memberships
+        # The loss is recorded only once: a second record about the same shard finds no groups.
+        for shard in contents.given_up if is_own else ():
             record_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)
         if contents.starts or contents.memberships or contents.silent or contents.given_up:
             changed = self.table.apply(header.shard, contents)
@@ -167,9 +172,9 @@ class RecordEffects:
             session = self.broker.online(client_id)
             if session is None or session.record is None or session.incarnation != incarnation:
                 offline.setdefault((consumer_id, incarnation), {})[packet_id] = fingerprint
-            elif packet_id in session.publisher.inbound:  # else its PUBREL has come before PUBREC
+            elif packet_id in session.publisher.inbound:  # else PUBREL arrived before PUBREC
                 session.record.receive_inbound(packet_id, fingerprint)
-        # each operation rewrites all that the store has of an offline session
+        # Use one operation per offline session, because each operation rewrites the session.
         for (consumer_id, incarnation), received in offline.items():
             op = Advance(consumer_id, incarnation, received=list(received))
             op.fingerprints = list(received.values())

@@ -1,15 +1,17 @@
-"""Which shard gets a message of a group.
+"""Decides which shard receives each message of a shared subscription.
 
-Records announce each shard's *membership* in a group. All shards apply them in the order of the
-log, so all have the same table at each record, and compute the same assignment from nothing local.
+A group can have members on several shards, but only one shard may deliver a message. So each shard
+announces its *membership* in the group through the log. All shards then have the same table at each
+record, and compute the same assignment from that table alone.
 
-Rule 1. Shards get messages in proportion to their members that take messages. If no shard has any,
-        the shards with other members take turns, and keep the messages. A shard that is stalled
-        gets some only if no other has members. One that is down comes last: it may just be paused,
-        or its members are durable.
-Rule 2. While a group has a durable member anywhere, only shards that store its messages get any.
-Rule 3. A shard that may not have read all that it was assigned keeps a membership, at least LEFT.
-        So the table names the groups that lose messages with it (``coordination.skipped_records``).
+Messages go to the first of these sets of shards that is not empty:
+
+- Shards with active members, in proportion to the number of those members.
+- Shards that have other members and are reading the log. They take turns, and queue the messages.
+- Stalled shards with members.
+- Shards that seem to be down. They may only be paused, or their members may be durable.
+
+While a group has a durable member anywhere, only shards that store its messages are eligible.
 """
 
 from __future__ import annotations
@@ -24,22 +26,26 @@ from storage.topics.filters import Filters
 
 NO_MEMBERSHIP: Final = GroupMembership()
 VACATED: Final = GroupMembership(has_record=True)
-"""It is not known to have members."""
+"""The membership of a shard that is down, and is not known to have members."""
 LEFT: Final = GroupMembership(has_record=True, is_stalled=True)
-"""It has said that it has none, and gets no more messages."""
+"""The membership of a stalled shard whose members have all left. It gets no more messages.
+
+The shard may not have read all messages that were assigned to it. So it stays in the table, which
+then shows the groups that would lose messages with the shard (``coordination.skipped_records``).
+"""
 SLOTS_MAX: Final = 1000
-"""A shard counts with so many members at most."""
+"""The most members of one shard that count towards its share of the messages."""
 
 Memberships: TypeAlias = dict[bytes, dict[int, GroupMembership]]
-"""Group -> shard -> its membership."""
+"""Memberships by group name and shard number."""
 
 
 class GroupAssignment(NamedTuple):
-    """Where the messages of one group go.
+    """The shards that receive the messages of one group.
 
-    name: the group.
-    prefix: that of the group's private copies.
-    slots: a shard for each turn. It is not empty.
+    name: the name of the group.
+    prefix: the topic prefix of the group's private copies.
+    slots: a non-empty list of shard numbers, from which each message selects one entry.
     """
 
     name: bytes
@@ -95,7 +101,7 @@ class MembershipTable:
         return self.memberships.get(name, {}).get(shard, NO_MEMBERSHIP)
 
     def assignment(self, name: bytes) -> GroupAssignment | None:
-        """Return where the messages of a group go, None = no shard has members."""
+        """Return a group's assignment, or None if no shard can receive its messages."""
         return self._by_name.get(name)
 
     def matching(self, topic: bytes) -> tuple[GroupAssignment, ...]:
@@ -113,7 +119,7 @@ class MembershipTable:
         return [name for name, memberships in self.memberships.items() if shard in memberships]
 
     def apply(self, shard: int, contents: RecordContents) -> set[bytes]:
-        """Apply what a shard has written. Returns the groups that have changed."""
+        """Apply the membership changes in a shard's record. Returns the changed groups."""
         changed: set[bytes] = set()
         for name, number, membership in self._changes(shard, contents):
             if membership != self.membership(name, number):

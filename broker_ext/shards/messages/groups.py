@@ -1,14 +1,13 @@
-"""This shard's part in the groups of all shards: it announces its memberships, and hands messages
-back.
+"""Connects this shard's shared subscriptions with the same groups on other shards.
 
-Rule 1. A group stays here as long as the table has a membership for it, because messages may be
-        assigned to it up to the record that takes the membership away.
-Rule 2. A shard that the table gives no more messages hands its backlog back through the log, if
-        another shard gets some.
-Rule 3. What is handed back is first stored as deliveries without a member. They are settled in the
-        commit that has the position of their record. So a crash neither loses nor doubles them.
-Rule 4. Members that have taken nothing of a backlog for STUCK_S do not count until they do again.
-        Neither do those of a shard that is stalled.
+The shard announces its members in the log, so that all shards can assign messages
+(``group_assignment``). If the local members leave or stop receiving, their backlog would be
+stranded here. So once the table assigns a group's messages only to other shards, this shard *hands
+back* the backlog: it appends the messages to the log for reassignment.
+
+Messages from the history are first claimed as deliveries without a member. These deliveries are
+settled in the commit that stores the position of the hand-back record, so a crash neither loses nor
+duplicates a message.
 """
 
 from __future__ import annotations
@@ -64,18 +63,19 @@ class ShardGroups:
         self._loop = asyncio.get_running_loop()
         self._is_running = False
         self._announced: dict[bytes, GroupMembership] = {}
-        """This shard's memberships, with those that are on their way through the log."""
+        """This shard's memberships, including changes that are not in the log yet."""
         self._announcing: PendingRecord | None = None
         self._changed: set[bytes] = set()
         self._blocked_since: dict[bytes, tuple[tuple[int, int], float]] = {}
-        """Group -> where its backlog stands, and since when."""
+        """For each blocked group, a summary of its in-flight messages and when that last changed.
+        """
         self._busy: set[bytes] = set()
         """Groups whose record is being made, or whose backlog is being handed back."""
         self._leaving: dict[tuple[bytes, int], GroupDelivery] = {}
         self._tasks = Tasks()
 
     def start(self, first: RecordContents) -> None:
-        """Announce all memberships in the first contents of this process."""
+        """Announce all memberships in the start record of this process."""
         memberships = (
             (name, self._membership(group)) for name, group in self._groups.groups.items()
         )
@@ -85,16 +85,16 @@ class ShardGroups:
         first.memberships.extend(self._announced.items())
 
     def run(self) -> None:
-        """Begin to act: the shard serves clients."""
+        """Start announcing changes and handing back messages, now that the shard serves clients."""
         self._is_running = True
         self.look()
 
     async def stop(self) -> None:
-        """Pass on what only the memory has, and change nothing any more. The members have left."""
+        """Stop, and hand back messages that are only in memory. The members have disconnected."""
         self._is_running = False
         await self._tasks.cancel()
         if self._pass_on_from_memory(list(self._groups.groups.values())):
-            with suppress(StoreError):  # as in a crash
+            with suppress(StoreError):  # the messages are then lost, as in a crash
                 await self._committer.barrier(fails_if_full=True)
 
     # ------------------------------------------------------------------------ announcing
@@ -103,7 +103,7 @@ class ShardGroups:
         if group is None or not (group.members or group.wanted):
             return NO_MEMBERSHIP
         active_members = 0 if self.is_stalled or self._is_stuck(group) else len(group.members)
-        # a durable member counts when its group stores what it is assigned
+        # A durable member counts only once the group stores its messages on this shard.
         has_durable = bool(group.wanted) and group.durable
         return GroupMembership(active_members, True, has_durable, group.durable, self.is_stalled)
 
@@ -112,7 +112,10 @@ class ShardGroups:
         return blocked is not None and self._loop.time() - blocked[1] > STUCK_S
 
     def _note_progress(self, group: Group) -> None:
-        """Watch a group whose members have no send quota (rule 4)."""
+        """Track how long a group's members have had no send quota and made no progress.
+
+        After STUCK_S, the members no longer count as active until they make progress again.
+        """
         if not group.members or group.balancer.has_quota:
             self._blocked_since.pop(group.name, None)
             return
@@ -140,7 +143,7 @@ class ShardGroups:
             if self._needs_record(name):
                 with suppress(
                     StoreError
-                ):  # ``look`` tries again; until then others get the messages
+                ):  # ``look`` retries; until then other shards get the messages
                     await self._groups.prepare([name])
         self.update(names)
         if names and self._announcing is not None and not self._announcing.is_read_back:
@@ -156,13 +159,17 @@ class ShardGroups:
         self.update(groups.keys() | self._announced.keys())
 
     def presumed_down(self) -> None:
-        """Announce all memberships again: another shard has changed them."""
+        """Announce all memberships again, after another shard has declared this shard down."""
         table = self._table
         self._announced = {name: table.membership(name, self._index) for name in self._announced}
         self.update(list(self._announced))
 
     def update(self, names: Iterable[bytes]) -> None:
-        """Announce what has changed in these groups, and do what the table asks of this shard."""
+        """Announce changes of these groups, and store, hand back or end each group as needed.
+
+        A group must exist while the table has its membership, because messages may be assigned to
+        this shard up to the record that removes the membership.
+        """
         if not self._is_running or self._groups.stopping:
             return
         for name in names:
@@ -186,12 +193,12 @@ class ShardGroups:
             del self._announced[name]
         self._announcing = self._writer.next()
         memberships = self._announcing.contents.memberships
-        # only the last one counts, so a member that comes and goes grows no record
+        # Keep only the latest change, so that a flapping member cannot grow the record.
         memberships[:] = [*(one for one in memberships if one[0] != name), (name, membership)]
 
     def keeps(self, group: Group) -> bool:
         if group.has_ended:
-            # a former member has returned deliveries: others may take them
+            # A former member has returned deliveries, which other shards may be able to deliver.
             self._pass_on_from_memory([group])
             return False
         is_kept = self._is_kept(group)
@@ -219,7 +226,7 @@ class ShardGroups:
         if assignment is None or self._index in assignment.slots or group.is_abandoned:
             return False
         if self.is_stalled and (group.members or group.wanted):
-            # its own members may fetch the backlog sooner than offline ones
+            # Local members may fetch the backlog sooner than another shard's offline members.
             return bool(self._table.membership(group.name, assignment.slots[0]).active_members)
         return not self._membership(group).active_members
 
@@ -251,7 +258,8 @@ class ShardGroups:
         await self._committer.barrier(fails_if_full=True)
         unwritten = None
         for inflight in some if self._is_for_others(group) else ():
-            # one that a member has had and returned meanwhile is still stored as that member's
+            # Skip a delivery that a member took and returned during the commit. The store still
+            # lists that delivery under the member.
             if inflight.is_unassigned and inflight.is_due and inflight.entry is not None:
                 unwritten = self._hand_back(
                     group, inflight, logged(inflight.entry, self._committer)
@@ -275,13 +283,13 @@ class ShardGroups:
         return unwritten
 
     def pass_on(self, unwanted: Sequence[tuple[bytes, LoggedMessage]]) -> None:
-        """Have messages of groups assigned again, after this shard's memberships are up to date."""
+        """Hand back (group, message) pairs, after announcing this shard's current memberships."""
         for name in {name for name, _ in unwanted}:
             self._announce(name, self._membership(self._groups.groups.get(name)))
         self._outgoing.add(OutgoingRow(handed_back=list(unwanted)))
 
     def _pass_on_from_memory(self, groups: Iterable[Group]) -> bool:
-        """Pass on the deliveries without a member that no store has. Returns whether any were."""
+        """Hand back unassigned messages that are not stored. Returns whether there were any."""
         unwanted = []
         for group in groups:
             for inflight in group.unassigned.inflights[:]:
@@ -293,14 +301,14 @@ class ShardGroups:
         return bool(unwanted)
 
     def has_ended(self, name: bytes, message: LoggedMessage) -> None:
-        """Drop a message that this shard has handed back to a group without any member."""
+        """Drop a handed-back message, because its group has no members left on any shard."""
         topic, _, flags, origin, _, properties = message
         entry = Entry(0, topic, b"", flags & QOS_BITS, 0, origin, 0, properties)
         returned = InFlightMessage(None, 0, entry, entry.qos, was_returned=True)
         self._groups.outcomes.dropped(name, returned, DropReason.SESSION_ENDED)
 
     def settle(self, handed_back: Iterable[tuple[bytes, int]]) -> None:
-        """End the deliveries that the log has now. An earlier process may have handed them back."""
+        """Settle handed-back deliveries that are now in the log, even from an earlier process."""
         stored: dict[bytes, set[int]] = {}
         for name, offset in handed_back:
             inflight = self._leaving.pop((name, offset), None)

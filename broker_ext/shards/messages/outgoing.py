@@ -1,10 +1,11 @@
-"""What a commit of this shard causes to be written to the shared log, exactly once and in order.
+"""A transactional outbox between a shard's store and the shared log.
 
-It is stored with the change that causes it, as a row. After that commit it enters the log, with the
-key of its row. The row is deleted in the commit that has the position of that record. A start first
-reads the log, and then sends the rows that are left.
+Some commits produce items for the log, such as events. Each item must be appended exactly once and
+in order, even after a crash. So the commit stores the items as a row. Afterwards they are appended,
+together with the row's key. The commit that stores the position of that record deletes the row. A
+starting shard first reads the log, and then sends the remaining rows.
 
-Rows of ``commit_bytes_max`` may wait for the log in memory. Further ones wait in the store (P12).
+Up to ``commit_bytes_max`` of rows wait in memory. Further rows wait only in the store (P12).
 """
 
 from __future__ import annotations
@@ -24,15 +25,17 @@ from storage.commit.policy import Wait
 from storage.rows.kv import U64
 
 ANSWER_BYTES: Final = 64
-"""About the memory of an answer, and of what it says of one message."""
+"""The approximate memory of a poll answer, and of each message's entry in the answer."""
 
 log = logging.getLogger("amqtt_durable.shards")
 
 
 class OutgoingRow(msgspec.Struct, omit_defaults=True, gc=False):
-    """Fields of ``RecordContents``. Release 0.3.0 has stored only the list of messages.
+    """Items to add to the fields of ``RecordContents`` with the same names.
 
-    log_id: the log that the answers are about. A store may be restored or split onto another one.
+    Release 0.3.0 stored only the list of messages.
+
+    log_id: the log that ``answers`` refer to. After a restore or split, the log may be different.
     """
 
     messages: list[LoggedMessage] = []
@@ -49,10 +52,10 @@ OUTGOING: Final = StateKind[OutgoingRow | list[LoggedMessage]](
 class OutgoingRows:
     """The rows of one shard that are not in the log yet.
 
-    states: the keys of those that the store had when it was opened.
-    boot: that of the database. It orders the keys of different processes.
-    codec: its mark sets the keys apart from those that the log has of a process with the same boot,
-        before the store was restored.
+    states: the keys of all states that the store had when it was opened.
+    boot: the database's boot counter, which orders the keys of successive processes.
+    codec: its process mark is also part of each key. A restored store repeats boot numbers, and the
+        log may still contain keys with those numbers.
     """
 
     def __init__(
@@ -115,15 +118,18 @@ class OutgoingRows:
             (self._written,) = U64.unpack(key.removeprefix(self._prefix))
 
     def has_written(self, row: int) -> bool:
-        """Return whether the shard has read this row from the log, and all before it."""
+        """Return whether this row and all earlier rows have been read back from the log."""
         return 0 < row <= self._written or not (self._left or self._sending_bytes or self._storing)
 
     async def send_left(self) -> None:
-        """Send rows that wait in the store (periodic, once the log is read). Raises StoreError."""
+        """Send the rows that wait in the store. Raises StoreError.
+
+        Called periodically, once the shard has read the log to its end.
+        """
         while self._left and self._has_capacity:
             key = next(iter(self._left))
             found = await OUTGOING.read(self._committer.store, key)
-            if key not in self._left:  # a record of the last process has come late
+            if key not in self._left:  # a late record of the previous process had the row
                 continue
             del self._left[key]
             if found is None:
@@ -134,7 +140,7 @@ class OutgoingRows:
         self._is_sending = True
 
     def written(self, keys: Iterable[bytes]) -> None:
-        """Delete the rows that the log has. An earlier process may have sent them."""
+        """Delete rows that are now in the log. An earlier process may have sent them."""
         for key in keys:
             self._left.pop(key, None)
             self._committer.submit(DropState(key), wait=Wait.BRIEFLY)

@@ -1,18 +1,16 @@
-"""Finds out whether a message with receipts has a subscriber on any shard.
+"""Finds out whether a message that needs a receipt has a subscriber on any shard.
 
-No shard knows the subscriptions of another. So the record of such messages is a *poll*, and every
-other shard answers, through the log, which of them had a subscriber when it routed them. If none
-had, the shard that wrote the record publishes the receipt ``no_subscriber``.
+No shard knows the subscriptions of another shard. So a record with such messages is also a *poll*:
+every other shard answers, through the log, which of the messages had a subscriber there. If a
+message had no subscriber anywhere, the record's writer publishes the receipt ``no_subscriber``.
 
-Rule 1. Answers are stored rows (``outgoing``), and so are open polls. Both change in the commit
-        that has the position of their record, so a crash neither loses nor doubles a receipt.
-Rule 2. A poll waits for a shard that is down: its sessions may still get the message.
-Rule 3. A ``gap`` with the fields of a receipt ends a message if the answer cannot be had: a shard
-        is given up or has passed over the record, the log is another one, or too many are open.
-Rule 4. A publisher may have left before its message is routed. The router does not know the No
-        Local of an offline session, so that is read from the store.
-Rule 5. A command that gives up the log of stopped shards hands over the answers that they have not
-        sent any more (``stopped.finish_polls``).
+A poll waits for a shard that is down, because that shard's sessions may still get the message.
+Sometimes no answer can be obtained: a shard was given up or skipped the record, the log was
+replaced, or too many polls are open. The writer then publishes a ``gap`` event with the fields of a
+receipt.
+
+Commands that discard the log of a stopped broker first apply the unsent answers
+(``maintenance.stopped_log.finish_polls``).
 """
 
 from __future__ import annotations
@@ -44,18 +42,18 @@ from storage.rows.kv import U64
 from storage.topics.filters import matches
 
 OPEN_BYTES_MAX: Final = 32 << 20
-"""The memory of open polls: some 100,000 messages. Beyond it the oldest poll ends."""
+"""The memory limit of open polls, about 100,000 messages. Above it, the oldest poll ends."""
 
 
 class _Poll(msgspec.Struct, array_like=True, gc=False):
     """An open poll, as it is stored.
 
-    log_id: the log that has its record.
-    number: that of its record.
+    log_id: the log that contains the polled record.
+    number: the number of that record.
     awaited: a bit for each shard that has not answered.
-    commands: place in the record -> topic, origin and Correlation Data of each message that has no
-        subscriber so far.
-    sent: the places of those that a subscriber has got with QoS 0.
+    commands: topic, origin and Correlation Data of each message for which no QoS 1 or 2 subscriber
+        is known yet, by index in the record.
+    sent: the indexes of the messages that a subscriber has received with QoS 0.
     """
 
     log_id: bytes
@@ -72,7 +70,7 @@ class _Poll(msgspec.Struct, array_like=True, gc=False):
         )
 
     def note(self, subscribers: dict[int, int]) -> None:
-        """Take what one shard has found."""
+        """Apply one shard's answer, which is the highest granted QoS by message index."""
         for place, qos in subscribers.items():
             if qos:
                 self.commands.pop(place, None)
@@ -84,9 +82,9 @@ POLLS: Final = StateKind[_Poll](b"\x00shard/polls", _Poll)
 
 
 class Polls:
-    """The polls of one shard, and its answers to those of the others.
+    """The polls of one shard, and its answers to the polls of other shards.
 
-    count: how many shards there are.
+    count: the number of shards.
     """
 
     def __init__(
@@ -109,19 +107,19 @@ class Polls:
         self._awaiting: dict[int, OrderedDict[int, None]] = {
             shard: OrderedDict() for shard in range(count) if shard != codec.shard
         }
-        """Shard -> the numbers of the open polls that it has not answered, in their order."""
+        """For each shard, the numbers of the open polls that it has not answered, in order."""
         self._given_up = 0
         """A bit for each shard that is given up, and down."""
         self._answers: list[PollAnswer] = []
         self._changed: set[int] = set()
         self._stored: set[int] = set()
         self._no_local: dict[bytes, list[bytes]] = {}
-        """The publishers of the next record that have left, with their filters (rule 4)."""
+        """The No Local filters of the next record's offline publishers, by client id."""
 
     async def load(self, keys: Iterable[bytes]) -> None:
-        """Continue the stored polls. Raises StoreError.
+        """Resume the stored polls, and end the polls of a replaced log. Raises StoreError.
 
-        keys: those of the states that the store had when it was opened.
+        keys: the keys of all states that the store had when it was opened.
         """
         for key in POLLS.among(keys):
             poll = await POLLS.read(self._committer.store, key)
@@ -134,7 +132,7 @@ class Polls:
                 self._publish(poll, is_known=not poll.awaited)
 
     def ask(self, contents: RecordContents) -> None:
-        """Make a poll of contents that are about to be sent, if some messages have receipts."""
+        """Mark the messages that need receipts, in a record that is about to be sent."""
         if self._receipts is not None:
             wants = self._receipts.wants
             contents.polled = [
@@ -144,7 +142,11 @@ class Polls:
             ]
 
     async def prepare(self, contents: RecordContents) -> None:
-        """Apply rule 4 to a record of this shard. ``take`` follows in the same turn of the loop."""
+        """Load the No Local filters of publishers that disconnected before their record returned.
+
+        A No Local subscription does not count for the client's own message, but the router does not
+        know this option of an offline session. Call ``take`` in the same turn of the loop.
+        """
         messages, found = contents.messages, dict[bytes, list[bytes]]()
         origins = {messages[place][3] for place in contents.polled} - {b""}
         while left := sorted(one for one in origins - found.keys() if self._online(one) is None):
@@ -154,13 +156,13 @@ class Polls:
 
     async def _no_local_filters(self, client_id: bytes) -> list[bytes]:
         snapshot = None
-        with suppress(StoreError):  # then it counts as a subscriber
+        with suppress(StoreError):  # the publisher then counts as a subscriber
             snapshot = await self._committer.store.snapshot(client_id)
         subscriptions = () if snapshot is None else snapshot.subscriptions
         return [one.filter for one in subscriptions if one.qos and one.options & NO_LOCAL]
 
     def take(self, number: int, shard: int, contents: RecordContents) -> None:
-        """Take the poll and the answers in a shard's record, before its messages are routed."""
+        """Handle the poll and the answers in a record. Call this before routing its messages."""
         if shard == self._codec.shard:
             self._begin(number, contents)
             self._no_local = {}
@@ -171,11 +173,11 @@ class Polls:
             self._answered(shard, answer)
 
     def passed_over(self, through: int) -> None:
-        """Tell the others that this shard answers no poll up to a record."""
+        """Tell the other shards that this shard has skipped all polls up to record ``through``."""
         self._answer(PollAnswer(through, None))
 
     def give_up(self, shards: Iterable[int]) -> None:
-        """Wait for all shards but these (periodic)."""
+        """Set the shards whose answers are no longer awaited. Called periodically."""
         before, self._given_up = self._given_up, sum(1 << shard for shard in shards)
         if self._given_up & ~before:
             for poll in list(self._open.values()):
@@ -202,7 +204,7 @@ class Polls:
         commands = {}
         for place in contents.polled:
             topic, _, _, origin, _, properties = contents.messages[place]
-            if not self._table.matching(topic):  # else a group has it
+            if not self._table.matching(topic):  # else a group subscribes to the topic
                 command = Command.of(Entry(0, topic, b"", 1, properties=properties))
                 commands[place] = topic, origin, command.correlation
         if not commands:
@@ -221,7 +223,10 @@ class Polls:
                 numbers[poll.number] = None
 
     def _answered(self, shard: int, answer: PollAnswer) -> None:
-        """A shard answers in the order of the log, so it has passed over all earlier polls."""
+        """Apply an answer, and end earlier polls that still await the same shard.
+
+        A shard answers in the order of the log, so it must have skipped those polls.
+        """
         numbers = self._awaiting[shard]
         while numbers and (number := next(iter(numbers))) <= answer.number:
             poll = self._open[number]
@@ -266,7 +271,10 @@ class Polls:
         self._committer.accompany(self)
 
     def collect(self) -> None:
-        """Add the changes to the batch that is being closed (the committer calls this)."""
+        """Add new answers and changed polls to the batch that the committer is closing.
+
+        The batch also stores the position, so a crash neither loses nor duplicates a receipt.
+        """
         if self._answers:
             answers, self._answers = self._answers, []
             self._outgoing.add(OutgoingRow(answers=answers, log_id=self._codec.log_id))

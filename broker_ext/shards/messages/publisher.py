@@ -1,10 +1,11 @@
-"""The messages that a client publishes on a shard.
+"""Handles a client's PUBLISH on a shard, by appending the message to the shared log.
 
-Rule 1. A message is acknowledged when its shard has read it from the log (P1). All answers to the
-        messages of a connection wait in that line [MQTT-4.6.0-2].
-Rule 2. The packet id of a persistent session's QoS 2 message is in the message's record. The store
-        gets it in the commit that has the position of that record, and PUBREC waits for this
-        commit. So a replay never brings back an id that was released (P5).
+The message is acknowledged when the shard has read it back from the log (P1). Refusals and other
+answers wait behind earlier acknowledgements, to keep their order [MQTT-4.6.0-2].
+
+For QoS 2, a persistent session's packet id travels in the message's record. The id is committed
+together with the position of that record, and PUBREC waits for the commit. So replaying the log
+never restores an id that the client has already released (P5).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from storage.api import RETAINED, Snapshot
 class ShardPublisher(Publisher):
     """A client that publishes to the shared log.
 
-    bypass: see ``Bypass.takes``.
+    bypass: tries to deliver a QoS 0 message while the log is stuck, and returns whether it did.
     """
 
     __slots__ = ("_answering", "_bypass", "_takes", "_writer")
@@ -41,7 +42,7 @@ class ShardPublisher(Publisher):
         self._bypass = bypass
         self._takes = client.parts.settings.allows_name
         self._answering: PendingRecord | None = None
-        """The contents that the last answer waits for."""
+        """The record that the latest answer to the client waits for."""
 
     def receive(
         self,
@@ -84,7 +85,7 @@ class ShardPublisher(Publisher):
         unwritten.answers.append((self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id]))
 
     def _is_refused(self, topic: bytes, payload: bytes, properties: bytes) -> bool:
-        """Return whether a retained message is refused. Only MQTT 5 can say so."""
+        """Return whether to refuse a retained message over the limit, which needs MQTT 5."""
         return self.peer.version == 5 and not self.router.retained.takes(topic, payload, properties)
 
     def _refuse(self, topic: bytes, qos: int, packet_id: int) -> None:
@@ -119,5 +120,8 @@ class ShardPublisher(Publisher):
             self.peer.acknowledge(data, stored=self.record is not None)
 
     def needs_space(self, packet: Publish) -> bool:
-        """A shard with a full disk pins the log, so its messages would fill that up."""
+        """Return True for every new QoS 1 or 2 message, even if no session here would store it.
+
+        A shard with a full disk prevents trimming, so its messages would fill the log.
+        """
         return packet.qos == 1 or (packet.qos == 2 and packet.packet_id not in self.inbound)

@@ -1,12 +1,11 @@
-"""How many receipts of reports the readers on all shards can take (``retention.report_pace``).
+"""Limits bursts of receipts to what their subscribers on all shards can queue.
 
-Rule 1. A shard that has receipts to publish asks all shards, itself too. An answer counts if it was
-        measured behind the last events of the asker in the log. Each shard takes an equal part of
-        the least room, since all may publish at once.
-Rule 2. A shard that is not up, or does not answer, is taken to have room once. Then receipts wait
-        for it as for a reader without room: for READER_TIMEOUT_S, if another reader is online.
+One deletion report can produce many receipts, so a broker publishes only a quota at a time
+(``retention.report_pace``). With shards, the subscribers (*readers*) can be anywhere. So a shard
+asks all shards, including itself, for their quota. It divides the smallest answer by the number of
+shards, because all shards may publish at once.
 
-Questions and answers are plain messages of NATS. Nothing here waits: the caller asks again.
+Questions and answers are plain NATS messages.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ ANSWER_S: Final = 2.0
 
 
 class _QuotaAnswer(msgspec.Struct, frozen=True):
-    """What the readers of one shard can take.
+    """How many receipts the readers on one shard can accept.
 
-    at: the record that the shard had read before it measured.
-    quota: None = nothing.
-    has_reader: one of them is online.
+    at: the last record that the shard had read when it measured the quota.
+    quota: is None if the readers can accept nothing.
+    has_reader: a reader is online on that shard.
     """
 
     shard: int
@@ -45,7 +44,10 @@ class _QuotaAnswer(msgspec.Struct, frozen=True):
 
 
 class _SilentShard(NamedTuple):
-    """until: the room of a silent shard, in terms of the publisher's counts."""
+    """A shard that does not answer.
+
+    until: the values of the event publisher's counters at which the assumed quota is used up.
+    """
 
     since_s: float
     until: Quota
@@ -56,7 +58,7 @@ _decode_answer: Final = msgspec.msgpack.Decoder(_QuotaAnswer).decode
 
 
 class ReceiptQuota:
-    """Takes the place of the shard's own ``ReportPace``, and answers for it."""
+    """Replaces the quota of the local ``ReportPace``, and reports that quota to all shards."""
 
     def __init__(
         self,
@@ -78,9 +80,9 @@ class ReceiptQuota:
         self._watch = watch
         self._loop = asyncio.get_running_loop()
         self._row: int | None = None
-        """The last row with events that the open question is about. None = none is open."""
+        """The last outgoing row that the open question covers, or None without a question."""
         self._asked: tuple[int, float] | None = None
-        """A record behind that row, and when the shards were first asked about it."""
+        """The position once that row was read back, and when the question was first sent."""
         self._answers: dict[int, _QuotaAnswer] = {}
         self._silences: dict[int, _SilentShard] = {}
         self._is_asked = asyncio.Event()
@@ -91,7 +93,11 @@ class ReceiptQuota:
     # ------------------------------------------------------------------------------- asking
 
     async def quota(self) -> Quota | None:
-        """Return what may be published now, None = nothing. Raises StoreError."""
+        """Return how much may be published now, or None if the caller must ask again later.
+
+        An answer counts only if the answering shard had already read this shard's earlier events.
+        Raises StoreError.
+        """
         if self._row is None:
             self._publisher.flush()
             self._row = self._outgoing.last
@@ -119,7 +125,12 @@ class ReceiptQuota:
         return self._quota_of_silent(shard)
 
     def _quota_of_silent(self, shard: int) -> Quota | None:
-        """Apply rule 2."""
+        """Return the quota to assume for a shard that is not up, or does not answer.
+
+        The shard is granted one quota. After that, receipts wait as they do for a reader with a
+        full queue. The wait ends after READER_TIMEOUT_S if a reader is online on another shard, or
+        when the silent shard is given up.
+        """
         publisher, part, now_s = self._publisher, self._part_of(self._pace.half), self._loop.time()
         until = Quota(publisher.events + part.messages, publisher.bytes + part.bytes)
         since_s, until = self._silences.setdefault(shard, _SilentShard(now_s, until))
@@ -150,7 +161,7 @@ class ReceiptQuota:
                 self._is_asked.set()
 
     async def answer(self) -> None:
-        """Measure whenever a shard asks, until this is cancelled. All shards hear the answer."""
+        """Measure and broadcast the local quota whenever a shard asks. Runs until cancelled."""
         while True:
             await self._is_asked.wait()
             self._is_asked.clear()
