@@ -1,7 +1,8 @@
-"""The default of ``max_bytes``, which the shards of a host have together, and the log's limit.
+"""Divides a host's disk between the histories of its shards and the shared log.
 
-Backlogs are seldom even: that of one backend is all on one shard. So a shard may use what the
-others leave. When the histories together are too large, those above their equal share give way.
+The default of ``max_bytes`` applies to all shards of a host together. Backlogs are seldom even,
+because a backend's whole backlog is on one shard. So a shard may use the space that other shards
+leave unused. If the total is too large, only shards above their equal share delete messages.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from broker_ext.shards.directory import NATS
 from broker_ext.shards.log.log_disk import file_bytes
 
 LOG_PARTS: Final = 4
-"""A log that its disk is too small for gets one part in so many. Half is for the histories, and the
-files of NATS keep deleted records for minutes."""
+"""If the disk is too small for ``log_max_bytes``, the log gets 1/LOG_PARTS of the space.
+
+Half of the space is for the histories, and NATS keeps deleted records in its files for minutes.
+"""
 
 
 def history_bytes(broker: Broker) -> int:
@@ -27,9 +30,9 @@ def history_bytes(broker: Broker) -> int:
 
 
 def fit_limit(broker: Broker, count: int, others_bytes: int) -> None:
-    """Set the limit of a shard's history, unless it is configured.
+    """Set the size limit of a shard's history, unless ``max_bytes`` is configured.
 
-    others_bytes: the histories of the other shards. One that was never heard counts as empty.
+    others_bytes: the total size of the other histories. A shard without a heartbeat counts as 0.
     """
     if broker.settings.max_bytes is None:
         share = broker.bytes_max
@@ -37,12 +40,12 @@ def fit_limit(broker: Broker, count: int, others_bytes: int) -> None:
 
 
 def log_directory(settings: Settings) -> Path:
-    """Return the directory of NATS beside that of a shard. A cluster has none."""
+    """Return the NATS directory, next to the shard's directory. It is absent with a cluster."""
     return Path(settings.data).expanduser().absolute().parent / NATS
 
 
 def log_limit(settings: Settings) -> int:
-    """Return the size of the shared log: ``log_max_bytes``, if the disk of the log has the room."""
+    """Return the log's size limit: ``log_max_bytes``, or less if the disk is too small."""
     shards = settings.shards
     assert shards is not None
     directory = log_directory(settings)

@@ -1,6 +1,7 @@
-"""Notices a disk that hangs. It causes no error, and the event loop goes on.
+"""Detects a hanging disk, which raises no error and does not block the event loop.
 
-The wait is counted in looks, so a pause of the whole process is not held against the disk.
+The shard measures how long it waits for its store. The time is counted in periodic ticks instead of
+by a clock, so a pause of the whole process is not blamed on the disk.
 """
 
 from __future__ import annotations
@@ -11,23 +12,23 @@ from contextlib import contextmanager
 from typing import Final
 
 LATE_S: Final = 5.0
-"""A shard whose store has not answered for so long is stalled, and slows no other."""
+"""After this wait, the shard counts as stalled, so other shards no longer slow down for it."""
 HUNG_S: Final = 30.0
-"""After so long it ends, so that a new process or another host can try."""
+"""After this wait, the shard ends, so that a new process or another host can take over."""
 
 log = logging.getLogger("amqtt_durable.shards")
 
 
 class DiskWatch:
-    """How long a shard has been waiting for its store.
+    """Measures how long a shard has been waiting for its store.
 
-    is_excused: returns whether the store may take any time now, although its disk is sound.
+    is_excused: returns whether the store has a known reason to be slow, such as a rekey.
     """
 
     def __init__(self, is_excused: Callable[[], bool]) -> None:
         self._is_excused = is_excused
         self._waited_s: float | None = None
-        """None = it does not wait."""
+        """The length of the current wait, or None if the shard is not waiting."""
         self._unexcused_s = 0.0
 
     @contextmanager
@@ -42,7 +43,7 @@ class DiskWatch:
             self._waited_s = None
 
     def look(self, passed_s: float) -> None:
-        """Count the time since the last look (periodic)."""
+        """Add the time since the previous call to the current wait. Called periodically."""
         if self._waited_s is not None:
             was_late = self.is_late
             self._waited_s += passed_s
@@ -52,10 +53,10 @@ class DiskWatch:
 
     @property
     def is_late(self) -> bool:
-        """See LATE_S."""
+        """Whether the current wait has lasted longer than LATE_S."""
         return self._waited_s is not None and self._waited_s > LATE_S
 
     @property
     def has_hung(self) -> bool:
-        """See HUNG_S."""
+        """Whether the wait has lasted longer than HUNG_S without a known reason."""
         return self._waited_s is not None and self._unexcused_s > HUNG_S

@@ -1,17 +1,8 @@
-"""How the other shards go on without one that does not read the log.
+"""Keeps one failed shard from filling the shared log and stopping all other shards.
 
-To give a shard up is to allow that the log is trimmed past it. An operator does that, or a shard
-that cannot write because the log is full.
-
-Rule 1. Only a shard that reads the log gives up another. So a disk that all share and that is full
-        loses nothing, as without shards.
-Rule 2. A shard loses its memberships when a record that it needs is deleted, and no sooner. If it
-        returns before that, it has lost nothing.
-Rule 3. Every reader needs the first fragment of a large message until the last one comes. If their
-        writer is down, another shard appends empty contents in its name. So the fragments never
-        happened, and a process that only hung ends.
-Rule 4. The last records of a shard that is given up stay, so that it learns which of its wills and
-        events the log has had. They go, the oldest first, only if nothing else keeps the log full.
+The log keeps each record until every shard has stored it. To *give up* a shard means to allow
+trimming of records that the shard has not read. An operator can give up a shard, and so can another
+shard that cannot write because the log is full.
 
 An operator's request may have no effect if another shard returns at the same moment. A shard that
 was given up may publish a will twice, if the will's record is missing from the log when the shard
@@ -33,17 +24,20 @@ from broker_ext.shards.messages.effects import RecordEffects
 from broker_ext.shards.messages.group_assignment import without_connections
 
 FILLING_SHARE: Final = 0.25
-"""From here on the log is tidied for shards that are down. It must still take a record for that."""
+"""When the log is this full, other shards start cleaning up after a shard that is down.
+
+The cleanup may append a record, so it cannot wait until the log is full.
+"""
 TRIMMED_S: Final = 6.0
-"""How long all shards take to trim the log after a give-up. Meanwhile no other one follows."""
+"""The time that all shards need to trim after a give-up. No further shard is given up sooner."""
 
 log = logging.getLogger("amqtt_durable.shards")
 
 
 class AbsentShards:
-    """What one shard does about the others that are down or stalled.
+    """Handles other shards that are down or stalled.
 
-    after_s: see ``ShardSettings.give_up_after``.
+    after_s: how long a shard may prevent trimming (``give_up_after``). With 0, there is no limit.
     """
 
     def __init__(
@@ -63,10 +57,10 @@ class AbsentShards:
         self._index = effects.codec.shard
         self._others = [shard for shard in range(watch.count) if shard != self._index]
         self._passed: set[int] = set()
-        """The shards that are given up, and that this one has deleted a record for."""
+        """The given-up shards that still needed a record which this shard has deleted."""
         self._given_up: frozenset[int] = frozenset()
         self._trimmed_s = 0.0
-        """When the log has the space that ``_given_up`` frees."""
+        """When trimming should have freed the space after the last change of ``_given_up``."""
 
     async def give_up(self, shard: int) -> None:
         """Stop keeping the log for a shard. Raises StoreUnavailable."""
@@ -75,7 +69,11 @@ class AbsentShards:
         tell_receipts_missing(self._effects.broker, shard, GIVEN_UP)
 
     async def free_log(self, state: SharedStreamState) -> None:
-        """Keep other shards from filling the log for good (periodic). Raises StoreUnavailable."""
+        """Free the log space that failed shards occupy. Raises StoreUnavailable.
+
+        Called periodically. A shard that is stalled itself gives up no other shard. So if the disk
+        that all shards share is full, nothing is lost, just as without shards.
+        """
         watch, stream = self._watch, self._stream
         is_filling = stream.disk.is_filled or state.bytes > state.bytes_max * FILLING_SHARE
         for shard in filter(watch.is_down, self._others):
@@ -84,7 +82,7 @@ class AbsentShards:
         now_s = asyncio.get_running_loop().time()
         if watch.given_up != self._given_up:
             self._given_up, self._trimmed_s = watch.given_up, now_s + TRIMMED_S
-        # a record is refused for its size with the subject and the headers
+        # The size of a record in NATS includes its subject and headers, so leave a margin.
         is_full = (
             stream.disk.is_filled or state.bytes + 2 * stream.record_bytes_max > state.bytes_max
         )
@@ -97,11 +95,18 @@ class AbsentShards:
             return
         for shard in filter(watch.is_left_behind, watch.given_up - {self._index}):
             first = max(watch.needs_own[shard], state.first)
-            watch.needs_own[shard] = (first + await stream.last_of(shard) + 1) // 2  # rule 4
+            # A given-up shard's last records tell it which wills and events it has published.
+            # Nothing else keeps the log full now, so delete the older half of these records.
+            watch.needs_own[shard] = (first + await stream.last_of(shard) + 1) // 2
             await self._trim_for(shard)
 
     async def _tidy_for(self, shard: int) -> None:
-        """End the fragments of a shard that is down (rule 3), and trim its records as it would."""
+        """Cancel the incomplete message of a shard that is down, and trim that shard's records.
+
+        Every reader needs the first fragment of a large message until the last fragment arrives. An
+        empty record in the absent shard's name makes the readers discard the fragments. If that
+        shard's process only hung, it ends when it reads the empty record.
+        """
         stream = self._stream
         if fragment := self._reader.last_fragment(shard):
             (end,) = self._effects.codec.pack(
@@ -114,7 +119,7 @@ class AbsentShards:
         stream = self._stream
         below = min(self._watch.kept_from(shard), await stream.last_of(shard))
         below = await stream.trim_limit(shard, below)
-        if below > 1:  # NATS would take a lower number for all records
+        if below > 1:  # with a lower number, NATS would purge all records
             await stream.trim(shard, below)
 
     async def _give_up_if_overdue(self, shard: int) -> None:
@@ -129,7 +134,10 @@ class AbsentShards:
             )
 
     async def note_trim(self, below: int) -> None:
-        """Call before this shard deletes its records below a number. Raises StoreUnavailable."""
+        """Note which given-up shards lose a record when this shard trims up to ``below``.
+
+        Call this before the trim. Raises StoreUnavailable.
+        """
         watch = self._watch
         for shard in filter(watch.is_left_behind, watch.given_up - self._passed):
             found = await self._stream.next_own(max(watch.at(shard) - 1, 0))
@@ -137,7 +145,11 @@ class AbsentShards:
                 self._passed.add(shard)
 
     def remove_from_groups(self) -> None:
-        """Have the members of a shard that is down get no more messages of groups (periodic)."""
+        """Announce failed shards, so that groups prefer members elsewhere. Called periodically.
+
+        A given-up shard loses its memberships only once a record that it needs is deleted. If the
+        shard returns earlier, it has lost nothing.
+        """
         table, watch = self._effects.table, self._watch
         self._passed &= watch.given_up
         for shard in self._others:

@@ -1,5 +1,9 @@
-"""What the shards know of each other. Heartbeats are plain messages of NATS, so an idle broker
-writes nothing. They may be lost or late: a shard that is not heard only keeps the log longer."""
+"""Tracks which shards are running, and how far each shard has read the shared log.
+
+Trimming, group assignment and health checks need this information, so every shard broadcasts
+heartbeats. These are plain NATS messages, so an idle broker writes nothing to disk. A lost or late
+heartbeat only makes the log keep records longer.
+"""
 
 from __future__ import annotations
 
@@ -16,25 +20,29 @@ from broker_ext.metrics.shards import ShardState
 HEARTBEAT_S: Final = 0.5
 SILENT_S: Final = 3.0
 BEHIND_S: Final = 5.0
-"""A running shard that lags by more slows all writers."""
+"""If a running shard lags by more than this time, all shards slow their writes."""
 SAMPLES_MAX: Final = 7200
-"""An hour of heartbeats. A longer lag is reported as this long."""
+"""One hour of heartbeats. A longer lag is reported as one hour."""
 
 Phase: TypeAlias = Literal["lost", "starting", "up", "stalled", "stopping", "stopped"]
-"""lost: the shard has no position in this log. stalled: it does not read the log, or the log does
-not take its records. stopped: it writes nothing more."""
+"""The state that a shard reports.
+
+lost: the shard has no position in this log.
+stalled: the shard is not reading the log, or the log does not accept its records.
+stopped: the shard writes nothing more.
+"""
 
 
 class ShardHeartbeat(msgspec.Struct, frozen=True):
-    """What a shard says of itself.
+    """The status that a shard broadcasts.
 
-    at: the last record that it has read.
-    needs: the first record that has to stay for it, whatever happens to its machine.
-    load: see ``ShardState``.
-    history_bytes: the size of its history.
-    freshness: while it is lost, its stored position and the number of its retained messages.
-    needs_own: the first of its own records that has to stay even if it is given up.
-    has_donor: it is lost, and another shard is giving it a position.
+    at: the last record that the shard has read.
+    needs: the first record that the shard would need after a crash or power cut.
+    load: the fraction of one CPU core that the process uses.
+    history_bytes: the size of the shard's history.
+    freshness: the stored position and the number of retained messages, which rank lost shards.
+    needs_own: the first of the shard's own records to keep, even if the shard is given up.
+    has_donor: the shard is lost, and is copying the position of another shard.
     """
 
     shard: int
@@ -53,12 +61,12 @@ _decode: Final = msgspec.msgpack.Decoder(ShardHeartbeat).decode
 
 
 class ShardWatch:
-    """The last heartbeat of each shard, this one's too.
+    """Keeps the last heartbeat of every shard, including this shard.
 
-    count: how many shards there are.
+    count: the number of shards.
     given_up: the shards that are given up (``giving_up``).
-    last: the highest number of a record that any shard is known to have read.
-    needs_own: for each shard the highest ``ShardHeartbeat.needs_own`` so far.
+    last: the highest record number that is known to exist.
+    needs_own: for each shard, the highest ``ShardHeartbeat.needs_own`` so far.
     """
 
     def __init__(self, count: int) -> None:
@@ -69,36 +77,36 @@ class ShardWatch:
         self._loop = asyncio.get_running_loop()
         self._heard: dict[int, tuple[ShardHeartbeat, float]] = {}
         self._ends: deque[tuple[int, float]] = deque(maxlen=SAMPLES_MAX)
-        """The end of the log, and when it was first seen."""
+        """Samples of the log's last record number, each with the time when it was first seen."""
         self._listening_since_s = self._own_s = self._loop.time()
         self._woke_s = 0.0
         self._pins: dict[int, tuple[int, float]] = {}
-        """Shard -> the first record that it needs, and since when that is not the last one."""
+        """For each shard, the first record that it needs, and since when it has lagged there."""
 
     async def heard(self, message: Msg) -> None:
-        """Take a heartbeat from NATS."""
+        """Decode and record a heartbeat from NATS."""
         try:
             heartbeat = _decode(message.data)
-        except msgspec.DecodeError:  # an empty one only tries the permission
+        except msgspec.DecodeError:  # shards send an empty message to test their permission
             return
         if 0 <= heartbeat.shard < self.count:
             self.note(heartbeat)
 
     def note(self, heartbeat: ShardHeartbeat) -> None:
-        """Take a heartbeat."""
+        """Record a heartbeat."""
         self._heard[heartbeat.shard] = heartbeat, self._loop.time()
         self.last = max(self.last, heartbeat.at)
         self.needs_own[heartbeat.shard] = max(self.needs_own[heartbeat.shard], heartbeat.needs_own)
 
     def note_own(self, heartbeat: ShardHeartbeat, known: int, *, hears: bool) -> None:
-        """Take this shard's heartbeat.
+        """Record this shard's heartbeat, and sample the progress of all shards.
 
-        known: the highest number of a record that it knows of.
-        hears: it is connected to NATS.
+        known: the highest record number that this shard knows to exist.
+        hears: this shard is connected to NATS.
         """
         now_s = self._loop.time()
         self._woke_s = self.woke_s
-        # others were not silent: we were deaf
+        # The silence of other shards does not count while this shard is paused or disconnected.
         self._listening_since_s = max(self._listening_since_s, self._woke_s) if hears else now_s
         self._own_s = now_s
         self.note(heartbeat)
@@ -113,13 +121,13 @@ class ShardWatch:
                 self._pins[shard] = needs, now_s
 
     def pinned_s(self, shard: int) -> float:
-        """Return for how long a shard has been heard to release no record, although it could."""
+        """Return how long a lagging shard has been seen to prevent trimming without progress."""
         now_s = self._loop.time()
         _, since_s = self._pins.get(shard, (0, now_s))
         return now_s - max(since_s, self._listening_since_s, self.woke_s)
 
     def at(self, shard: int) -> int:
-        """Return the last record that a shard was heard to have read, or 0."""
+        """Return the last record that a shard has reported reading, or 0."""
         return self._heard[shard][0].at if shard in self._heard else 0
 
     def fresher_than(self, own: int, freshness: tuple[int, int]) -> list[int]:
@@ -132,40 +140,40 @@ class ShardWatch:
 
     @property
     def woke_s(self) -> float:
-        """When this process last went on after so long a pause that it may have seemed down."""
+        """When this process last resumed after a pause that may have made it seem down."""
         now_s = self._loop.time()
         return now_s if now_s - self._own_s > SILENT_S / 2 else self._woke_s
 
     def phase(self, shard: int) -> Phase | None:
-        """Return what a shard does, None = it is not heard."""
+        """Return a shard's phase, or None without a recent heartbeat."""
         heartbeat, heard_s = self._heard.get(shard, (None, 0.0))
         is_recent = heartbeat is not None and self._loop.time() - heard_s <= SILENT_S
         return heartbeat.phase if heartbeat is not None and is_recent else None
 
     def is_down(self, shard: int) -> bool:
-        """Return whether a shard has stopped, or was silent while this one listened."""
+        """Return whether a shard has stopped, or was silent while this shard was listening."""
         phase = self.phase(shard)
         has_listened = self._loop.time() - self._listening_since_s > SILENT_S
         return phase == "stopped" or (phase is None and has_listened)
 
     def is_sick(self, shard: int) -> bool:
         """Return whether a shard does not read the log, so that it may be given up."""
-        # one that refuses to start is heard at each attempt
+        # A shard that refuses to start still sends a "lost" heartbeat at each attempt.
         if self.is_down(shard) or self.phase(shard) == "lost":
             return True
-        # on a full log all shards are stalled, but only a sick one pins it
+        # A full log stalls all shards, but only the faulty shard prevents trimming.
         return self.phase(shard) == "stalled" and self.state(shard).pins_log
 
     def is_left_behind(self, shard: int) -> bool:
         """Return whether nothing waits for a shard: it is given up, and does not read the log."""
         if shard not in self.given_up:
             return False
-        if self.phase(shard) == "lost":  # it may try for ever, for example without a key
+        if self.phase(shard) == "lost":  # the shard may retry forever, e.g. without a key
             return not self._heard[shard][0].has_donor
         return self.is_down(shard) or self.phase(shard) == "stalled"
 
     def history_bytes(self, shards: Iterable[int]) -> int:
-        """Return the size that the histories of some shards had when they were last heard."""
+        """Return the total size of these shards' histories, as last reported."""
         return sum(self._heard[shard][0].history_bytes for shard in shards if shard in self._heard)
 
     def needs(self, shard: int) -> int:
@@ -180,11 +188,11 @@ class ShardWatch:
         return min(map(self.needs, range(self.count)))
 
     def kept_from(self, shard: int) -> int:
-        """Return the first of the records that a shard has written that may still be needed."""
+        """Return the record number from which the records written by ``shard`` must be kept."""
         return min(self.needed_from, self.needs_own[shard])
 
     def _age_s(self, at: int) -> float:
-        """Return for how long the record after this one has been there."""
+        """Return the age of the record that follows record ``at``."""
         since_s = now_s = self._loop.time()
         for end, seen_s in reversed(self._ends):
             if end <= at:
@@ -203,7 +211,7 @@ class ShardWatch:
         heartbeat, _ = self._heard.get(shard, (ShardHeartbeat(shard, "lost", 0, 0, 0, 0.0), 0.0))
         phase = self.phase(shard)
         needs, lag = self.needs(shard), self.last - heartbeat.at
-        # a shard always needs the record that it is at
+        # A shard always needs the record at its position, so only a lasting lag counts.
         pins_log = needs <= self.last and self._age_s(needs) > BEHIND_S
         lag_s = round(self._age_s(heartbeat.at), 1)
         if phase is None or phase in {"stopping", "stopped"}:

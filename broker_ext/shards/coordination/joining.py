@@ -1,12 +1,11 @@
 """Finds the position at which a starting shard continues in the shared log.
 
-Normally that is the stored position. If the log does not have the position:
+Normally that is the stored position. If the log does not contain that position, the shard may have
+missed messages:
 
-| the store | what happens |
-|---|---|
-| has another generation than its position (restored) | it takes the position of another shard |
-| belongs to a shard that is given up (``giving_up``) | likewise, and its sessions are reset (410) |
-| any other | the shard refuses to start |
+- A restored shard, whose store has a new generation, adopts the position of another shard.
+- A shard that was given up (``giving_up``) does the same, and resets its sessions (410).
+- Any other shard refuses to start.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class LogJoining:
         self._send_heartbeat = send_heartbeat
 
     async def resume(self) -> None:
-        """Go to the stored position. Raises LogGap if it is not one of this log."""
+        """Seek to the stored position. Raises LogGap if this log does not contain the position."""
         member = self._member
         stored = member.stored
         if stored is None and member.is_restored and not member.log.last:
@@ -76,7 +75,8 @@ class LogJoining:
                 raise LogGap(f"it does not have record {stored.at}")
             if record[:HEADER_BYTES] != stored.digest:
                 raise LogGap(f"its record {stored.at} is not the one that this shard has read")
-            # until the log is read to its end, a start may still have to take another position
+            # Keep the old generation until the log is read to its end. If this start fails, a
+            # restored store must still be allowed to adopt another position.
             member.generation = stored.generation
             self._seek(stored)
             member.effects.own_through = stored.own_through
@@ -101,7 +101,10 @@ class LogJoining:
             pass
 
     async def rejoin(self, gap: LogGap) -> None:
-        """Take the position of another shard, if that is allowed. Raises StoreError."""
+        """Adopt another shard's position, if this shard was restored or given up.
+
+        Raises StoreUnusable for any other shard, and StoreError if the store fails.
+        """
         member = self._member
         member.phase = "lost"
         member.keeper.forget()
@@ -112,20 +115,21 @@ class LogJoining:
             if member.stored is None:  # only a position can show later that the store was restored
                 member.keeper.moved()
                 await member.broker.committer.barrier()
-            await self._send_heartbeat()  # so that it can be given up at once
+            await self._send_heartbeat()  # lets an operator give up this shard immediately
             raise member.connected.unusable(
                 f"{gap}, so shard {member.index} may have missed messages: put its own directory"
                 f" and log back; or {RESTORE_IT}; or run `shards --give-up {member.index}` while"
                 " the other shards serve"
             )
         log.warning("the shared log cannot update this shard (%s): it joins at the end", gap)
-        must_reset = not member.is_restored  # else they resume unchecked, as after any restore
+        must_reset = not member.is_restored  # restored sessions resume unchecked
         if must_reset:  # the store may be empty, or rolled back
             member.broker.losses.missing_sessions.begin()
         while True:
             try:
                 position, memberships = await self._fetch_state()
-                if must_reset:  # no sooner: their wills must meet the newer retained messages
+                # Reset only now, so that wills are checked against the fetched retained messages.
+                if must_reset:
                     await self._take_last_own()
                     await self._reset_sessions()
                     must_reset = False
@@ -139,7 +143,7 @@ class LogJoining:
                 return
 
     async def _take_last_own(self) -> None:
-        """Apply the own records that the store lacks, or their wills and events would come again.
+        """Read back this shard's last records, so that it does not repeat wills and events.
 
         Raises StoreUnavailable.
         """
@@ -162,7 +166,7 @@ class LogJoining:
             await asyncio.gather(*(broker.registry.reset(one, finding) for one in clients))
 
     async def _fetch_state(self) -> tuple[LogPosition, Memberships]:
-        """Take the retained messages of another shard. Returns its position and memberships.
+        """Copy another shard's retained messages, and return its position and memberships.
 
         Raises StoreUnavailable.
         """
@@ -182,14 +186,17 @@ class LogJoining:
         await self._send_heartbeat()
 
     async def _take_position(self, position: LogPosition, memberships: Memberships) -> None:
-        """Raises StoreError."""
+        """Continue from a fetched position, and record the skipped messages as lost.
+
+        Raises StoreError.
+        """
         member = self._member
         table = member.effects.table
         table.replace(memberships)
         reason = GIVEN_UP if member.was_given_up else RESTORED
         if position.joined >> member.index & 1:
             await record_own_losses(member.broker, table.groups_of(member.index), reason)
-        else:  # this log has had nothing for it, but an earlier one may
+        else:  # the shard never joined this log, but may have missed part of an earlier log
             tell_receipts_missing(member.broker, member.index, reason)
         self._seek(position)
         member.effects.own_through = 0
@@ -198,7 +205,7 @@ class LogJoining:
         member.phase = "starting"
 
     def _donors(self) -> list[int]:
-        phases = "up", "starting", "stalled"  # the last have the oldest positions
+        phases = "up", "starting", "stalled"  # stalled shards have the oldest positions
         return [
             n
             for phase in phases
@@ -207,7 +214,10 @@ class LogJoining:
         ]
 
     def _awaited_for_position(self) -> list[int]:
-        """Return the shards to wait for. If no shard has a position, the freshest one begins."""
+        """Return the shards to wait for before fetching a position.
+
+        If no shard has a position, the shard with the newest retained messages starts first.
+        """
         member = self._member
         if self._donors():
             return []

@@ -1,13 +1,14 @@
-"""A shard's life in the shared log: its start, its periodic work and its stop.
+"""Starts a shard, runs its periodic work, and stops the shard.
 
-A start reads the log from the stored position to its end. Then it appends a record and reads up to
-that, which fences the shard's last process. Sessions have to be served on bad days too, because
-they free the disk and the log. So a start on a nearly full disk reads only its own records
-(``log.look_ahead``), and one on a stuck log does not wait for its record.
+A starting shard reads the shared log from its stored position to the end. It then appends a start
+record and reads that record back, which fences the shard's previous process.
 
-A shard that is given up serves only after a start that has read the log to its end. On a
-nearly full disk it refuses to start, because it would pin the log again.
-On a new log no shard serves before all have written to it: each announces its groups first.
+A shard must also start when its disk or the log is full, because only its sessions can free space.
+So on a nearly full disk, the shard reads only its own records (``log.look_ahead``). If the log is
+stuck, the shard does not wait for its start record. But a given-up shard must read the whole log.
+It refuses to start on a nearly full disk, where it would prevent trimming again.
+
+On a new log, no shard serves clients until every shard has announced its groups.
 """
 
 from __future__ import annotations
@@ -79,23 +80,26 @@ class ShardLifecycle:
         try:
             try:
                 await self._joining.resume()
-            finally:  # no sooner: if all say "lost", the freshest one takes nobody's state
+            # Send heartbeats only now. If all shards reported "lost" before checking their
+            # positions, a lost shard could wrongly conclude that there is no state to copy.
+            finally:
                 self._every(HEARTBEAT_S, self._send_heartbeat)
-            # these learn only at the end of the log whether they can serve from their position
+            # A restored, given-up or new shard must read to the end even on a nearly full disk, to
+            # learn whether it can serve from its position.
             is_new = bool(self._not_joined())
             member.reader.may_use_reserve = member.is_restored or member.was_given_up or is_new
             await self._joining.read_to_end()
         except LogGap as gap:
             await self._joining.rejoin(gap)
         else:
-            if member.is_restored:  # the log has its messages, but not its later subscriptions
+            if member.is_restored:  # subscriptions made after the backup are missing
                 tell_receipts_missing(member.broker, member.index, RESTORED)
         member.generation = member.broker.opened.log.generation
         member.reader.may_use_reserve = bool(self._not_joined())
         self._tasks.spawn(self._read())
         self._tasks.spawn(member.ahead.run())
         effects.groups.is_stalled = member.reader.is_stalled
-        if member.stored is None:  # so a shard with a record in the log has a position
+        if member.stored is None:  # store a position before writing the first record
             member.keeper.moved()
             await member.broker.committer.barrier()
         first = member.writer.start(stream, await self._joining.last_own())
@@ -110,7 +114,8 @@ class ShardLifecycle:
         await effects.outgoing.send_left()
         self._every(TICK_S, effects.outgoing.send_left)
         if member.was_given_up:
-            await member.keeper.update_needs()  # the next start needs the position, or the mark
+            # Sync first: the next start needs either the new position or the given-up mark.
+            await member.keeper.update_needs()
             await until_answered(lambda: stream.clear_given_up(member.index))
         member.phase = "up"
         effects.groups.run()
@@ -133,7 +138,7 @@ class ShardLifecycle:
     def _every(self, seconds: float, call: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:
             while True:
-                with suppress(StoreUnavailable):  # ``trouble`` and the committer report it
+                with suppress(StoreUnavailable):  # the monitor or the committer reports this
                     await call()
                 await asyncio.sleep(seconds)
 
@@ -196,7 +201,7 @@ class ShardLifecycle:
     # ------------------------------------------------------------------------------- stop
 
     async def flush(self) -> None:
-        """Wait for the log to take all that waits, FLUSH_S at most."""
+        """Wait up to FLUSH_S for all pending records to be read back."""
         member = self.member
         if member.phase == "up":
             member.phase = "stopping"
@@ -211,7 +216,7 @@ class ShardLifecycle:
         return self.member.phase == "stopping" and not self.member.writer.is_stuck
 
     async def close(self) -> None:
-        """Write the rest, and read what the shards that stop too have written. Idempotent."""
+        """Flush, read the last records of other stopping shards, and disconnect. Idempotent."""
         member = self.member
         await member.effects.groups.stop()
         await self.flush()
@@ -220,7 +225,7 @@ class ShardLifecycle:
         member.phase = "stopped"
         if is_orderly:
             await self._send_heartbeat()
-            # so a broker that was stopped has one position on all shards, and can be split
+            # A split requires that all shards have stopped at the same position.
             await self._wait_for_stops()
             with suppress(TimeoutError, StoreUnavailable, LogGap):
                 async with asyncio.timeout(FLUSH_S):
@@ -236,7 +241,10 @@ class ShardLifecycle:
             member.keeper.moved()
 
     async def _wait_for_stops(self) -> None:
-        """Give the others a moment to say that they stop too. In a cluster, a successor waits."""
+        """Wait briefly for the other shards to announce that they are stopping too.
+
+        A cluster node skips this wait, which would delay its successor.
+        """
         member = self.member
 
         def serving() -> list[int]:
@@ -255,7 +263,7 @@ class ShardLifecycle:
     # --------------------------------------------------------------------- for an operator
 
     async def scrub_log(self, note_wait: Callable[[str], None]) -> None:
-        """See ``Shard.scrub_log``."""
+        """Erase all earlier records from the log's files, and report delays to ``note_wait``."""
         member = self.member
         if member.phase != "up":
             return
@@ -273,7 +281,10 @@ class ShardLifecycle:
         return [] if self.member.watch.phase(shard) or self.member.watch.is_down(shard) else [shard]
 
     async def give_up(self, shard: int) -> None:
-        """See ``ShardView.give_up``."""
+        """Give up a failed shard at an operator's request.
+
+        Raises ValueError if the shard is healthy or does not exist, and StoreUnavailable.
+        """
         member = self.member
         if not 0 <= shard < member.options.count:
             raise ValueError(f"there is no shard {shard}")

@@ -17,7 +17,7 @@ from broker_ext.shards.log.writer import STUCK_S
 from storage.api.errors import StoreUnavailable
 
 UNANSWERED_MAX: Final = 2
-"""A log that has not answered so many questions in a row counts as unavailable."""
+"""After this many unanswered requests in a row, the log counts as unavailable."""
 
 log = logging.getLogger("amqtt_durable.shards")
 
@@ -28,12 +28,15 @@ class LogMonitor:
     def __init__(self, member: LogMember) -> None:
         self._member = member
         self._looked_s = 0.0
-        """When the last question about the log was asked that has got an answer."""
+        """When the last successful request for the log's state was sent."""
         self._unanswered = 0
         self._reported_trouble = ""
 
     async def refresh(self) -> None:
-        """End the shard if the log is not kept for it any more. Raises StoreUnavailable."""
+        """Fetch the log's state. Raises StoreUnavailable.
+
+        Ends the shard if the log was replaced or the shard was given up.
+        """
         member = self._member
         at = 0 if member.phase == "lost" else member.reader.at
         was_up, asked_s = member.phase == "up", asyncio.get_running_loop().time()
@@ -51,7 +54,7 @@ class LogMonitor:
         else:
             member.log, member.watch.given_up, self._looked_s = state, state.given_up, asked_s
             member.reader.note_stored(state.last)
-            if state.last == at:  # records that are on their way are younger, as a rule
+            if state.last == at:  # records in flight are normally younger than STUCK_S
                 member.effects.delivery.note_read_through(asked_ms - int(STUCK_S * 1000))
             return
         if not member.reader.is_halted:
@@ -59,11 +62,15 @@ class LogMonitor:
         raise StoreUnavailable(why)
 
     async def confirm(self) -> None:
-        """Make sure that the shard was not given up. Raises StoreUnavailable."""
+        """Check that the shard was not given up during a pause or stall.
+
+        Raises StoreUnavailable.
+        """
         if self._member.watch.woke_s > self._looked_s:
             await self.refresh()
         elif self._member.reader.is_stalled and self._unanswered < UNANSWERED_MAX:
-            with suppress(StoreUnavailable):  # it serves without NATS; if it ends, commits fail
+            # Keep serving without NATS. If the refresh ends the shard, its commits fail anyway.
+            with suppress(StoreUnavailable):
                 await self.refresh()
 
     @property
@@ -94,12 +101,12 @@ class LogMonitor:
         self._reported_trouble = trouble
 
     def kept_for(self) -> str:
-        """Return the end of a sentence about the shards that pin the log, "" = none does."""
+        """Return a phrase that names the shards which prevent trimming, or "" if none does."""
         states = (self._member.watch.state(shard) for shard in range(self._member.options.count))
         pinning = ", ".join(str(state.number) for state in states if state.pins_log)
         advice = "which has to catch up, or to be given up with `shards --give-up`"
         return pinning and f"is kept for shard {pinning}, {advice}"
 
     def log_state(self) -> SharedLogState:
-        """Return the state of the log, as of the last look."""
+        """Return the state of the log, as of the last ``refresh``."""
         return SharedLogState(self._member.log.bytes, self._member.log.bytes_max, self.trouble)

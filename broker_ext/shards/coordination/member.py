@@ -34,7 +34,7 @@ from storage.log.login import Login
 
 WAIT_AGAIN_S: Final = 0.02
 WAIT_TOLD_S: Final = 5.0
-"""How long a start waits for other shards before the log says so."""
+"""A wait for other shards is logged as a warning after this time."""
 
 log = logging.getLogger("amqtt_durable.shards")
 
@@ -54,9 +54,9 @@ def _connect(settings: Settings, index: int) -> SharedStream:
 class LogMember:
     """One process of a shard, as a reader and writer of the log.
 
-    keys: those of the states that the store had when it was opened.
-    sync: see ``PositionKeeper``.
-    give_way: ends the process or restarts the broker, because the shard cannot go on.
+    keys: the keys of all states that the store had when it was opened.
+    sync: flushes all commits to the disk. It is None if every commit is already synced.
+    give_way: ends the process or restarts the broker when the shard cannot continue.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class LogMember:
         """The generation that the position is written with."""
         self.has_stopped = self.was_given_up = self.has_donor = False
         self.freshness = 0, 0
-        """See ``ShardHeartbeat``."""
+        """The stored position and the number of retained messages when the shard started."""
         effects.on_moved, effects.on_fatal = self._moved, self.end
         fit_limit(broker, self.options.count, others_bytes=0)
 
@@ -180,7 +180,7 @@ class LogMember:
     def end(self, why: str) -> None:
         """Stop reading, writing and committing, because the shard cannot continue."""
         log.critical("shard %d ends: %s", self.index, why)
-        # the record that it has stopped at has had no effect, so nothing more may be committed
+        # The position may include a record that was not fully applied, so commit nothing more.
         self.broker.committer.close()
         self.writer.stop()
         self.reader.halt()
@@ -189,7 +189,7 @@ class LogMember:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the shard has not read the log as far as it knows of it."""
+        """Whether the shard is catching up after its start, or knows of unread records."""
         return self.effects.delivery.is_replaying or self.reader.at < self.reader.known
 
     def reload(self) -> None:
@@ -198,7 +198,7 @@ class LogMember:
             self.stream.links.reload()
 
     async def store_all(self) -> None:
-        """See ``ShardView.store_all``."""
+        """Wait until the shard has read and committed every record that is in the log now."""
         last = (await self.connected.state()).last
         self.reader.note_stored(last)
         while self.reader.at < last:  # noqa: ASYNC110 - the reader's path stays free of waiters

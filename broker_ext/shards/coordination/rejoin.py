@@ -1,8 +1,9 @@
-"""A shard that cannot continue from its position takes that of another shard.
+"""Copies the shared state from another shard, after a shard was restored or given up.
 
-It was restored, or given up. With the other shard's position it takes the memberships as of there,
-and then the retained messages. These may be newer than the position; reading the log from there
-leaves the same ones as on every shard.
+Such a shard cannot rebuild the state from the log, because the records are gone. It asks another
+shard for its position and the group memberships at that position, and then for the retained
+messages, page by page. The pages may be newer than the position. That is harmless: replaying the
+log from the position leaves the same retained messages as on every other shard.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ ANSWER_S: Final = 10.0
 
 
 class _PageRequest(msgspec.Struct):
-    """Asks for a page. It is packed as a record is, because it has a topic.
+    """Requests a page. It contains a topic, so it is encoded and encrypted like a record.
 
-    nonce: the answer repeats it.
-    after: the topic of the last message that the asker has, None = it has none.
+    nonce: random bytes that the answer repeats.
+    after: the last topic of the previous page, or None for the first page.
     """
 
     nonce: bytes
@@ -49,10 +50,10 @@ class _PageRequest(msgspec.Struct):
 
 
 class _PageAnswer(msgspec.Struct):
-    """A page of retained messages, in the order of their topics. An empty one is the last.
+    """A page of retained messages, sorted by topic. An empty page marks the end.
 
-    position: that of the shard that answers, with the first page.
-    memberships: the table at that position.
+    position: the position of the answering shard, on the first page only.
+    memberships: the membership table at that position.
     """
 
     nonce: bytes
@@ -66,9 +67,9 @@ _PAGE: Final = msgspec.msgpack.Decoder(_PageAnswer)
 
 
 class StateExchange:
-    """Asks other shards for their state, and answers them.
+    """Requests the state of another shard, and answers such requests.
 
-    state: returns this shard's position and memberships, None = it has no position in this log.
+    state: returns this shard's position and memberships, or None if the shard has no position.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class StateExchange:
         try:
             asker = read_header(message.data).shard
             question = self._codec.unpack([message.data], _REQUEST)
-        except (ValueError, StoreError):  # the asker says that it gets no answer
+        except (ValueError, StoreError):  # the requesting shard logs the missing answer
             return
         if state is None:
             return
@@ -121,13 +122,12 @@ class StateExchange:
     async def take_from(
         self, shard: int, on_position: Callable[[], Awaitable[None]]
     ) -> tuple[LogPosition, Memberships]:
-        """Replace the retained messages with those of a shard. Returns its position and
-        memberships.
+        """Replace the retained messages with a shard's, and return its position and memberships.
 
-        The limit of the retained messages is lifted. That of the position holds from then on.
+        This lifts the limits for retained messages, so the caller must apply the limits in the
+        returned position. Raises StoreUnavailable.
 
-        on_position: is called when the shard has answered. The log has to be kept from then on.
-        Raises StoreUnavailable.
+        on_position: is called after the first answer. From then on, the log must keep its records.
         """
         first = answer = await self._ask(shard, None)
         if first.position is None:
@@ -141,7 +141,8 @@ class StateExchange:
             for topic, payload, flags, origin, date_ms, properties in answer.retained:
                 outdated.discard(topic)
                 old = retained.messages.get(topic)
-                # one that is kept again counts as newer than the shard's recovered wills
+                # Skip unchanged messages. Storing a message again would make it count as newer than
+                # the shard's recovered wills.
                 known = old and (old.payload, old.origin, old.properties)
                 if known != (payload, origin, properties) or date_ms:
                     expires_ms = expiry_ms(date_ms, self._committer)

@@ -1,8 +1,8 @@
-"""The record of what is lost with a shard that does not read a part of the log.
+"""Records the losses of a shard that skips part of the log, after a give-up or a restore.
 
-Such a shard is given up, or restored. Its groups lose the messages that were assigned to it there.
-No other shard may deliver them instead: nobody knows which of them its members have had (P5).
-Shard 0 also has the sinks, the bridges and the history for followers.
+Groups lose the skipped messages that were assigned to the shard. No other shard may deliver these
+messages, because the shard's members may already have received some of them (P5). If shard 0 skips
+records, its sinks, bridges and history for followers also have a gap.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ def record_losses(broker: Broker, names: Iterable[bytes], reason: str) -> None:
 
 
 async def record_own_losses(broker: Broker, groups: Iterable[bytes], reason: str) -> None:
-    """Record what all but the sessions of this shard have missed. Raises StoreError.
+    """Record a loss for this shard's groups, sinks, bridges, followers and receipts.
 
-    groups: those in which it has a membership.
+    Sessions are handled separately. Raises StoreError.
+
+    groups: the groups in which this shard has a membership.
     """
     assert broker.shard is not None
     names = list(groups)
@@ -42,7 +44,10 @@ async def record_own_losses(broker: Broker, groups: Iterable[bytes], reason: str
 
 
 def tell_receipts_missing(broker: Broker, shard: int, reason: str) -> None:
-    """Publish a ``gap`` for all subscribers of a shard: no other one knows who they are."""
+    """Publish one ``gap`` event to say that receipts for a shard's subscribers may be missing.
+
+    The event names only the shard, because no other shard knows those subscribers.
+    """
     assert broker.shard is not None
     if (receipts := broker.event_service.outcomes.receipts) is not None:
         receipts.publisher.gap(b"", reason, shard=shard, shards=broker.shard.count)

@@ -9,8 +9,11 @@ from broker_ext.shards.coordination.log_monitor import LogMonitor
 from broker_ext.shards.coordination.member import LogMember
 
 RENEW_RECORDS: Final = 4
-"""An idle shard writes a new fence when it is so many records for each shard behind. NATS keeps
-emptied files for minutes if an older one still has a record."""
+"""An idle shard appends an empty record once its last record is this far behind, per shard.
+
+The old record can then be trimmed. Otherwise NATS would keep all later files for minutes, even if
+they are empty.
+"""
 
 
 class LogTrimmer:
@@ -24,7 +27,10 @@ class LogTrimmer:
         self._is_resized = False
 
     async def trim(self) -> None:
-        """Delete this shard's records that no shard needs. Its last one is the fence, and stays."""
+        """Delete this shard's records that no shard needs.
+
+        The shard's last record stays, because it fences earlier processes of the shard.
+        """
         member = self._member
         await self._monitor.refresh()
         stream = member.connected
@@ -46,7 +52,7 @@ class LogTrimmer:
         await self._resize()
 
     async def _resize(self) -> None:
-        """Give the log its limit, once: another host may be configured otherwise."""
+        """Apply the log's size limit only once, because another host may set a different limit."""
         member = self._member
         configured = member.options.log_max_bytes
         if self.log_max_bytes < configured:  # its disk may have got more room since the start

@@ -1,12 +1,12 @@
-"""Backup and restore of shards.
+"""Backup and restore of a sharded broker.
 
-The backup has the layout of the data directory: ``shards.json``, for each shard an ordinary backup
-(storage.maintenance.backup) with its label, and the shared log if the broker was stopped
-(``log_copy``). The shards are copied one after the other, so each is one committed state, but not
-of the same moment.
+The backup has the layout of the data directory: ``shards.json``, an ordinary backup
+(storage.maintenance.backup) and a label for each shard, and the shared log if the broker was
+stopped (``log_copy``). The shards are copied in turn, so each copy is consistent, but the copies
+are from different moments.
 
-The directory of a shard, and that of the log, may be a mount point. So a restore moves no file out
-of one: it builds the new files in it, and sets the old ones aside in it.
+The directory of a shard or of the log may be a mount point. So a restore builds the new files, and
+sets aside the old files, inside each of these directories.
 """
 
 from __future__ import annotations
@@ -67,12 +67,14 @@ _SHARDS: Final = "shard-*"
 def back_up_shards(
     data: Path, target: Path, back_up: Callable[[Path, Path], T], without_log: Callable[[], None]
 ) -> tuple[list[T], dict[Path, str]]:
-    """Copy all shards to a new directory, which appears when it is complete.
+    """Copy all shards to a new directory, which appears only when it is complete.
+
+    A missing or corrupt store is represented by an empty store, unless no store can be copied.
+    Other errors of ``back_up`` are raised. Returns each shard's result of ``back_up``, and the
+    reason for each empty store.
 
     back_up: copies one shard with its label to a new directory.
-    without_log: is called before that, if the backup cannot have the shared log.
-    Returns what ``back_up`` has returned for each shard, and why some have an empty store in the
-    backup. Raises as ``back_up``, if no shard can be copied or the error is not that of one store.
+    without_log: is called before the shards are copied, if the backup cannot include the log.
     """
     shards = shards_in(data)
     with backup.building_backup(target) as building:
@@ -98,7 +100,7 @@ def back_up_shards(
 
 @contextmanager
 def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path]:
-    """Give a directory with an empty store for a shard, of the kind that ``model`` has."""
+    """Yield a temporary shard directory whose empty store uses the same backend as ``model``."""
     manifest, kind = read_manifest(shard.parent), kind_in(model)
     assert manifest is not None, "it has shards"
     label = label_of(manifest, index)
@@ -106,7 +108,8 @@ def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path
     def first(txn: WriteTxn) -> None:
         new_identity().write(txn)
         StoreCounters().write(txn)
-        # of no log and no generation, so the shard counts as restored and asks the others
+        # Without a log id and generation, the shard counts as restored, and will copy the state of
+        # another shard.
         states.put(txn, POSITION.put(LogPosition(label.index, label.count, "", "")))
 
     with TemporaryDirectory(dir=scratch) as name:
@@ -118,9 +121,9 @@ def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path
 
 
 def shard_at(data: Path) -> ShardLabel | None:
-    """Return the shard that belongs in a directory, even if that is gone. None = no shard does.
+    """Return the label of the shard that belongs at a path, or None. Raises StoreUnusable.
 
-    Raises StoreUnusable.
+    The directory itself need not exist.
     """
     data = data.absolute()
     if data.match(_SHARDS) and (manifest := read_manifest(data.parent)) is not None:
@@ -139,11 +142,12 @@ def restore_shard(
     step: Step,
     renew_old: backup.Renew | None = None,
 ) -> tuple[backup.Manifest, Path | None]:
-    """Restore one shard. The others and the shared log stay as they are.
+    """Restore one shard, and leave the other shards and the shared log unchanged.
 
-    source: a backup of all shards, or of this one.
+    source: a backup of all shards, or of this shard.
     data: the directory of the shard.
-    The other arguments, the result and the errors are those of ``backup.restore``.
+
+    The other arguments, the result and the errors are the same as for ``backup.restore``.
     """
     if read_manifest(source) is not None:
         source = shard_directory(source, label.index)
@@ -168,13 +172,14 @@ def restore_shards(
     step: Step,
     renew_old: backup.Renew | None = None,
 ) -> tuple[list[backup.Manifest], list[Path]]:
-    """Restore all shards, and their log. If the backup has none, the broker makes a new one.
+    """Restore all shards and their log. If the backup has no log, the next start creates it.
 
-    keep_as: the name of new directories for the stores and the log that are there. None = refuse
-        if there are any.
-    renew_old: as in ``backup.restore``.
-    Returns the manifest of each shard, and the directories that have the old files.
-    Raises as ``backup.restore``. Nothing is replaced before all is copied and verified.
+    Nothing is replaced until everything is copied and verified. Returns each shard's manifest, and
+    the directories with the old files. The errors are the same as for ``backup.restore``.
+
+    keep_as: the name of the subdirectories that receive existing stores and the existing log. With
+        None, the restore is refused if such data exists.
+    renew_old: is passed to ``backup.restore``.
     """
     sources, manifest = shards_in(source), read_manifest(source)
     assert manifest is not None, "the caller has looked"
@@ -216,15 +221,15 @@ def _has_content(directory: Path) -> bool:
 
 
 def _workspace_in(directory: Path, held: ExitStack) -> Path:
-    """Return an empty directory, until ``held`` is closed.
+    """Create an empty workspace in ``directory``, which is removed when ``held`` closes.
 
-    directory: is made if it is missing, and stays only if something was put into it.
+    A missing ``directory`` is created too, and is removed again if it stays empty.
     """
     if not directory.exists():
         make_directory_for(directory.parent, directory)
         held.callback(_remove_if_empty, directory)
     workspace = directory / WORKSPACE
-    shutil.rmtree(workspace, ignore_errors=True)  # of a restore that was killed
+    shutil.rmtree(workspace, ignore_errors=True)  # left by a restore that was killed
     make_directory_for(directory, workspace)
     held.callback(shutil.rmtree, workspace, ignore_errors=True)
     return workspace
@@ -236,9 +241,10 @@ def _remove_if_empty(directory: Path) -> None:
 
 
 def _set_aside(data: Path, old: list[Path], keep_as: str) -> list[Path]:
-    """Mark ``data`` as unfinished, and empty some directories. Returns where their content is.
+    """Move the old data into ``keep_as`` subdirectories, and return those subdirectories.
 
-    Files get their second names first, so a kill does not part those of one store.
+    Also marks ``data`` as unfinished. All files are linked into their new place before any file is
+    removed, so a kill cannot separate the files of one store.
     """
     kept = []
     for directory in dict.fromkeys([data, *old] if old else []):
@@ -259,7 +265,10 @@ def _set_aside(data: Path, old: list[Path], keep_as: str) -> list[Path]:
 
 
 def _move_store_up(directory: Path) -> None:
-    """Take a store out of its workspace, so that it does not look moved (storage.disk.identity)."""
+    """Move a restored store from its workspace into ``directory``.
+
+    The path in the sidecar is updated, or the store would count as moved (storage.disk.identity).
+    """
     kind = kind_in(directory / WORKSPACE)
     for path in files_in(directory / WORKSPACE):
         path.rename(directory / path.name)

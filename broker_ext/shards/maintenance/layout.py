@@ -1,7 +1,7 @@
-"""A directory of shards, for commands that work on its files.
+"""Helpers for commands that work on the files of a sharded data directory.
 
-While `split` or `restore` fills a directory, its ``shards.json`` names that command and is no
-manifest. So no broker starts there until one rename puts the real manifest in its place.
+No broker may start on a half-built directory. So while `split` or `restore` runs, ``shards.json``
+contains only the command's name. A final rename replaces that file with the real manifest.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ def describe(label: ShardLabel) -> str:
 
 
 def shards_in(data: Path) -> list[Path]:
-    """Return the directories of the shards, none if there are no shards.
+    """Return the directories of the shards, or an empty list if ``data`` is not sharded.
 
-    Raises StoreUnusable if one is missing, or in the place of another.
+    Raises StoreUnusable if a directory is missing, or belongs to a different shard.
     """
     manifest = read_manifest(data)
     if manifest is None:
@@ -60,7 +60,7 @@ def shards_in(data: Path) -> list[Path]:
 
 
 def must_not_be_sharded(data: Path, advice: str) -> None:
-    """Raise StoreUnusable for a directory of shards, and for that of one shard."""
+    """Raise StoreUnusable if ``data`` belongs to a sharded broker or to one of its shards."""
     if (manifest := read_manifest(data)) is not None:
         raise StoreUnusable(str(data), f"it holds {manifest.count} shards: {advice}")
     if (label := read_label(data)) is not None:

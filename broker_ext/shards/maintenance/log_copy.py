@@ -1,7 +1,7 @@
-"""The shared log in a backup.
+"""Copies the shared log into a backup, and back.
 
-A shard acknowledges a message before it has stored it. So after a crash only the log has some, and
-the backup of a stopped broker has the files of the log, with the SHA-256 of each.
+A shard acknowledges a message before storing it, so after a crash some messages exist only in the
+log. The backup of a stopped broker therefore includes the log's files, each with its SHA-256.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 def back_up_log(data: Path, backup: Path) -> bool:
-    """Copy the log to a backup. Returns False if there is none, or if its server runs.
+    """Copy the log to a backup. Returns False if there is no log, or its server is running.
 
-    Call it before the shards are copied. If the broker starts meanwhile, a shard is then ahead of
-    the copy, and never behind its beginning. Raises StoreUnavailable, OSError.
+    Call this before copying the shards. If the broker starts meanwhile, a shard's position may then
+    be ahead of the copied log, but never before its first record. Raises StoreUnavailable, OSError.
     """
     if not has_log(data):
         return False
@@ -50,7 +50,7 @@ def restore_log(backup: Path, directory: Path) -> None:
 
 
 def _copy_tree(source: Path, target: Path) -> dict[str, str]:
-    """Returns the SHA-256 of each file by its path in the tree, in a fixed order."""
+    """Copy a directory tree. Returns each file's SHA-256 by relative path, in a fixed order."""
     make_directory_for(target.parent, target)
     digests: dict[str, str] = {}
     for path in sorted(source.iterdir()):

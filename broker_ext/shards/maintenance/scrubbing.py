@@ -1,9 +1,9 @@
-"""Clears the files of the shared log of all that it has had so far, for `rekey`.
+"""Erases old records from the shared log's files, so that `rekey` leaves no old data behind.
 
-NATS deletes a record from its disk only with the whole block that has it, and never the block that
-it writes to. So a shard writes a block's worth of padding, and waits until the log is trimmed past
-it. The last record of each shard stays, so each answers padding with a record
-(``messages.effects``).
+NATS removes a record from the disk only by deleting its whole block, and never deletes the block
+that it is writing. So a shard writes a block's worth of padding, and waits until the log is trimmed
+past the padding. Each shard's last record is never trimmed, so every other shard responds to
+padding with a new record (``messages.effects``).
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ LOOK_S: Final = 0.1
 
 
 async def scrub(writer: SharedLogWriter, log: Callable[[], SharedStreamState], count: int) -> None:
-    """Return when no shard needs an earlier record, and no file has one. That may take for ever.
+    """Write padding until no file contains an earlier record. There is no time limit.
 
-    log: returns the state of the log, as of the last look.
-    count: how many shards there are. All may do this at once, and leave half of the log to clients.
+    log: returns the last known state of the log.
+    count: the number of shards. Even if all scrub at once, half of the log is left for clients.
     """
     share = log().bytes_max // (2 * count)
     size = min(PADDING_BYTES_MAX, share // 2)
@@ -34,7 +34,7 @@ async def scrub(writer: SharedLogWriter, log: Callable[[], SharedStreamState], c
             await _pad(writer, size)
             left -= size
         padded_through = writer.last
-        await _pad(writer, 1)  # the answers to this one are behind all the others
+        await _pad(writer, 1)  # makes the other shards write a record after the padding
         while log().first <= padded_through:  # noqa: ASYNC110 - nothing tells of a trim
             await asyncio.sleep(LOOK_S)
 

@@ -1,7 +1,6 @@
-"""The shared log of a stopped broker, for commands that go on without it.
+"""Lets `split` and `rekey` discard the shared log of a stopped broker without losing data.
 
-``retire_log`` has three steps: rename the log to RETIRED, delete each shard's position, delete
-RETIRED. No broker starts while RETIRED is there, so after a kill the command runs again.
+That is safe only if all shards have stopped cleanly at the same record.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
 from storage.system.files import rename, sync_directory
 
 _Answers: TypeAlias = dict[tuple[bytes, int], dict[int, int]]
-"""The log and the number of a poll -> the subscribers that one shard has found."""
+"""One shard's ``PollAnswer.subscribers``, by log id and record number."""
 
 
 def position_in(txn: ReadTxn) -> LogPosition | None:
-    """Return a shard's position, None = it has read nothing. Raises StoreCorrupt."""
+    """Return a shard's stored position, or None if it has no position. Raises StoreCorrupt."""
     position = POSITION.decode(states.read(txn, POSITION.prefix))
     if position is None and txn.get(Space.STATE, POSITION.prefix) is not None:
         raise StoreCorrupt("", "its position in the shared log cannot be read")
@@ -38,7 +37,7 @@ def position_in(txn: ReadTxn) -> LogPosition | None:
 
 
 def why_log_is_needed(positions: Sequence[LogPosition | None]) -> str:
-    """Return why the shards may not have stored all of their log, "" = they have."""
+    """Return why the log may contain unstored messages, or "" if the shards have stored all."""
     if len({one and (one.log_id, one.at, one.digest) for one in positions}) > 1:
         numbers = ", ".join(str(one.at if one else 0) for one in positions)
         return f"its shards have stopped at different records of the shared log ({numbers})"
@@ -49,9 +48,11 @@ def why_log_is_needed(positions: Sequence[LogPosition | None]) -> str:
 
 
 def finish_polls(databases: Sequence[Database]) -> None:
-    """Give the open polls those answers that were not sent before the stop. Idempotent.
+    """Apply the answers that were unsent at the stop to the open polls (``messages.polls``).
 
-    databases: those of all shards, in their order. Raises StoreError.
+    Idempotent. Raises StoreError.
+
+    databases: the databases of all shards, ordered by shard number.
     """
     answers = [database.read(_unsent_answers) for database in databases]
     for database in databases if any(answers) else ():
@@ -79,10 +80,14 @@ def _take_answers(answers: Sequence[_Answers], txn: WriteTxn) -> None:
 
 
 def retire_log(data: Path, keyring: Keyring | None) -> None:
-    """Delete the log, whose files keep old records. The next start makes a new one.
+    """Delete the log, whose files still contain old records. The next start creates a new log.
+
+    The log is renamed to RETIRED, the shards' positions are deleted, and then RETIRED is deleted.
+    No broker starts while RETIRED exists, so a killed command must be run again.
 
     data: a locked directory, whose shards have the current format.
-    Raises StoreUnusable if the log is needed, another StoreError, OSError.
+
+    Raises StoreUnusable if the log is still needed, another StoreError, or OSError.
     """
     shards, retired = shards_in(data), data / NATS / RETIRED
     if has_log(data):
