@@ -1,17 +1,8 @@
-"""One bridge: dials until it is connected, checks each resume, and knows its state.
+"""Keeps one bridge connected to its remote broker, and reports the bridge's status.
 
-Rule 1. Each round tries the addresses in their order. The pause between rounds doubles up to
-        ``max_reconnect_delay``, and is shortened by up to half at random, so that gateways do not
-        return in step. It starts over after a connection that has worked.
-Rule 2. If the remote broker has lost the session, or reports 409 or 410, that is a recorded loss
-        and an event. The bridge subscribes again and continues.
-Rule 3. A connection that ends without having worked leaves its cause as the bridge's trouble. The
-        next CONNACK does not clear it, so a bridge that only reconnects never looks healthy.
-Rule 4. If a CONNACK refuses something that the bridge can do without, it dials again without that,
-        and keeps to this for the address. Any other refusal of the version starts over.
-Rule 5. RabbitMQ hangs up at ``try_private`` without a CONNACK, but so does a proxy whose broker is
-        down. So the bridge does without only after repeated hang-ups, only at an address that has
-        never accepted ``try_private``, and only for one attempt, which follows a hang-up at once.
+The bridge tries its addresses in order, with exponential backoff between rounds. If the remote
+broker refuses an optional feature, the bridge connects again without that feature. Each CONNACK is
+checked for a lost remote session, and a ``BridgeLink`` then exchanges the messages.
 """
 
 from __future__ import annotations
@@ -56,9 +47,9 @@ from storage.system.tasks import Tasks
 log = logging.getLogger("amqtt_durable.bridges")
 
 AFTER_STRIKE_S: Final = 0.1
-"""The pause after a connection that a message has ended: the link itself works."""
+"""The reconnect delay after a suspected poison message ended a connection. The network works."""
 RELEASE_FAILURES_MAX: Final = 3
-"""Connections after which a remote broker is taken not to answer a PUBREL for an unknown id."""
+"""After this many failed connections, assume that a PUBREL for an unknown id gets no answer."""
 
 
 class Bridge:
@@ -67,7 +58,7 @@ class Bridge:
     db_id: the identity of the store, for the default client id.
     client_id: the bridge's client id at the remote broker.
     address: the address of the connection, or of the last attempt.
-    link: None = the bridge is not connected.
+    link: the current connection with its session, or None while disconnected.
     since_ms: when the bridge connected, or lost its connection.
     """
 
@@ -92,28 +83,32 @@ class Bridge:
         self._failure = ""
         """Why the last attempt failed, or the last connection ended."""
         self._is_suspect = False
-        """Whether the last connection ended without having worked (rule 3)."""
+        """Whether the last connection ended without having worked.
+
+        ``trouble`` then keeps reporting the failure after the next CONNACK, so that a bridge in a
+        reconnect loop never looks healthy.
+        """
         self._has_struck = False
-        """Whether it ended at a message that was sent alone."""
+        """Whether the last connection ended while a suspected poison message was being tested."""
         self._adapted: dict[RemoteAddress, BridgeOptions] = {}
         self._private_hang_ups: dict[RemoteAddress, int | None] = {}
-        """How often each address has hung up at ``try_private``, None = it has answered that."""
+        """Disconnects in response to ``try_private``, by address. None once a CONNACK has come."""
         self._connected_at: RemoteAddress | None = None
         self._has_several_sessions = False
         """Whether the addresses have turned out to be different brokers."""
         self._is_releasing = False
-        """Whether all packet ids are among the unreleased ones, or have been."""
+        """Whether every possible packet id has already been scheduled for a PUBREL."""
         self._subscribed_at: RemoteAddress | None = None
-        """Where the remote session certainly has the subscriptions."""
+        """The address whose remote session is known to have all subscriptions."""
         self._last_connack = Connack(session_present=False, reason=0)
         self._reported: set[str] = set()
-        """Failures that are events since the last connection."""
+        """The failures already reported since the last successful connection."""
         self._retry = asyncio.Event()
         self._tasks = Tasks()
 
     @property
     def trouble(self) -> str:
-        """Why messages do not cross, "" = they do. The text has no secret."""
+        """Why messages are not being forwarded, or "" if all is well. Contains no secret."""
         link = self.link
         if link is None:
             return self._failure or "not connected yet"
@@ -131,7 +126,7 @@ class Bridge:
         """Store the subscriptions, and begin to dial."""
         try:
             await self.session.prepare(self.client_id)
-        except BridgeError as error:  # each attempt tries again
+        except BridgeError as error:  # each connection attempt repeats the preparation
             self._note_failure(str(error))
         self._publish_state(DISCONNECTED)
         self._tasks.spawn(self._keep_connected())
@@ -142,7 +137,7 @@ class Bridge:
             self._retry.set()
 
     def stop_reading(self) -> None:
-        """Take no more packets, so that all that was taken can be acknowledged."""
+        """Stop reading packets, so that the packets already read can be acknowledged."""
         if self.link is not None:
             self.link.connection.channel.pause(Pause.SHUTDOWN)
 
@@ -156,6 +151,12 @@ class Bridge:
     # ------------------------------------------------------------------------------ dialling
 
     async def _keep_connected(self) -> None:
+        """Connect and reconnect until the broker stops.
+
+        The pause between rounds doubles up to ``max_reconnect_delay``, and is reset after a
+        connection that has worked. Each pause is shortened by up to half at random, so that
+        gateways do not all reconnect at the same moment.
+        """
         options = self.options
         delay_s = options.reconnect_delay
         while True:
@@ -178,7 +179,10 @@ class Bridge:
                 await self._retry.wait()
 
     async def _try_addresses(self) -> bool:
-        """Run one round. Returns whether there was a connection, after its end."""
+        """Try each address until one connects.
+
+        Returns True when that connection has ended, or False if no address could be reached.
+        """
         for address in self.options.addresses:
             self.address = address
             try:
@@ -209,7 +213,8 @@ class Bridge:
             receive_maximum=self._connection_set.registry.settings.receive_maximum,
         )
         downloads = self.parts.downloads
-        # another broker may have that packet id, too; and the dead letter must be stored
+        # Send no early acknowledgement. At another broker, the packet id may belong to a different
+        # message. And while commits fail, the dead letter may not be stored yet.
         if address != self._connected_at or self._router.committer.failing_since is not None:
             downloads.owe_nothing()
         connection = BridgeConnection(self._connection_set, connect, options.ack_timeout, downloads)
@@ -238,7 +243,13 @@ class Bridge:
         return None
 
     def _suspects_try_private(self) -> bool:
-        """Count a hang-up at a CONNECT with ``try_private``. Returns whether to try without."""
+        """Count a disconnect in response to ``try_private``. Return whether to try without it.
+
+        RabbitMQ refuses ``try_private`` by closing the connection without a CONNACK, but a proxy
+        whose broker is down behaves the same way. So the bridge omits the flag only after repeated
+        disconnects, only at an address that has never accepted the flag, and only for the attempt
+        that immediately follows.
+        """
         earlier = self._private_hang_ups.get(self.address, 0)
         if earlier is None:
             return False
@@ -246,7 +257,11 @@ class Bridge:
         return earlier > 0
 
     def _adapt(self, options: BridgeOptions, connack: Connack) -> bool:
-        """Apply rule 4. Returns whether there is another CONNECT to try."""
+        """Turn off an optional feature that the CONNACK refuses. Return whether to connect again.
+
+        The adapted options are kept for this address. If the protocol version is refused and
+        nothing is left to turn off, the next attempt uses the configured options again.
+        """
         found = adapted(options, connack)
         if found is None:
             if connack.reason in UNKNOWN_VERSION:
@@ -272,7 +287,7 @@ class Bridge:
         *,
         is_subscribed: bool,
     ) -> BridgeLink:
-        """Check the CONNACK, open the session, and start both. Raises BridgeError."""
+        """Check the CONNACK, open the session, and start the link. Raises BridgeError."""
         wanted = RemoteLimits(
             options.window, options.max_packet_bytes, 2, options.retain, options.keep_alive
         )
@@ -302,7 +317,8 @@ class Bridge:
         link = BridgeLink(
             connection, peer, options, limits=limits, parts=self.parts, stored=self.session
         )
-        # what counts as sent now has had its PUBREC, and the remote broker may have waited for more
+        # At this point, only QoS 2 messages that have their PUBREC count as sent. The old remote
+        # session may have been waiting for the PUBREL before forwarding them.
         unreleased = link.session.subscriber.window.sent
         is_other = left_as not in (b"", self.client_id) or (is_new and can_tell)
         if unreleased and is_other and not has_loss:
@@ -318,9 +334,12 @@ class Bridge:
         return link
 
     def _is_of_new_store(self, connack: Connack, *, has_read_all: bool) -> bool:
-        """Return whether Session Present 1 is for a session whose first CONNACK was lost.
+        """Return whether Session Present 1 hides that the remote store was replaced.
 
-        A broker of this kind repeats Session Present 0 after a reset. A new store knows of none.
+        After a reset, amqtt-durable repeats Session Present 0 until the client has read a CONNACK.
+        A new store knows of no reset, so if its first CONNACK is lost, only the changed generation
+        reveals the loss.
+
         has_read_all: no CONNACK can have been missed since the last connection.
         """
         stored_state, generation = self.parts.stored_state, generation_of(connack)
@@ -331,9 +350,10 @@ class Bridge:
         return is_other and is_same_broker and not (has_read_all or is_reported)
 
     def _check_resume(self, connack: Connack, *, expects_session: bool) -> bool:
-        """Apply rule 2. The loss is stored before the session notes the new remote session.
+        """Record a loss if the remote session is gone, or if the CONNACK reports 409 or 410.
 
-        Returns whether there is a loss.
+        Returns whether there is a loss. The bridge continues either way. Call this before opening
+        the session, so that the loss is stored before the new remote session is recorded.
         """
         loss = loss_of(connack, expects_session=expects_session)
         # another amqtt-durable repeats a report until it knows that a CONNACK was read
@@ -378,7 +398,10 @@ class Bridge:
             ids.unreleased.update(range(1, PACKET_IDS + 1))
 
     def _record(self, loss: RemoteLoss, messages: int = 0) -> None:
-        """Record that messages may be lost at the remote broker. messages: 0 = it is unknown."""
+        """Record a possible loss at the remote broker.
+
+        ``messages`` is 0 if the count is unknown.
+        """
         self.metrics.sessions_lost += 1
         self._router.metrics.drop(DropReason.SESSION_RESET, messages or 1)
         self._losses.events.add(
@@ -393,7 +416,7 @@ class Bridge:
         self._losses.record(lost, is_remote=True)
 
     async def _serve(self, link: BridgeLink) -> None:
-        """Be connected until the connection ends."""
+        """Report the bridge as connected, and run the synchronizer until the connection ends."""
         self.link = link
         self.metrics.connects += 1
         self.since_ms = self._clock.now_ms()
@@ -416,7 +439,7 @@ class Bridge:
         self._note_failure(link.connection.ended)
 
     def _note_failure(self, why: str) -> None:
-        """Keep the cause. It is an event once for each address, until the next connection."""
+        """Remember a failure, and emit an event once per address and cause in each outage."""
         self._failure = why
         report = f"{self.address} {why}"
         if why != STOPPED and report not in self._reported:
@@ -426,12 +449,12 @@ class Bridge:
             )
 
     def _publish_state(self, state: bytes) -> None:
-        """Retain the state on this broker."""
+        """Publish the connection state as a retained message on this broker."""
         topic = self.options.local_state_topic.encode()
         retained = self._router.retained.get(topic)
         last = b"" if retained is None else retained.payload
         if self._router.log_for(topic) is not None:
-            last = self._last_state  # it may still be on its way through the log
+            last = self._last_state  # the last state may still be in the shards' shared log
         if topic and state != last:
             self.parts.local_values.publish(Entry(0, topic, state, 1, RETAINED))
         self._last_state = state

@@ -1,9 +1,9 @@
-"""All bridges of a broker.
+"""Loads, starts and stops all bridges of a broker.
 
-If a bridge is taken out of the configuration, the broker keeps its session for a week: it may be
-a mistake in the YAML. If another one appears at the same start and dials the same address, it is
-taken to be *renamed*. It takes the notes over, and so knows which retained values are the newer.
-It also takes the inbound packet ids.
+If a bridge is removed from the configuration, the broker keeps its session for a week, in case the
+removal was a mistake. If a new bridge with the same address appears at the same start, the old
+bridge is assumed to be *renamed*. The new bridge takes over the inbound packet ids and the stored
+state, which says which retained values are newer on this side.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Bridges:
     """Starts and stops the bridges of a broker.
 
     db_id: the identity of the store.
-    bridges: those that are loaded.
+    bridges: the loaded bridges.
     prepared: diallers that have read their files already, by name. ``load`` makes the others.
     """
 
@@ -41,7 +41,7 @@ class Bridges:
         connection_set.is_bridged = self._is_bridged
 
     async def load(self, states: Sequence[bytes]) -> None:
-        """Make the configured bridges, which note changes of retained messages from now on.
+        """Create the configured bridges, which start tracking changes of retained messages.
 
         states: the keys of the store's states.
         Raises StoreError, and ValueError for an unusable file.
@@ -68,7 +68,7 @@ class Bridges:
             bridge.parts.stored_state.give_up_names(names)
             router.before_retain.append(bridge.parts.remote_values.will_retain)
             router.before_retain.append(bridge.parts.local_values.will_retain)
-        # last, so that a start which ends before this finds the same removed bridges again
+        # This comes last, so that after an interrupted start the same bridges count as removed.
         await expire_unconfigured(router, BRIDGE_PREFIX, names)
 
     async def start(self) -> None:
@@ -92,24 +92,24 @@ class Bridges:
         return [session.record for session in sessions if session and session.record]
 
     def lend_record(self, session_id: bytes) -> AbstractAsyncContextManager[Record | None]:
-        """Lend the record of a bridge to retention. None = there is no such bridge."""
+        """Lend a bridge's record to retention. Yields None if there is no such bridge."""
         for bridge in self.bridges:
             if bridge.options.session_id == session_id:
                 return bridge.session.record()
         return nullcontext()
 
     def retry_now(self) -> None:
-        """Have disconnected bridges dial at once: their files were read again."""
+        """Make disconnected bridges reconnect at once, after their credentials were reloaded."""
         for bridge in self.bridges:
             bridge.retry_now()
 
     def checkpoint(self) -> None:
-        """Save positions that have moved without a delivery (by the clock)."""
+        """Save the positions that have advanced without a delivery. Called periodically."""
         for bridge in self.bridges:
             bridge.session.registry.checkpoint()
 
     def stop_reading(self) -> None:
-        """Take no more packets."""
+        """Stop reading packets on all bridges."""
         for bridge in self.bridges:
             bridge.stop_reading()
 
@@ -120,7 +120,7 @@ class Bridges:
 
 
 def _take_over_state(bridge: Bridge, removed: list[StoredBridgeState]) -> None:
-    """Give a new bridge the notes of a removed one, if it is that one under another name."""
+    """Give a new bridge the stored state of a removed bridge that used the same address."""
     addresses = set(map(str, bridge.options.addresses))
     former = next(
         (stored_state for stored_state in removed if stored_state.remote.address in addresses), None

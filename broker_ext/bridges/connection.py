@@ -41,7 +41,7 @@ CHECK_S: Final = 1.0
 PART_S: Final = 1.0
 """How long a stop waits for the remote broker to close its side."""
 PING_SHARE: Final = 0.75
-"""The part of the keep alive after which a PINGREQ is sent."""
+"""The fraction of the keep alive after which a PINGREQ is sent."""
 
 _ABOUT_NO_MESSAGE: Final = frozenset(
     {
@@ -64,17 +64,18 @@ class BridgeConnection(asyncio.Protocol):
     """The socket of a bridge, its decoder and its keep alive.
 
     answer_timeout_s: how long the remote broker may take to answer a PINGREQ.
-    downloads: None = no message comes in.
-    channel: writes to the socket, from ``open`` on.
+    downloads: tracks oversized inbound messages. Omitted if the connection only sends.
+    channel: writes to the socket. Set by ``open``.
     has_sent_connect: the remote broker may have read the CONNECT.
-    is_congested: the socket takes no more messages.
-    ended: why the connection has ended, "" = it has not.
-    is_hung_up: the remote broker or the network has ended it, and a message may be the cause.
-    on_packet: gets each packet behind the CONNACK, but PINGRESP and DISCONNECT. It may raise
+    is_congested: the socket's write buffer is full.
+    ended: why the connection ended, or "" while it is open.
+    is_hung_up: the remote broker or the network ended the connection, possibly because of a
+        message.
+    on_packet: called with each packet after the CONNACK, except PINGRESP and DISCONNECT. May raise
         BridgeError or MalformedPacket.
-    on_read: called after the packets that came together.
-    on_writable: called when the socket takes messages again.
-    on_check: called each second. It may raise BridgeError.
+    on_read: called after all packets of one socket read are handled.
+    on_writable: called when the write buffer has drained.
+    on_check: called each second. May raise BridgeError.
     on_end: called once, when the connection ends.
     """
 
@@ -106,7 +107,7 @@ class BridgeConnection(asyncio.Protocol):
         self._timer = Timer(connection_set.timers, self._check)
         self._buffered: list[Packet | RefusedPublish] = []
         self._pings: deque[Callable[[], None]] = deque()
-        """What to call at the answer to each PINGREQ."""
+        """One callback for each unanswered PINGREQ, oldest first."""
         self._is_answered = asyncio.Event()
         self._is_gone = asyncio.Event()
         self._ping_interval_s = inf
@@ -135,7 +136,7 @@ class BridgeConnection(asyncio.Protocol):
         return first
 
     def start(self, keep_alive_s: int) -> None:
-        """Handle packets, beginning with those that came behind the CONNACK."""
+        """Start handling packets, beginning with the packets buffered after the CONNACK."""
         self._ping_interval_s = PING_SHARE * keep_alive_s
         self._ping_due_s = self.now_s + self._ping_interval_s
         self._timer.restart_keep_alive()
@@ -186,7 +187,7 @@ class BridgeConnection(asyncio.Protocol):
 
     @property
     def is_downloading(self) -> bool:
-        """Whether an inbound message has come in part."""
+        """Whether an inbound PUBLISH has only partly arrived."""
         return self._reader.is_in_publish
 
     def pause_writing(self) -> None:
@@ -203,7 +204,7 @@ class BridgeConnection(asyncio.Protocol):
 
     @property
     def waits_for_store(self) -> bool:
-        """Whether the socket is not read because of this broker, so no answer can be seen."""
+        """Whether this broker has paused reading for its own reasons, and so sees no answer."""
         return any(reason is not Pause.UNREAD for reason in self.channel.paused)
 
     @property
@@ -222,7 +223,7 @@ class BridgeConnection(asyncio.Protocol):
         self.channel.write(PINGREQ)
 
     def _check(self, now_s: float) -> float:
-        """Send PINGREQ, and end the connection if a deadline has passed. Returns the next time."""
+        """Send a PINGREQ if due, and enforce the deadlines. Return the time of the next check."""
         if now_s >= self._ping_due_s:
             self._ping_due_s = now_s + self._ping_interval_s
             self.ping(lambda: None)
@@ -248,7 +249,7 @@ class BridgeConnection(asyncio.Protocol):
             self._transport.abort()
 
     async def disconnect(self, why: str) -> None:
-        """End the connection with DISCONNECT, behind all that was written, and let it arrive."""
+        """Send DISCONNECT after all pending output, and wait briefly for the socket to close."""
         if not self.ended:
             self._end(why)
             self.channel.write(DISCONNECT)
@@ -285,10 +286,10 @@ class BridgeConnection(asyncio.Protocol):
 
 
 class Deadline:
-    """Tells when an answer is overdue. Ask each second.
+    """Detects an overdue acknowledgement. Call ``is_over`` each second.
 
-    An answer may wait behind a long download. So it is overdue only if nothing arrives, or if the
-    answer to a later PINGREQ has overtaken it.
+    An acknowledgement may be queued behind a large inbound message. So it is overdue only if no
+    bytes arrive at all, or if the answer to a later PINGREQ has overtaken it.
     """
 
     def __init__(self, connection: BridgeConnection) -> None:
@@ -301,7 +302,7 @@ class Deadline:
     def is_over(self, awaited: object, answer_timeout_s: float) -> bool:
         """Return whether the same answer has been missing for too long.
 
-        awaited: stands for the oldest request without an answer, None = there is none.
+        awaited: an object that identifies the oldest unanswered request, or None.
         """
         connection = self._connection
         if awaited is not self._awaited or connection.waits_for_store:

@@ -23,8 +23,8 @@ from broker_ext.wire import Connack
 class Dialler:
     """Dials for one bridge or bridge sink. Call ``read_files`` first.
 
-    tls: None = no address has TLS.
-    password: the content of ``password_file``, None = there is none.
+    tls: the TLS settings, or None if no address has TLS.
+    password: the content of ``password_file``, or None without that option.
     """
 
     def __init__(self, tls: TlsSettings | None, password_file: str) -> None:
@@ -49,7 +49,7 @@ class Dialler:
     async def connected(
         self, address: RemoteAddress, connection: BridgeConnection, timeout_s: float
     ) -> AsyncIterator[Connack]:
-        """Open a connection, and yield its CONNACK. It ends with the block. Raises BridgeError."""
+        """Connect and yield the CONNACK. Leaving the block disconnects. Raises BridgeError."""
         socket = None
         try:
             try:
@@ -102,7 +102,7 @@ def _cause(error: OSError) -> str:
 
 
 class BridgeDialler(Dialler):
-    """The dialler of a bridge. Making it reads its files. Errors name the bridge."""
+    """A dialler that reads a bridge's files on creation, and names the bridge in errors."""
 
     def __init__(self, options: BridgeOptions) -> None:
         has_tls = any(address.has_tls for address in options.addresses)
@@ -123,7 +123,7 @@ def diallers_of(bridges: Iterable[BridgeOptions]) -> dict[str, Dialler]:
 
 
 def reload_diallers(diallers: Iterable[Dialler]) -> list[str]:
-    """Read the files again. Returns why some bridges keep what they had."""
+    """Reload credentials. Return an error message for each dialler that keeps its old files."""
     failures = []
     for dialler in diallers:
         try:

@@ -1,13 +1,9 @@
-"""Inbound messages that are not downloaded: too large for this broker, or for the link. Pure.
+"""Skips inbound messages that are too large for this broker, or for an unreliable link.
 
-MQTT cannot resume a download, and the remote broker begins each connection with the same message.
-
-Rule 1. A message is given up if connections keep ending in the middle of it, for over a minute.
-        They must carry a part of it, so that a small message would get through.
-Rule 2. A message that is given up or too large is acknowledged as soon as its topic has come.
-Rule 3. If it comes again, the link may break before the remote broker reads any acknowledgement. So
-        it gets none during its download. If that breaks off, too, the remote broker is known to
-        wait for one, and the next connection sends it right behind its CONNECT.
+MQTT cannot resume a partly received PUBLISH, and the remote broker starts each connection by
+resending the same message. One large message could therefore block a bridge for ever. The bridge
+*refuses* such a message: it stores a dead letter, and acknowledges the message as soon as the topic
+and packet id have arrived. This module only makes the decisions, and does no I/O.
 """
 
 from __future__ import annotations
@@ -20,14 +16,17 @@ from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD
 
 BREAKS_MAX: Final = 8
 TIMEOUT_S: Final = 60.0
-"""Both must be reached, because the dead letter has no payload."""
+"""A message is given up after BREAKS_MAX broken connections that span at least TIMEOUT_S.
+
+Both limits must be reached, because the dead letter has no payload.
+"""
 CARRIED_BYTES_MIN: Final = 1024
 REFUSED_MAX: Final = 16
-"""Messages whose acknowledgement may be lost with one connection."""
+"""How many refused messages are remembered, in case their acknowledgements are lost."""
 
 
 class Download(NamedTuple):
-    """A PUBLISH, as far as its head tells. size: of the whole packet."""
+    """The header of an inbound PUBLISH. ``size`` is the size of the whole packet."""
 
     qos: int
     retain: bool
@@ -37,7 +36,7 @@ class Download(NamedTuple):
 
 
 class DownloadAction(Enum):
-    """What the reader does with a PUBLISH that is not whole yet."""
+    """Whether to read an incomplete PUBLISH, or else when to acknowledge it unread."""
 
     TAKE = auto()
     REFUSE_NOW = auto()
@@ -53,19 +52,25 @@ class Downloads:
     def __init__(self, attempts_max: int = 0) -> None:
         self._attempts_max = attempts_max
         self._broken: Download | None = None
-        """The message in which connections have ended last."""
+        """The message that was being received when the latest connections broke."""
         self._breaks = 0
         self._since_s = 0.0
         self._refused: deque[Download] = deque(maxlen=REFUSED_MAX)
         self._is_given_up = False
         self._repeated: Download | None = None
-        """A refused message that has come again, and has no acknowledgement (rule 3)."""
+        """A refused message that is being resent, and is unacknowledged on this connection."""
         self._has_answered_ahead = False
 
     def handling(self, download: Download, *, is_too_large: bool) -> DownloadAction:
-        """Decide about a PUBLISH whose head has come."""
+        """Decide what to do with a PUBLISH whose header has arrived.
+
+        If a refused message is resent, the link may be breaking before the remote broker reads any
+        acknowledgement. So the bridge does not acknowledge during this transfer. If this transfer
+        also breaks off, the remote broker is certainly still waiting, and ``answer_ahead`` can
+        safely acknowledge on the next connection.
+        """
         if self._is_given_up and download == self._broken:
-            self._is_given_up = False  # a later message may have the same head
+            self._is_given_up = False  # a later message may have the same header
         elif not is_too_large:
             return DownloadAction.TAKE
         if not download.qos or download not in self._refused:
@@ -74,7 +79,10 @@ class Downloads:
         return DownloadAction.REFUSE_AT_END
 
     def refuse(self, download: Download) -> bool:
-        """Note that a message gets its dead letter. Returns whether it may have one already."""
+        """Remember a refused message.
+
+        Return whether a message with this header was refused before.
+        """
         is_known = download in self._refused
         if not is_known:
             self._refused.append(download)
@@ -86,13 +94,16 @@ class Downloads:
             self._broken = None
 
     def connection_ended(self, download: Download | None, carried: int, now_s: float) -> None:
-        """Apply rules 1 and 3.
+        """Count a broken transfer, and give up on a message that keeps breaking off.
 
-        download: the message that has come in part and has no acknowledgement, None = none has.
-        carried: the bytes of it that have come.
+        A connection counts only if it carried CARRIED_BYTES_MIN of the message, which shows that a
+        small message would have got through.
+
+        download: the partly received, unacknowledged message, if any.
+        carried: how many bytes of that message arrived.
         """
         if self._has_answered_ahead:
-            download = None  # the remote broker may have read that answer since
+            download = None  # the remote broker may have read the early acknowledgement by now
         if download != self._repeated:
             self._repeated = None
         if download is None or not download.qos or carried < CARRIED_BYTES_MIN:
@@ -105,18 +116,21 @@ class Downloads:
         self._is_given_up = has_waited or 0 < self._attempts_max <= self._breaks
 
     def _is_broken(self, download: Download) -> bool:
-        """Each SUBSCRIBE brings a retained message with another packet id."""
+        """Return whether this message broke off before.
+
+        A retained message gets a new packet id with each SUBSCRIBE, so its id is ignored.
+        """
         broken = self._broken
         if broken is not None and download.retain:
             download = download._replace(packet_id=broken.packet_id)
         return download == broken
 
     def owe_nothing(self) -> None:
-        """Send nothing behind the next CONNECT."""
+        """Cancel the acknowledgement that would directly follow the next CONNECT."""
         self._repeated = None
 
     def answer_ahead(self) -> bytes:
-        """Return what a new connection sends behind its CONNECT (rule 3)."""
+        """Return the acknowledgement of a refused message to send right after CONNECT, or b""."""
         download, self._repeated = self._repeated, None
         self._has_answered_ahead = download is not None
         if download is None:

@@ -1,4 +1,4 @@
-"""The CONNECT of a bridge, and what the remote broker's answers mean. Pure."""
+"""Builds a bridge's CONNECT, and interprets the remote broker's CONNACK and reason codes."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ _NO_PROPERTIES: Final = Properties(())
 
 
 class RemoteLimits(NamedTuple):
-    """What the remote broker takes, by its CONNACK and the options.
+    """The limits for outbound messages, from the CONNACK and the bridge's options.
 
     window: how many messages may be in flight.
-    packet_bytes_max: the largest packet, 0 = any.
+    packet_bytes_max: the largest packet, or 0 for no limit.
     qos_max: 1 or 2.
     retains: whether a message may have RETAIN.
     keep_alive_s: the keep alive in force.
@@ -62,7 +62,7 @@ class RemoteLoss(NamedTuple):
     """The remote broker could not resume the session as it was.
 
     code: 409 or 410.
-    reason: a stable name. Another amqtt-durable names the cause.
+    reason: a stable name for the cause, which a remote amqtt-durable supplies itself.
     """
 
     code: int
@@ -108,7 +108,10 @@ def connect_packet(
 
 
 def adapted(options: BridgeOptions, connack: Connack) -> tuple[BridgeOptions, str] | None:
-    """Return options that do without what a CONNACK refuses, and what that is. None = nothing."""
+    """Return options without the feature that a CONNACK refuses, and the feature's name.
+
+    Returns None if the CONNACK refuses no optional feature.
+    """
     if connack.reason in UNKNOWN_VERSION and options.version == 5:
         return replace(options, version=4, session_expiry=None), "MQTT 5"
     if connack.reason in UNKNOWN_VERSION and options.try_private:
@@ -157,14 +160,14 @@ def failure_of(reason: int) -> Failure:
 
 
 def generation_of(connack: Connack) -> bytes:
-    """Return the generation of the remote store, b"" = the remote broker does not tell it."""
+    """Return the generation of the remote store, or b"" if the CONNACK does not report it."""
     return next(iter(_user_properties(connack, b"generation")), b"")
 
 
 def fully_queued(connack: Connack, earlier: Connack) -> set[bytes]:
     """Return the filters for which the remote session has queued every retained change.
 
-    earlier: the CONNACK since which that has to hold.
+    earlier: the previous CONNACK. Only changes since then matter.
     """
     before = set(_user_properties(earlier, UNQUEUED_RETAINED))
     answers = _user_properties(connack, UNQUEUED_RETAINED)
@@ -179,7 +182,8 @@ def _user_properties(connack: Connack, wanted: bytes) -> list[bytes]:
 def loss_of(connack: Connack, *, expects_session: bool) -> RemoteLoss | None:
     """Check a resume. Returns None if nothing is lost.
 
-    expects_session: the bridge has left a session there, and the CONNACK has to say so.
+    expects_session: the bridge has left a session at the remote broker, so Session Present 0 means
+        a loss.
     """
     for name, value in (connack.properties or _NO_PROPERTIES).all(Property.USER_PROPERTY):
         if name == b"resume" and (report := _REPORT.fullmatch(value)):

@@ -1,17 +1,20 @@
-"""Decides what becomes of each retained message from the remote broker.
+"""Decides whether to deliver and whether to retain each retained message from the remote broker.
 
-Copies. A SUBSCRIBE *downloads* the remote values, and MQTT does not mark these copies. So the first
-retained message of each topic after the SUBSCRIBE counts as its copy, however late it comes. A copy
-that equals the local value is skipped. Nothing follows from a copy that does not come.
-But a download may leave a topic out, and then a new message looks like a late copy. QoS 1 allows a
-duplicate and no loss, so a message with QoS 1 is not skipped after the download has ended.
+A SUBSCRIBE *downloads* the remote broker's retained values. Local subscribers should not receive
+these *copies* again, but MQTT does not distinguish a copy from a new message. So the first retained
+message on each topic after the SUBSCRIBE counts as the copy, however late it arrives, and is
+skipped if it equals the local value. The bridge draws no conclusion from a missing copy.
 
-Conflicts. While a topic is not settled (see ``outbound_retained``), an inbound value may be older
-or newer than the local value. It is delivered but not retained, and its topic has a *conflict*.
-Once the topic is settled, the bridge reads it again, and the answer is the remote broker's final
-value. Only the first retained message after that request can be the answer. If the topic is not
-settled at that moment, the message may also be a new command with a familiar payload, so it is
-delivered.
+If a download omits a topic, a new message looks like a late copy. QoS 1 allows duplicates but no
+loss, so a QoS 1 message is not skipped after the download has ended.
+
+Both brokers may also change a topic at once. A topic is *settled* when the remote broker has
+confirmed the last local change, and the bridge has received all earlier remote messages. Until
+then, an inbound value may be older or newer than the local value. Such a value is delivered but not
+retained, and the topic has a *conflict*. Once the topic is settled, the bridge *reads* it again
+with a temporary subscription, to learn the remote broker's final value. Only the first retained
+message after that request can be the answer. If the topic is no longer settled by then, the message
+may also be a new command with a familiar payload, so the message is delivered.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from storage.api import Entry
 from storage.topics.filters import matches
 
 WITHOUT_ROOM_MAX: Final = 100_000
-"""Values beyond this broker's limits whose copies are recognised."""
+"""How many values that exceed the retained limits are remembered, to recognize their copies."""
 
 
 class RetainedAction(Enum):
@@ -46,13 +49,13 @@ class RetainedAction(Enum):
 
 @dataclass(slots=True)
 class Copies:
-    """The copies that the last download brings.
+    """The copies that are expected from the latest download.
 
     filters: the remote filters. Each filter that matches a topic brings a copy.
     newest: the number of this broker's newest retained message at the SUBSCRIBE.
     seen: local topic -> how many of its copies have come.
     replaced: local topic -> the hash of the value that a local change has replaced since.
-    is_answered: the SUBACK has come, and all messages before it were taken.
+    is_answered: the SUBACK has come, and all messages before it were handled.
     """
 
     filters: list[bytes]
@@ -66,10 +69,11 @@ class InboundRetained:
     """The inbound retained messages of one bridge, over all its connections.
 
     up_to_date: the remote filters that need no download.
-    copies: None = no copy is expected.
+    copies: the state of the latest download, or None if no copy is expected.
     conflicts: topic -> the hash of the payload that local subscribers have received last.
     reading: the conflicts that are being read again.
-    of_outage: the topics that were changed at the CONNACK, until the remote backlog has arrived.
+    of_outage: the topics that had unconfirmed local changes at the CONNACK. Cleared when the remote
+        backlog has arrived.
     is_retain_cleared: the remote broker sets RETAIN only in copies [MQTT-3.3.1-9].
     """
 
@@ -129,7 +133,7 @@ class InboundRetained:
         return topic not in self._stored_state.topics and topic not in self._local.recent
 
     def treatment(self, packet: Publish, topic: bytes) -> RetainedAction:
-        """Decide about an inbound message with RETAIN. topic: its local topic."""
+        """Decide what to do with an inbound message with RETAIN. ``topic`` is the local topic."""
         self._local.check_backup(topic, packet.payload)
         is_copy = self._count_copy(packet, topic)
         if packet.qos == 1 and not (self._running_copies or self.is_retain_cleared):
@@ -200,7 +204,7 @@ class InboundRetained:
         return not may_be_queued and copies.replaced.get(topic, inbound) == inbound
 
     def _note_conflict(self, topic: bytes, delivered: int | None = None) -> None:
-        """Note a conflict. delivered: the hash of a payload that local subscribers get now."""
+        """Record a conflict. ``delivered`` is the hash of the payload being delivered, if any."""
         self._stored_state.add(PendingTask.RESOLVE)
         if topic not in self.conflicts and len(self.conflicts) >= self._local.topics_max:
             self.up_to_date.clear()

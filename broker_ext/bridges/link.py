@@ -1,4 +1,4 @@
-"""A connection of a bridge together with its open session: hands each packet to its part."""
+"""Joins a bridge's connection to its open session, and dispatches the incoming packets."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ from storage.api import RETAINED
 from storage.topics.filters import overlap, unshared
 
 STEADY_S: Final = 3.0
-"""A shorter connection proves nothing: two gateways with one client id take turns that fast."""
+"""How long a connection must last to count as working.
+
+Two gateways with the same client id take over from each other faster than this.
+"""
 
 
 class RemoteSession(Enum):
@@ -44,9 +47,9 @@ class RemoteSession(Enum):
 
     NEW = auto()
     SAME = auto()
-    """It is the one of the last connection, and has all subscriptions."""
+    """The session is the same as on the last connection, and has all subscriptions."""
     UNSURE = auto()
-    """It may be another one: a CONNACK may have been missed, or could not say."""
+    """The session may differ: a CONNACK may have been lost, or had no Session Present flag."""
 
 
 class BridgeLink:
@@ -92,7 +95,7 @@ class BridgeLink:
         self._release = IdRelease(parts.stale_ids, connection.channel.write)
         self._committer = session.client.committer
         self._waiting_bytes: int | None = None
-        """What waited for the store before the packets that are being handled."""
+        """The committer's uncommitted bytes before the packets of the current read were handled."""
         self._has_repairs_left = False
         """The last ``repair`` could not finish, so the next one need not wait for a second."""
         self._begun_s = connection.now_s
@@ -127,13 +130,17 @@ class BridgeLink:
         self._subscribe()
         self._release_ids()
         self._send_if_ready()
-        self.session.subscriptions.suback_sent()  # what an earlier release had left to send
+        # releases retained messages left by an older version
+        self.session.subscriptions.suback_sent()
         self.session.subscriber.send_more()
         self.session.subscriber.cursor.pump()
         self.connection.start(self._limits.keep_alive_s)
 
     def _subscribe(self) -> None:
-        """Subscribe at once if that may be needed. Else it is left to the download."""
+        """Subscribe now if the remote session may lack subscriptions, and remove outdated filters.
+
+        Otherwise, the synchronizer subscribes later, if retained messages need to be downloaded.
+        """
         subscriptions, wanted = self.subscriptions, list(self.subscriptions.wanted)
         is_5 = self.options.version == 5
         if self._remote is RemoteSession.SAME or not wanted:
@@ -142,7 +149,7 @@ class BridgeLink:
             self.synchronizer.begin_download(wanted)
         elif is_5:
             subscriptions.subscribe(wanted, downloads=False)
-        else:  # before MQTT 5, every SUBSCRIBE downloads
+        else:  # before MQTT 5, every SUBSCRIBE downloads the retained messages
             self.parts.remote_values.up_to_date.clear()
         subscriptions.unsubscribe(
             [
@@ -159,17 +166,20 @@ class BridgeLink:
             if inflight.sent:  # the session has repeated its PUBREL
                 unreleased.discard(packet_id)
             elif inflight.qos == 2 and 0 < attempts_max <= inflight.attempts:
-                unreleased.add(packet_id)  # the session is about to give it up
+                unreleased.add(packet_id)  # the session is about to drop this message
         if self._limits.qos_max == 2:
             self._release.send()
 
     async def stop(self, why: str) -> None:
-        """Disconnect in good order. DISCONNECT deletes the will, so this publishes the state."""
+        """Disconnect normally. DISCONNECT discards the will, so publish the state first."""
         self._publish_state(DISCONNECTED)
         await self.connection.disconnect(why)
 
     def _publish_state(self, state: bytes) -> None:
-        """QoS 0 is enough: if this packet is lost, the connection is, and the will follows."""
+        """Publish the connection state on the remote broker.
+
+        QoS 0 is enough: the packet is lost only with the connection, which triggers the will.
+        """
         if self.options.state_topic:
             packet = Publish(int(self._limits.retains), self.options.state_topic.encode(), 0, state)
             self.connection.channel.write(encode(packet, self.options.version))
@@ -198,7 +208,7 @@ class BridgeLink:
         for inflight in self._window.ready:
             if inflight.state & PAST:
                 continue
-            if inflight.entry is None:  # it is not read yet
+            if inflight.entry is None:  # not loaded from the history yet, so the topic is unknown
                 return
             if inflight.entry.flags & RETAINED:
                 on_their_way.add(inflight.entry.topic)
@@ -234,7 +244,7 @@ class BridgeLink:
     def _acknowledged(self, packet: Puback | Pubrec | Pubcomp) -> None:
         if not self._release.awaited or packet.packet_id not in self.parts.stale_ids.unreleased:
             self.sender.acknowledged(packet)
-        elif type(packet) is Pubcomp:  # a PUBREC that Mosquitto repeats is of an old message
+        elif type(packet) is Pubcomp:  # ignore the PUBRECs that Mosquitto repeats for old messages
             self._release.completed(packet.packet_id)
             if not self._release.awaited:
                 self._send_if_ready()

@@ -1,22 +1,21 @@
-"""Gets the retained messages of this broker to the remote broker.
+"""Makes sure that this broker's retained messages reach the remote broker.
 
-A retained message crosses like any other message. But it may have QoS 0, or be dropped from the
-backlog. So the bridge follows each outbound topic through three states:
+A retained message is forwarded like any other message, so it can be lost if it has QoS 0 or is
+dropped from the backlog. The bridge therefore tracks each outbound topic through three states:
 
-changed   A client of this broker has set or deleted the value, and the remote broker has not
-          confirmed that. The bridge's notes store these topics. If no message for the topic is on
-          its way, the bridge sends the present value with QoS 1 at least: a *repair*.
-recent    The remote broker has confirmed the value. Older messages for the topic may still be on
-          their way from there. Only a topic that is bridged both ways has this state.
-settled   The bridge has since caught up with the remote broker's messages.
+- *changed*: A local client has set or deleted the value, and the remote broker has not confirmed
+  the change. These topics are stored. If no message for the topic is queued or in flight, the
+  bridge sends a *repair*: the current value, with at least QoS 1.
+- *recent*: The remote broker has confirmed the value, but older inbound messages for the topic may
+  still arrive. Only a topic that is bridged both ways has this state.
+- *settled*: The bridge has since caught up with the remote broker's messages.
 
-A value is an *own* value unless it came from the remote broker. Only own values are ever sent.
-``inbound_retained`` decides about inbound values.
+The bridge sends only *own* values, which are values that did not come from the remote broker.
 
-After a restore, the changes in the backup may have crossed long ago. So the change of a topic that
-is bridged both ways has a *base*: the checksum of the last value that both brokers had. A restored
-bridge *withholds* these topics: their backlog crosses without RETAIN, and their repairs wait for
-the download. A remote value that differs from the base cancels the change.
+After a restore, the changes in the backup may have been forwarded long ago. So each change of a
+two-way topic has a *base*: the checksum of the last value that both brokers had. A restored bridge
+*withholds* these topics: it forwards their backlog without RETAIN, and delays their repairs until
+it has downloaded the remote values. A remote value that differs from the base cancels the change.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ class OutboundRetained:
         self._topics = topics
         self._stored_state = stored_state
         self._repaired: set[bytes] = set()
-        """Changed topics whose repair the session has been given."""
+        """Changed topics whose repair has been handed to the session."""
         self._deleted: set[bytes] = set()
         """Topics whose deletion is confirmed, while the backlog may still have a value for them."""
         self._rejected: set[bytes] = set()
@@ -78,11 +77,11 @@ class OutboundRetained:
 
     @property
     def topics_max(self) -> int:
-        """How many topics each state may have: every value may be deleted, and another one set."""
+        """The limit of topics per state: enough to delete all values and set as many new."""
         return 2 * self._store.messages_max
 
     def payload_of(self, topic: bytes) -> bytes:
-        """Return the payload of a topic's value, b"" = there is none."""
+        """Return the payload of a topic's value, or b"" if there is none."""
         value = self._store.get(topic)
         return b"" if value is None else value.payload
 
@@ -93,7 +92,7 @@ class OutboundRetained:
         return all(origin != BRIDGE_PREFIX + name.encode() for name in names)
 
     def publish(self, message: Entry) -> None:
-        """Publish on this broker alone. The bridge's No Local keeps the message from crossing."""
+        """Publish on this broker only. The bridge's No Local option prevents forwarding."""
         _, topic, payload, qos, flags, _, expires_ms, properties = message
         if (shared_log := self._router.log_for(topic)) is not None:
             shared_log.publish(message._replace(offset=0, origin=self.origin))
@@ -118,7 +117,7 @@ class OutboundRetained:
         fits = self._store.takes(topic, message.payload, message.properties)
         if fits and message.origin != self.origin:
             self._change(topic, self._base_of_change(topic))
-        else:  # a repair would delete the value there, or send it back
+        else:  # a repair would delete the remote value, or echo the value back
             self._forget(topic)
 
     def _base_of_change(self, topic: bytes) -> int:
@@ -153,7 +152,7 @@ class OutboundRetained:
         self._repaired.discard(topic)
 
     def withholds(self, topic: bytes) -> bool:
-        """Return whether the topic's messages are from a backup, and must not be retained there."""
+        """Return whether the topic has messages from a backup, to be sent without RETAIN."""
         stored_state = self._stored_state
         if PendingTask.CHECK_BACKUP not in stored_state or not self._topics.is_mirrored(topic):
             return False
@@ -188,7 +187,7 @@ class OutboundRetained:
             self.on_conflict(topic)
 
     def given_up(self, message: Entry) -> None:
-        """Note that the remote broker does not take a retained message or a deletion."""
+        """Note that the remote broker will never accept a retained message or a deletion."""
         if message.payload == self.payload_of(message.topic):
             self._give_up(message.topic)
 
@@ -202,7 +201,7 @@ class OutboundRetained:
         self._deleted.clear()
 
     def settle(self, confirmations: int, *, but: Container[bytes]) -> None:
-        """Settle the topics whose last confirmation has this number at most, with exceptions."""
+        """Settle the topics confirmed up to number ``confirmations``, unless in ``but``."""
         self.recent = {
             topic: number
             for topic, number in self.recent.items()

@@ -1,18 +1,22 @@
-"""QoS 2 packet ids that one broker has and the other has forgotten. They would hide new messages.
+"""Clears stale QoS 2 packet ids, which one broker remembers and the other has forgotten.
 
-Rule 1. The remote session may be older than this store: after a new card, a renamed bridge, a
-        restore, or a time at another broker. Before it gets a message, the bridge sends a PUBREL
-        for every packet id. A Clean Start would free them, too [MQTT5-3.2.2-4], but delete what the
-        remote broker has queued, and the messages that it passes on only at their PUBREL.
-Rule 2. A message that is given up gets its PUBREL, if the remote broker may have it.
-Rule 3. A new session has nothing to send before the first SUBACK. So if a CONNACK with Session
-        Present 0 may have been missed, the stored inbound ids count until then. Those that were not
-        repeated are *doubtful*: they count only in a PUBLISH with DUP [MQTT-3.3.1-1], and are
-        deleted after DOUBT_S.
-Rule 4. Session Present 0 makes them doubtful at once, and the first SUBACK deletes them. Not the
-        CONNACK: a broker of this kind repeats Session Present 0 until it knows that one was read.
-Rule 5. A remote broker that has crashed may give an id to a second message. So an id counts only
-        for the topic and payload that it came with. The bridge's notes store their checksum.
+A receiver mistakes a new message with such an id for a retransmission, and discards the message.
+
+Outbound: the remote session may be older than this store, after a replaced disk, a renamed bridge,
+a restore, or a period at another broker. So before sending any message, the bridge sends a PUBREL
+for every packet id. A Clean Start would also free the ids [MQTT5-3.2.2-4], but would delete the
+remote backlog, and the messages that the remote broker forwards only on PUBREL. The bridge also
+sends a PUBREL for a message that it gives up, if the remote broker may have received that message.
+
+Inbound: the stored ids are stale if the remote session is new. Ids that may be stale are marked as
+*doubtful*. A doubtful id identifies a retransmission only if the PUBLISH has DUP [MQTT-3.3.1-1].
+
+- After Session Present 0, the ids become doubtful at once, and the first SUBACK deletes them. The
+  CONNACK is no proof, because amqtt-durable repeats Session Present 0 until it knows that a CONNACK
+  was read.
+- If a CONNACK with Session Present 0 may have been lost, the ids stay valid until the first SUBACK,
+  because a new session has nothing to send before then. Ids that were not resent by then become
+  doubtful, and are deleted after DOUBT_S.
 """
 
 from __future__ import annotations
@@ -25,18 +29,18 @@ from typing import Final
 from broker_ext.wire import PACKET_ID, PUBREL_HEAD
 
 RELEASES_MAX: Final = 4096
-"""PUBRELs in flight: 16 round trips for all packet ids."""
+"""The limit of PUBRELs in flight. Releasing all packet ids takes 16 round trips."""
 DOUBT_S: Final = 300.0
-"""NATS does not repeat a message at once, but after its ack_wait of 30 s."""
+"""How long doubtful ids are kept. NATS resends a message only after its ack_wait of 30 s."""
 
 
 @dataclass(slots=True)
 class StaleIds:
     """The ids of one bridge, over all its connections.
 
-    unreleased: outbound ids that need a PUBREL (rules 1 and 2).
-    doubtful: inbound ids (rule 3).
-    are_void: the doubtful ids are of a session that is gone (rule 4).
+    unreleased: outbound ids that need a PUBREL.
+    doubtful: inbound ids that may be stale.
+    are_void: the doubtful ids belong to a remote session that is gone.
     failures: connections in a row that ended without an answer to these PUBRELs, and not in the
         middle of an inbound message.
     """
@@ -62,11 +66,11 @@ class IdRelease:
         """Send the next PUBRELs, if any."""
         self.awaited = set(islice(self._ids.unreleased, RELEASES_MAX))
         if self.awaited:
-            self._ids.failures += 1  # until there is an answer
+            self._ids.failures += 1  # reset by the first PUBCOMP
             self._write(b"".join(PUBREL_HEAD + PACKET_ID[one] for one in sorted(self.awaited)))
 
     def completed(self, packet_id: int) -> None:
-        """Take a PUBCOMP."""
+        """Handle a PUBCOMP, and send the next PUBRELs once the current round is complete."""
         if packet_id in self.awaited:
             self.awaited.remove(packet_id)
             self._ids.unreleased.remove(packet_id)

@@ -1,4 +1,4 @@
-"""What the connections of one bridge share."""
+"""The state and helpers that a bridge keeps from one connection to the next."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from broker_ext.routing.router import Router
 class BridgeParts(NamedTuple):
     """The parts of a bridge that outlive a connection.
 
-    refused: the inbound retained messages that are dead letters, since each download brings them.
+    refused: hashes of inbound retained messages that became dead letters. Each SUBSCRIBE brings
+        these messages again, and must not add further dead letters.
     """
 
     topics: TopicMap

@@ -1,4 +1,4 @@
-"""The remote broker of a bridge, as the bridge's session sees it."""
+"""Presents the remote broker to the bridge's session as if it were a connected client."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from storage.api import NO_NOTICE, Entry
 class BridgePeer(LocalPeer):
     """Implements ``sessions.peer.Peer``. A bridge is not subject to this broker's ACL.
 
-    connection: None = the session is opened only to change its record, and claims nothing.
+    connection: None if the session is opened only to change its record, and claims nothing.
     receive_maximum: how many messages may be in flight to the remote broker.
-    sender: None = the session sends no message yet.
-    refused: why the session could not be opened, "" = it could.
+    sender: writes the outbound messages. None until the link is set up.
+    refused: why the session could not be opened, or "" if nothing failed.
     """
 
     version = 4
-    """Whatever the connection speaks: so the session never refuses a message, but waits."""
+    """Always MQTT 3.1.1, so that the session delays an inbound message instead of refusing it."""
     packet_bytes_max = 0
-    """The sender checks the size, under the remote topic."""
+    """No limit here. The sender checks the size after mapping the topic to its remote name."""
 
     def __init__(
         self, registry: Registry, connection: BridgeConnection | None, receive_maximum: int
@@ -39,7 +39,8 @@ class BridgePeer(LocalPeer):
         self._registry = registry
         self._connection = connection
         if connection is not None:
-            # an acknowledgement may wait behind a download, whose own attempts are counted
+            # During a large inbound message, acknowledgements may be stuck behind that message. A
+            # disconnect then counts against the inbound message, not as a delivery attempt.
             connection.on_end = lambda: self.finish(
                 LOST._replace(is_attempt=not connection.is_downloading)
             )
@@ -53,7 +54,7 @@ class BridgePeer(LocalPeer):
     def accept(
         self, connect: Connect, *, session_present: bool, reason_string: ReasonString
     ) -> None:
-        """Note that the session is open. The broker has recorded a reset of it already."""
+        """Clear the opened session's notice. The broker has already recorded any reset."""
         del connect, session_present, reason_string
         assert self.session is not None
         assert self.session.record is not None
@@ -67,7 +68,7 @@ class BridgePeer(LocalPeer):
 
     @property
     def congested(self) -> bool:
-        """Whether the session has to keep its messages."""
+        """Whether the session must stop handing over messages."""
         sender, connection = self.sender, self._connection
         return sender is None or connection is None or connection.is_congested or sender.is_full
 

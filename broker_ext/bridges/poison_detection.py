@@ -1,20 +1,15 @@
-"""Finds the outbound message that the remote broker refuses, or hangs up at. Pure.
+"""Finds a poison message: an outbound message that the remote broker will never accept.
 
-Rule 1. A message is a *suspect* if it was refused, or in flight when a connection ended without
-        progress. A suspect is sent alone, so that a failure is its own: a *strike*. The pause
-        before each further attempt doubles.
-Rule 2. A connection that ends while no suspect is being tried shows a bad link, and clears the
-        strikes.
-Rule 3. A suspect with enough strikes is the *culprit* if the remote broker takes later messages:
-        each is a *proof*. To get one, they are sent right after a strike, as *controls*. While they
-        fail, too, the remote broker is at fault, and nothing is given up. A quota may let a single
-        message through by chance, so a refusal needs two proofs, or more strikes.
-Rule 4. If there is no control, one proof is enough. A hang-up then needs none of its own: it is
-        enough that there was one since its first failure, or that it is the only message.
-Rule 5. For the topic of a culprit one strike is enough, until a message with that topic is taken.
-Rule 6. Bad messages come in runs. So the search for a proof goes on at once behind a new topic that
-        is rejected, or hung up at. And if others have failed beside a culprit, good messages pass
-        them before their trial.
+A remote broker may refuse a message or disconnect ("hang up") because of that message, but also
+because of a quota, a full disk or a bad link. Only in the first case may the bridge give up on the
+message. The detector tells these cases apart by experiment, and does no I/O itself.
+
+A message becomes a *suspect* if it is refused, or is in flight when a connection ends without
+progress. A suspect is resent alone, so that each failure, a *strike*, can be attributed to it. The
+pause between attempts doubles. Right after a strike, later messages are sent as *controls*. Each
+control that the remote broker accepts is a *proof* that the broker works. A suspect with enough
+strikes and proofs is the *culprit*, and becomes a dead letter. As long as the controls also fail,
+the remote broker is at fault, and nothing is given up.
 """
 
 from __future__ import annotations
@@ -27,14 +22,24 @@ from typing import Final, NamedTuple
 
 STRIKES: Final = 3
 STRIKES_IN_DOUBT: Final = 8
-"""They take over a minute. A long upload may meet a cut of the link again and again."""
+"""The strikes needed on weak evidence, which take over a minute.
+
+For example, an unreliable link may interrupt a long upload again and again.
+"""
 PAUSE_S_MAX: Final = 16
 CONTROLS_MAX: Final = 16
-"""Controls after one strike. Their number doubles, so that a run of bad messages is passed soon."""
+"""The limit of controls after one strike.
+
+The number of controls doubles with each strike, to get past a run of bad messages quickly.
+"""
 RUN_MAX: Final = 100
-"""Topics that may end a connection each without a pause, and messages that pass a run at a time."""
+"""Limits the handling of a run of bad messages.
+
+This many topics may each end a connection without a pause, and this many good messages may overtake
+the run at a time.
+"""
 TOPICS_MAX: Final = 1000
-"""Topics of culprits that are remembered."""
+"""How many topics of culprits are remembered."""
 
 
 class SendFailure(Enum):
@@ -56,8 +61,8 @@ class Candidate(NamedTuple):
 class Attempt(NamedTuple):
     """The next message to send alone.
 
-    pause_s: the time to pass since the last failure, or since the CONNACK.
-    needs_ping: a PINGRESP must first show that the link works, and has carried all before.
+    pause_s: how long to wait after the last failure, or after the CONNACK.
+    needs_ping: a PINGRESP must first show that the link works, and has carried all earlier packets.
     """
 
     candidate: Candidate
@@ -70,8 +75,8 @@ class Attempt(NamedTuple):
 class _Suspect:
     """What is known of one message.
 
-    proofs: how many there had been in all when it became a suspect.
-    has_failed: it has failed itself, and was not merely in flight.
+    proofs: the detector's total of proofs when the message became a suspect.
+    has_failed: the message itself has failed, and was not merely in flight.
     """
 
     proofs: int
@@ -90,10 +95,10 @@ class PoisonDetector:
         self._suspects: dict[int, _Suspect] = {}
         self._culprits: dict[bytes, SendFailure] = {}
         self._failures: Counter[bytes] = Counter()
-        """By topic, since a message was last taken."""
+        """The failures per topic since a message was last accepted."""
         self._all_proofs = 0
         self._proofs = 0
-        """Those against the first suspect."""
+        """The number of proofs against the oldest suspect."""
         self._controls_left = 0
         self._passes_left = 0
         self._fault = SendFailure.HUNG_UP
@@ -111,7 +116,7 @@ class PoisonDetector:
 
     @property
     def wants_control(self) -> bool:
-        """Whether a later message is to be sent before the first one."""
+        """Whether a later message should be sent before the oldest queued message."""
         return bool(self._controls_left or self._passes_left)
 
     def next_attempt(self, first: Candidate, others: Sequence[Candidate]) -> Attempt:
@@ -140,6 +145,10 @@ class PoisonDetector:
 
     @property
     def _is_proven(self) -> bool:
+        """Whether enough controls were accepted.
+
+        A refusal needs two proofs, because a quota may let a single message through by chance.
+        """
         return self._proofs >= (2 if self._fault is SendFailure.REFUSED else 1)
 
     def _has_failed(self, message: Candidate) -> bool:
@@ -160,10 +169,10 @@ class PoisonDetector:
     # ------------------------------------------------------------------------------ outcomes
 
     def taken(self, message: Candidate, *, has_overtaken: bool, is_stored: bool) -> None:
-        """Note that the remote broker has taken a message.
+        """Note that the remote broker has accepted a message.
 
         has_overtaken: an earlier message waits to be sent again.
-        is_stored: a broker that cannot store anything would not have taken it.
+        is_stored: the remote broker had to store the message, which shows that its store works.
         """
         self.forget(message.packet_id)
         self._culprits.pop(message.topic, None)
@@ -180,9 +189,9 @@ class PoisonDetector:
             self._controls_left -= 1
 
     def rejected(self, message: Candidate) -> bool:
-        """Note a refusal for good. Returns whether the message is a culprit.
+        """Record a permanent refusal, and return whether the message is a culprit.
 
-        That needs no strikes, only a proof since the message became a suspect.
+        No strikes are needed, only a proof since the message became a suspect.
         """
         if self._proofs:
             self._controls_left = 0
@@ -191,7 +200,7 @@ class PoisonDetector:
         return suspect is not None and self._all_proofs > suspect.proofs
 
     def refused(self, message: Candidate) -> bool:
-        """Note the refusal of a message that was not alone. Returns whether it is a culprit."""
+        """Record the refusal of a message not sent alone. Return whether it is a culprit."""
         if message.topic in self._culprits:
             return True
         if not self._suspects:
@@ -208,20 +217,23 @@ class PoisonDetector:
         has_more: bool,
         is_rejected: bool,
     ) -> bool:
-        """Note the failure of a message that was alone. Returns whether it is a culprit.
+        """Record the failure of a message sent alone. Return whether it is a culprit.
 
         others: the other messages that wait to be sent.
-        has_more: the backlog has still more.
-        is_rejected: the refusal is one for good.
+        has_more: the backlog has further messages besides ``others``.
+        is_rejected: the refusal is permanent.
         """
         message = attempt.candidate
         is_late = fault is SendFailure.HUNG_UP_LATE
+        # On a culprit's topic, one strike is enough until a message on that topic is accepted.
         if message.topic in self._culprits and not (is_late or attempt.is_control):
             return True
         if is_rejected:
             may_be_run = len(self._suspects) < TOPICS_MAX
         else:
             may_be_run = fault is SendFailure.HUNG_UP and len(self._failures) < RUN_MAX
+        # Bad messages come in runs. So a control that fails on a new topic is not counted, and the
+        # search for a proof continues at once.
         is_in_run = may_be_run and self._is_untried(message)
         suspect = self._note_failure(message, fault)
         self._passes_left = 0
@@ -233,11 +245,15 @@ class PoisonDetector:
         if suspect.strikes >= (STRIKES_IN_DOUBT if is_late else STRIKES):
             has_control = has_more or not all(map(self._has_failed, others))
             has_waited = not has_control or suspect.strikes >= STRIKES_IN_DOUBT
+            # One proof is enough if no control is left, or after many strikes.
             if self._is_proven or (self._proofs and has_waited):
                 self._remember_culprit(message.topic, fault)
                 if fault is SendFailure.HUNG_UP and any(map(self._has_failed, others)):
+                    # Let good messages overtake the other failed messages before those are tested.
                     self._passes_left = RUN_MAX
                 return True
+            # With no control left, a hang-up needs no proof of its own. It is enough that this is
+            # the only message, or that there was any proof since the message became a suspect.
             is_left_over = not others or self._all_proofs > suspect.proofs
             if fault is not SendFailure.REFUSED and is_left_over and not has_control:
                 return True
@@ -261,10 +277,13 @@ class PoisonDetector:
             del self._culprits[next(iter(self._culprits))]
 
     def connection_ended(self, in_flight: Sequence[int], *, has_progress: bool) -> None:
-        """Note a hang-up while no message was being tried alone (rules 1 and 2).
+        """Record a hang-up while no message was being tested alone.
+
+        Such a hang-up indicates a bad link, so all strikes are cleared. The messages in flight
+        become suspects if the connection made no progress, or ended at the same message as before.
 
         in_flight: the packet ids of the unacknowledged messages, oldest first.
-        has_progress: the connection has had an acknowledgement.
+        has_progress: at least one message was acknowledged on the connection.
         """
         self._controls_left = self._passes_left = 0
         for suspect in self._suspects.values():
@@ -277,15 +296,18 @@ class PoisonDetector:
         self._oldest_at_last_end = oldest
 
     def timed_out(self) -> None:
-        """Note that an answer is missing. Such a message holds up no other, unless it is alone."""
+        """Record an acknowledgement timeout, and clear all suspects.
+
+        A message that the remote broker ignores blocks other messages only if it is sent alone.
+        """
         self.timeouts += 1
         self._suspects.clear()
         self._controls_left = self._passes_left = self._proofs = 0
 
     def forget(self, packet_id: int) -> None:
-        """Forget a message that has ended."""
+        """Forget a message that was accepted or given up."""
         self._suspects.pop(packet_id, None)
 
     def keep_only(self, packet_ids: Container[int]) -> None:
-        """Forget the messages that the session has ended by itself."""
+        """Forget the suspects not in ``packet_ids``, which the session has dropped."""
         self._suspects = {key: one for key, one in self._suspects.items() if key in packet_ids}

@@ -1,9 +1,11 @@
-"""Bytes from a remote broker -> packets. Pure.
+"""Decodes the packets from a remote broker, and skips any PUBLISH that is too large or invalid.
 
-A client that sends a bad PUBLISH is disconnected. A remote broker would send it again on each
-connection, so a PUBLISH that is too large or invalid comes out as ``RefusedPublish``, and the
-packets behind it are read. The rest of one that is too large is never buffered; it comes out
-before that rest, and once more behind it if ``downloads`` has the acknowledgement wait.
+A client that sends a bad PUBLISH is disconnected, but a remote broker would resend that packet on
+every connection. So this reader returns a ``RefusedPublish`` and continues with the next packet.
+
+The payload of an oversized PUBLISH is never buffered. The ``RefusedPublish`` is returned as soon as
+the header has arrived. If ``Downloads`` delays the acknowledgement, the ``RefusedPublish`` is
+returned twice: first without its packet id, and again after the payload has been discarded.
 """
 
 from __future__ import annotations
@@ -22,14 +24,14 @@ _QOS: Final = 0x06
 
 
 class RefusedPublish(NamedTuple):
-    """A PUBLISH that this broker cannot take.
+    """A PUBLISH that this broker cannot accept.
 
-    flags: those of the fixed header.
+    flags: the flags of the fixed header.
     topic: the topic as it came, which may be invalid.
-    packet_id: 0 = it gets no acknowledgement, or not yet.
+    packet_id: the id to acknowledge, or 0 if no acknowledgement is due now.
     payload: b"" if the packet is too large, or if it is unknown where the payload begins.
     why: the fault, without any bytes of the packet.
-    download: None = the packet is invalid, and not too large.
+    download: the header of an oversized packet, or None for an invalid packet.
     """
 
     flags: int
@@ -56,10 +58,10 @@ class RefusedPublish(NamedTuple):
 class PacketReader:
     """Reads what one remote broker sends. Call ``feed``, then look at ``error``.
 
-    packet_bytes_max: the largest packet that is taken.
-    downloads: None = nothing is known of earlier connections.
-    error: why nothing more can be read, None = it can.
-    download: the PUBLISH that has come in part, and has not come out. None = there is none.
+    packet_bytes_max: the largest packet that is accepted.
+    downloads: the record of oversized messages from earlier connections, if any.
+    error: why nothing more can be read, or None while the stream is valid.
+    download: the partly received PUBLISH that has yet to be returned, if any.
     """
 
     def __init__(
@@ -78,18 +80,18 @@ class PacketReader:
         self._pending = bytearray()
         self._unwanted_bytes = 0
         self._refused: RefusedPublish | None = None
-        """What comes out when the unwanted bytes are over."""
+        """The packet to return once its remaining bytes have been discarded."""
 
     @property
     def downloaded_bytes(self) -> int:
-        """How much of ``download`` has come."""
+        """How many bytes of ``download`` have arrived."""
         if self.download is not None and self._unwanted_bytes:
             return self.download.size - self._unwanted_bytes
         return len(self._pending)
 
     @property
     def is_in_publish(self) -> bool:
-        """Whether the rest of a PUBLISH is missing, also of one that has come out."""
+        """Whether a PUBLISH has only partly arrived, even if it was already refused."""
         return self.download is not None or self._unwanted_bytes > 0
 
     def feed(self, data: bytes) -> list[Packet | RefusedPublish]:
@@ -105,7 +107,7 @@ class PacketReader:
         return packets
 
     def _next(self) -> Packet | RefusedPublish | None:
-        """Take the next packet, None = it is not whole. Raises MalformedPacket."""
+        """Return the next packet, or None if it is incomplete. Raises MalformedPacket."""
         pending = self._pending
         if self._unwanted_bytes:
             self._discard()
@@ -134,7 +136,7 @@ class PacketReader:
 
     def _read(self, first: int, body: bytes) -> Packet | RefusedPublish:
         if first >> 4 == kinds.CONNACK and len(body) == 2 and body[1]:
-            # a broker without MQTT 5 refuses it in its own form, and some have further codes
+            # A broker without MQTT 5 refuses in the 3.1.1 format, and some use non-standard codes.
             return Connack(False, body[1])
         try:
             return read_packet(first, body, self._version, self._names, server=False)
@@ -151,7 +153,7 @@ class PacketReader:
         return RefusedPublish(first & 15, topic, packet_id, payload, Failure.REJECTED, why)
 
     def _begin_download(self, first: int, begin: int, end: int) -> Packet | RefusedPublish | None:
-        """Read the head of a PUBLISH that is too large or not whole, once that is there."""
+        """Read the header of an oversized or incomplete PUBLISH. Return the refusal, if any."""
         pending = self._pending
         head_end = begin + 2 + int.from_bytes(pending[begin : begin + 2], "big")
         head_end = min(head_end + (2 if first & _QOS else 0), end)
@@ -171,7 +173,7 @@ class PacketReader:
         self._unwanted_bytes = end
         if handling is DownloadAction.REFUSE_AT_END:
             self._refused = refused._replace(flags=refused.flags | _DUP)
-            return refused._replace(packet_id=0)  # without DUP it may be a new one
+            return refused._replace(packet_id=0)  # without DUP, this may be a new message
         self.download = None
         return refused
 
@@ -182,7 +184,7 @@ class PacketReader:
 
 
 def _body_of(data: bytearray) -> tuple[int, int]:
-    """Return where the body of the first packet begins and ends, (0, 0) = not known yet."""
+    """Return where the body of the first packet begins and ends, or (0, 0) if not known yet."""
     length = 0
     for index, byte in enumerate(data[1:5]):
         length |= (byte & 127) << 7 * index

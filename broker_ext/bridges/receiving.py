@@ -1,14 +1,10 @@
-"""PUBLISH from the remote broker of a bridge.
+"""Passes the messages that a bridge receives from the remote broker to the bridge's session.
 
-Rule 1. The session acknowledges a message after its commit, and recognises a repeated QoS 2 message
-        by its stored packet id (P1, P5). ``packet_ids`` says when such an id is doubtful.
-Rule 2. No message is refused: the remote broker would delete it. While the store cannot write, the
-        acknowledgement waits.
-Rule 3. A message that this broker can never take is acknowledged after the commit of its dead
-        letter. With QoS 0 it is only counted.
-Rule 4. While the disk is nearly full, a message that has to be stored is ignored, and so are all
-        behind it but QoS 0. The remote broker keeps them for the next connection. The socket is
-        still read, because the acknowledgements of outbound messages are what frees space.
+The session acknowledges a message after its commit, and recognizes a QoS 2 retransmission by its
+stored packet id (P1, P5). A stored id is *doubtful* if the remote session may have been replaced.
+
+The bridge never answers with an error code, because the remote broker would delete the message.
+While the store cannot write, the acknowledgement is delayed instead.
 """
 
 from __future__ import annotations
@@ -27,13 +23,13 @@ from storage.api import RETAINED, Entry
 from storage.api.outbox import Failure
 
 REFUSED_MAX: Final = 10_000
-"""Retained messages that are remembered as dead letters."""
+"""How many refused retained messages are remembered, to avoid duplicate dead letters."""
 
 
 class BridgeReceiver:
     """Hands the inbound messages of one connection to its session.
 
-    is_stalled: messages were ignored for lack of disk space (rule 4).
+    is_stalled: messages were ignored for lack of disk space.
     messages: how many PUBLISH packets have come.
     """
 
@@ -46,12 +42,12 @@ class BridgeReceiver:
         self._doubtful = parts.stale_ids.doubtful
         self._stored_state = parts.stored_state
         self._unrepeated = set(session.publisher.inbound)
-        """The packet ids of earlier connections that this one has not seen."""
+        """The stored packet ids that have not yet appeared on this connection."""
 
     # ---------------------------------------------------------------------------- packet ids
 
     def doubt_earlier_ids(self) -> None:
-        """Have the ids that were not repeated so far count only in a PUBLISH with DUP."""
+        """Mark the ids not resent so far as doubtful: they match only a PUBLISH with DUP."""
         self._doubtful |= self._unrepeated
 
     def forget_doubtful_ids(self) -> None:
@@ -61,7 +57,11 @@ class BridgeReceiver:
             self._release(packet_id)
 
     def _check_packet_id(self, packet: Publish) -> None:
-        """Delete a stored packet id, if this message with QoS 2 is no repetition."""
+        """Delete the stored packet id if this QoS 2 message is not a retransmission.
+
+        A remote broker that has crashed may reuse an id for another message. So an id matches only
+        together with the stored checksum of its topic and payload.
+        """
         packet_id, content = packet.packet_id, crc32(packet.payload, crc32(packet.topic))
         is_other = self._stored_state.contents.get(packet_id, content) != content
         is_doubtful = packet_id in self._doubtful and not packet.dup
@@ -104,6 +104,9 @@ class BridgeReceiver:
             why = "its local topic is empty, reserved, or beyond the limits of this broker"
             self._refuse(RefusedPublish(*packet[:4], Failure.REJECTED, why))
             return
+        # On a nearly full disk, ignore the first message that needs storing and all later QoS 1 and
+        # 2 messages. The remote broker resends them on the next connection. The socket is still
+        # read, because acknowledgements of outbound messages free space.
         if client.committer.is_nearly_full and not self.is_stalled:
             self.is_stalled = self._publisher.needs_space(packet._replace(topic=topic))
         if qos and self.is_stalled:
@@ -156,7 +159,7 @@ class BridgeReceiver:
             router.keep_retained(value)
 
     def _skip(self, packet: Publish) -> None:
-        """Acknowledge a message without routing it. With QoS 2, its repetition is not routed."""
+        """Acknowledge a message without routing it. A QoS 2 retransmission is not routed either."""
         if packet.qos == 2:
             assert self._client.record is not None
             self._publisher.inbound.add(packet.packet_id)
@@ -186,19 +189,22 @@ class BridgeReceiver:
         )
 
     def _drop(self, packet: Publish) -> None:
-        """Acknowledge a message that no pattern takes, such as one of a removed pattern."""
+        """Acknowledge and drop a message that matches no current pattern."""
         if not (packet.qos and self.is_stalled):  # acknowledgements keep their order [MQTT-4.6.0-2]
             self._parts.metrics.unmatched += 1
             self._client.metrics.drop(DropReason.PUBLISH_DENIED)
             self._acknowledge(packet)
 
     def unreadable(self, packet: RefusedPublish) -> None:
-        """Take a message that is too large or invalid."""
+        """Handle a message that is too large or invalid."""
         self.messages += 1
         self._refuse(packet)
 
     def _refuse(self, packet: RefusedPublish) -> None:
-        """Apply rule 3."""
+        """Store a dead letter for a message that this broker can never accept.
+
+        The message is acknowledged after that commit. A QoS 0 message is only counted.
+        """
         client, parts = self._client, self._parts
         if packet.qos and self.is_stalled:
             return

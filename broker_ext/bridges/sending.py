@@ -1,21 +1,9 @@
-"""PUBLISH to the remote broker of a bridge, and the acknowledgements.
+"""Sends a bridge's outbound messages to the remote broker, and handles the acknowledgements.
 
-Rule 1. Messages leave in the session's order, evenly spaced by ``max_messages_per_second``.
-Rule 2. The oldest message in flight must be acknowledged within ``ack_timeout``. Else the
-        connection ends, because MQTT allows a retransmission only on a new one [MQTT5-4.4.0-1].
-        A large message gets twice the time on each further one.
-Rule 3. A message that the remote broker can never take becomes a dead letter. After any other
-        refusal, such as Quota exceeded, or a hang-up, ``PoisonDetector`` decides what is sent. Once
-        a retained message is the culprit of Quota exceeded, the remote broker has no room for
-        values. That is then a rejection, until it refuses a message without RETAIN, too.
-Rule 4. After REJECTIONS_MAX dead letters in a row, a rejection counts like any other refusal. So a
-        wrong ACL does not turn a backlog into dead letters before anybody can react, and allowed
-        topics still cross. If none does, each connection ends with one more dead letter.
-Rule 5. With ``clean_start`` a QoS 2 message is kept until its PUBCOMP, and else sent again. The
-        remote broker may pass it on only at its PUBREL, and forgets it with the connection.
-Rule 6. MQTT keeps the order only within one QoS. So a retained message waits while one of its topic
-        with another QoS is in flight. After a timeout it does not, since that one may be ignored
-        for ever. Then it confirms nothing, and its topic is repaired afterwards.
+Messages are sent in the session's order, evenly spaced according to ``max_messages_per_second``. A
+message that the remote broker can never accept becomes a dead letter. After any other refusal or a
+disconnect, ``PoisonDetector`` decides what is sent next: a suspected message alone, or a later
+message as a *control* that shows whether the remote broker accepts anything.
 """
 
 from __future__ import annotations
@@ -59,14 +47,14 @@ CATCH_UP_S: Final = 0.02
 """A timer that is late by up to this time does not lower the rate."""
 QUEUE_MESSAGES_MAX: Final = 1000
 QUEUE_BYTES_MAX: Final = 256 << 10
-"""Limits of what waits for the rate limit, or for SUBACK. The rest waits in the session."""
+"""Limits of the queue that waits for the rate limit or SUBACK. The rest stays in the session."""
 SEARCH_MESSAGES_MAX: Final = 32_000
 SEARCH_BYTES_MAX: Final = 16 << 20
 """The limits while the queue is searched for a control."""
 HAND_OVER_S: Final = 0.5
 """How long a new connection waits for the session to hand over a control."""
 PROMPT_S: Final = 5.0
-"""A broker that hangs up at a message does so within this time, unless the upload is long."""
+"""A disconnect that a message causes follows within this time, unless the upload is long."""
 SLOWEST_BYTES_PER_S: Final = 500
 """The slowest uplink that a large message is given time for."""
 
@@ -80,14 +68,15 @@ _RETAIN: Final = 0x01
 class _Outbound:
     """A message that the session has handed over.
 
-    number: its place in the order.
-    entry: the message. None = only its PUBCOMP is missing, and it is of an earlier connection.
+    number: the position in the sending order.
+    entry: the message, or None if it was sent on an earlier connection and only awaits PUBCOMP.
     packet_id: 0 for QoS 0.
     first: the first byte of its PUBLISH.
     packet: the PUBLISH, while it is queued.
     is_received: its PUBREC has come.
-    may_overtake: see rule 6.
-    is_withheld: it is from a backup, so it crosses without RETAIN (see ``retained``).
+    may_overtake: a retained message with the same topic and another QoS was in flight when this
+        message was written.
+    is_withheld: the message is from a restored backup, so it is sent without RETAIN.
     """
 
     number: int
@@ -115,7 +104,7 @@ class BridgeSender:
     """Sends the deliveries of a bridge's session on one connection.
 
     is_paused: nothing is written until ``unpause``.
-    refusal: why a message waits to be sent again, "" = none does.
+    refusal: why a message waits to be sent again, or "" if no message does.
     has_struck: the connection has ended at a message that was sent alone.
     """
 
@@ -151,7 +140,7 @@ class BridgeSender:
         self._unconfirmed: dict[bytes, Entry] = {}
         """The last retained message of each topic, if it had QoS 0 and no PINGREQ has followed."""
         self._confirming: dict[bytes, Entry] | None = None
-        """The same for those that wait for the PINGRESP. None = none is awaited."""
+        """The retained QoS 0 messages that the awaited PINGRESP confirms. None without a ping."""
         self._keeps_order = not self._poison_detector.timeouts
         self._retained_qos: set[int] = set()
         """The QoS bits of all retained messages that have been in flight."""
@@ -160,7 +149,7 @@ class BridgeSender:
         self._attempt: Attempt | None = None
         """The message that is alone in flight, or waits for its PINGRESP."""
         self._attempted_s = connection.now_s
-        """When that message was written, or when the last one failed."""
+        """When that message was written, or when the previous attempt failed."""
         self._deadline = Deadline(connection)
         rate = options.max_messages_per_second
         self._spacing_s = 1 / rate if rate else 0.0
@@ -170,7 +159,7 @@ class BridgeSender:
 
     @property
     def is_full(self) -> bool:
-        """Whether the session has to keep further messages."""
+        """Whether the queue is full, so that the session must stop handing over messages."""
         if self._is_searching:
             return self._queue_bytes >= SEARCH_BYTES_MAX
         return len(self._queue) >= QUEUE_MESSAGES_MAX or self._queue_bytes >= QUEUE_BYTES_MAX
@@ -223,7 +212,7 @@ class BridgeSender:
                 return
             if (
                 self._poison_detector.wants_control
-            ):  # choose when the session has handed over all it has
+            ):  # choose the control after the session has handed over all its messages
                 self._timer = asyncio.get_running_loop().call_later(0, self._wake)
             elif len(self._queue) == 1 or not self._poison_detector:
                 self.write_due()
@@ -233,13 +222,14 @@ class BridgeSender:
         entry = message.entry
         assert entry is not None
         topic = self._parts.topics.to_remote(entry.topic)
-        if topic is None or entry.origin == self._options.session_id:  # a reissued inbound letter
+        # a retried inbound dead letter
+        if topic is None or entry.origin == self._options.session_id:
             self._give_up(message, Failure.REJECTED, "no pattern sends it")
             return False
         body = PACKET_ID[message.packet_id] if message.packet_id else b""
         if self._options.version == 5:
             properties = entry.properties
-            if entry.expires_ms:  # what is left of it [MQTT5-3.3.2-6]
+            if entry.expires_ms:  # send the remaining lifetime [MQTT5-3.3.2-6]
                 left_ms = entry.expires_ms - self._client.committer.clock.now_ms()
                 properties = _EXPIRY + FOUR.write(max((left_ms + 999) // 1000, 1)) + properties
             body += properties_field(properties)
@@ -257,7 +247,7 @@ class BridgeSender:
     def _write(self, message: _Outbound) -> None:
         packet, message.packet = message.packet, b""
         message.may_overtake = self._may_overtake(message)
-        if (retained := message.retained) is not None:  # it decides what the remote broker has
+        if (retained := message.retained) is not None:  # supersedes the topic's earlier values
             self._unconfirmed.pop(retained.topic, None)
             if self._confirming:
                 self._confirming.pop(retained.topic, None)
@@ -277,7 +267,12 @@ class BridgeSender:
         return self._keeps_order and self._may_overtake(message)
 
     def _may_overtake(self, message: _Outbound) -> bool:
-        """Whether a retained message of its topic is in flight with another QoS (rule 6)."""
+        """Whether a retained message on the same topic is in flight with another QoS.
+
+        MQTT preserves order only within one QoS, so the new message normally waits. After a timeout
+        it does not wait, because the earlier message may be ignored for ever. Its acknowledgement
+        then does not confirm the retained value, which is resent later.
+        """
         value, qos = message.retained, message.first & _QOS
         if value is None or self._retained_qos <= {qos}:
             return False
@@ -360,7 +355,7 @@ class BridgeSender:
             self._write_alone(attempt)
 
     def _search_further(self) -> None:
-        """Have the session hand over more, also more than it claims ahead for a client."""
+        """Enlarge the session's window beyond its usual limit, to find a control in the backlog."""
         window = self._window
         wanted = min(2 * len(window.inflights), SEARCH_MESSAGES_MAX)
         window.size = window.limit = max(window.limit, wanted)
@@ -420,7 +415,7 @@ class BridgeSender:
             attempt = None
         if packet.reason == Reason.PACKET_IDENTIFIER_IN_USE and type(packet) is Pubrec:
             if message is None or message.first & _DUP:
-                packet = Pubrec(packet_id)  # EMQX says so if it has the message
+                packet = Pubrec(packet_id)  # EMQX answers a retransmission with this code
             else:
                 self._subscriber.sender.pubrel(packet_id)
         if packet.reason < Reason.UNSPECIFIED_ERROR:
@@ -429,7 +424,7 @@ class BridgeSender:
             self._refused(message, packet.reason, attempt)
 
     def _taken(self, message: _Outbound | None, packet: Puback | Pubrec) -> None:
-        """Handle a PUBACK or PUBREC of success."""
+        """Handle a successful PUBACK or PUBREC."""
         packet_id, window = packet.packet_id, self._window
         self._has_progress = True
         self._poison_detector.timeouts = 0
@@ -442,6 +437,8 @@ class BridgeSender:
             )
             if not has_overtaken:
                 self.refusal = ""
+        # With clean_start, keep the message for resending until its PUBCOMP. The remote broker may
+        # forward the message only on PUBREL, and forgets it when the connection ends.
         if type(packet) is Pubrec and self._options.clean_start:
             self._subscriber.sender.pubrel(packet_id)
         elif not self._note_success(packet, is_sent=message is not None):
@@ -465,11 +462,11 @@ class BridgeSender:
         inflight, message = self._window.inflights.get(packet_id), self._in_flight.get(packet_id)
         if inflight is not None and inflight.state & RECEIVED:
             self._window.pubcomp(packet_id)
-            message = None  # it has crossed at its PUBREC, and a later one may have since
-        elif inflight is not None and message is not None and message.is_received:  # rule 5
+            message = None  # already confirmed at PUBREC; a newer value may have followed
+        elif inflight is not None and message is not None and message.is_received:  # clean_start
             self._note_success(Pubrec(packet_id), is_sent=True)
             self._window.settle(packet_id)
-        else:  # it answers the PUBREL for a stale packet id
+        else:  # the PUBCOMP answers the PUBREL for a stale packet id
             return
         self._in_flight.pop(packet_id, None)
         self._delivered(message)
@@ -491,9 +488,18 @@ class BridgeSender:
             self._parts.local_values.crossed(message.retained)
 
     def _refused(self, message: _Outbound, reason: int, attempt: Attempt | None) -> None:
-        """Apply rules 3 and 4.
+        """Turn a refused message into a dead letter, or queue the message for another attempt.
 
-        attempt: None = the message was not alone.
+        A permanent refusal (a *rejection*) makes a dead letter at once. But after REJECTIONS_MAX in
+        a row, the poison detector decides, as for any other refusal. So a wrong ACL does not turn
+        the backlog into dead letters before anybody can react, and allowed topics are still
+        forwarded. If no topic is allowed, each connection ends with one more dead letter.
+
+        Once a retained message is proven to cause Quota exceeded, the remote broker has no space
+        for retained messages. That code then counts as a rejection of each retained message, until
+        a message without RETAIN gets the same code.
+
+        attempt: the attempt if the message was sent alone, otherwise None.
         """
         text = Reason(reason).text
         is_about_value = reason == Reason.QUOTA_EXCEEDED and bool(message.first & _RETAIN)
@@ -526,7 +532,7 @@ class BridgeSender:
                 self.refusal = f"the remote broker refuses a message: {text}"
 
     def _give_up(self, message: _Outbound, failure: Failure, why: str) -> None:
-        """End a delivery that cannot cross. With QoS 1 or 2 it becomes a dead letter."""
+        """Drop a delivery that cannot be forwarded. With QoS 1 or 2, store a dead letter."""
         entry, packet_id = message.entry, message.packet_id
         assert entry is not None
         reason = DropReason.TOO_LARGE if failure is Failure.TOO_LARGE else DropReason.REJECTED
@@ -537,7 +543,8 @@ class BridgeSender:
             return
         self.refusal = ""
         self._poison_detector.forget(packet_id)
-        if message.first & 0x0E == _DUP | 4:  # the remote broker may have its id, with QoS 2
+        # resent with QoS 2, so the remote broker may hold the id
+        if message.first & 0x0E == _DUP | 4:
             if self._connection.ended:
                 self._parts.stale_ids.unreleased.add(packet_id)
             else:
@@ -548,7 +555,7 @@ class BridgeSender:
     # -------------------------------------------------------------------------- each second
 
     def check(self) -> None:
-        """Apply rule 2, and continue after a pause. Raises BridgeError."""
+        """Enforce ``ack_timeout``, and send whatever has become due. Raises BridgeError."""
         self._check_deadline()
         self._ask_for_confirmation()
         self.write_due()
@@ -565,7 +572,12 @@ class BridgeSender:
             self._parts.local_values.crossed(message)
 
     def _check_deadline(self) -> None:
-        """The time counts from when a message is the oldest, so a slow link may have a queue."""
+        """Raise BridgeError if the oldest message in flight is not acknowledged in time.
+
+        The connection has to end, because MQTT allows a retransmission only on a new connection
+        [MQTT5-4.4.0-1]. The time counts from when a message becomes the oldest, so a slow link may
+        have a queue. A large message gets twice the time on each further connection.
+        """
         oldest = next(iter(self._in_flight.values()), None)
         if self._client.committer.failing_since is not None:
             oldest = None

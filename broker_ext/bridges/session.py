@@ -1,13 +1,6 @@
-"""The persistent session of a bridge.
+"""Opens the persistent session of a bridge, and keeps its subscriptions in line with the options.
 
-The session has a registry of its own, so no client and no operation on sessions can reach it. Its
-record differs from a client's in three ways:
-
-Rule 1. ``login`` is the client id under which the bridge has left a session at the remote broker.
-Rule 2. A subscription that begins with REMOTE matches no topic. It remembers a filter that the
-        bridge may have at the remote broker, so that a removed pattern is unsubscribed there.
-Rule 3. The session always continues behind a gap or in a new generation, and the loss is recorded.
-        A reset would delete the rest of the backlog, and there is no client that could react.
+The session has its own registry, so neither a client nor an operation on sessions can reach it.
 """
 
 from __future__ import annotations
@@ -38,9 +31,13 @@ from storage.api.errors import RecordDamaged, StoreError
 log = logging.getLogger("amqtt_durable.bridges")
 
 REMOTE: Final = b"$\0remote/"
-"""The remote filter follows in hexadecimal, so that it has no wildcards."""
+"""The prefix of a stored subscription that matches no topic, but records a remote filter.
+
+The bridge needs this record to unsubscribe at the remote broker after a pattern is removed. The
+remote filter follows in hexadecimal, so that the subscription has no wildcards.
+"""
 OPTIONS: Final = NO_LOCAL | RETAIN_AS_PUBLISHED
-"""With No Local, an inbound message never goes back."""
+"""With No Local, an inbound message is never sent back to the remote broker."""
 AT_LIMIT: Final = CloseReason(
     CloseKind.KICKED, reason_string=ReasonString(b"the backlog has reached a limit of the history")
 )
@@ -50,11 +47,12 @@ class BridgeSession:
     """Opens the session of one bridge, for each connection.
 
     clients: the registry of the broker's clients.
-    is_prepared: the stored subscriptions are those of the options.
-    remote_client_id: see rule 1, b"" = the bridge has left no session there.
+    is_prepared: the stored subscriptions match the options.
+    remote_client_id: the client id of the session that the bridge has left at the remote broker, or
+        b"" if there is no such session. Stored as the record's ``login``.
     outdated: remote filters that the options do not have any more.
-    has_new_filters: the options have remote filters that those of the last run did not have.
-    is_restored: the record is of another generation, and has had no connection since.
+    has_new_filters: the options have remote filters that the last run did not have.
+    is_restored: the record belongs to another generation, and has had no connection since.
     """
 
     def __init__(self, clients: Registry, options: BridgeOptions, parts: BridgeParts) -> None:
@@ -64,6 +62,8 @@ class BridgeSession:
             max_delivery_attempts=options.max_delivery_attempts,
             max_client_id_bytes=NAME_BYTES_MAX,
             max_connects_per_second=100.0,
+            # Always resume, and record the loss. A reset would delete the rest of the backlog, and
+            # there is no client that could react to the reset.
             on_history_pruned="skip",
             on_generation_change="resume",
         )
@@ -96,7 +96,7 @@ class BridgeSession:
         try:
             stored = await self.registry.committer.store.snapshot(session_id)
         except RecordDamaged:
-            stored_state.done(PendingTask.RENAME)  # the next attempt reads its own
+            stored_state.done(PendingTask.RENAME)  # the next attempt reads the new name's record
             raise BridgeError("its stored session is damaged; see amqtt-durable check") from None
         except StoreError as error:
             raise BridgeError(f"its session cannot be read: {error}") from None
@@ -114,13 +114,16 @@ class BridgeSession:
         if session is None or session.record is None:
             return
         own, theirs = session.publisher.inbound, set(former.inbound)
-        for packet_id in own - theirs:  # it has had this name before
+        for packet_id in own - theirs:  # left from an earlier bridge with this name
             session.record.release_inbound(packet_id)
         for packet_id in theirs - own:
             session.record.receive_inbound(packet_id)
 
     async def _note_what_is_new(self, stored: Snapshot | None, client_id: bytes) -> None:
-        """Note what follows from a new store or new options, before the record forgets them."""
+        """Schedule the tasks that a new store, a restore or changed options require.
+
+        Call this before opening the session, which overwrites the evidence in the record.
+        """
         stored_state, options = self._parts.stored_state, self._options
         had = {one.filter for one in stored.subscriptions} if stored else set()
         self.has_new_filters = not had.issuperset(map(_remembered, self._remote_filters()))
@@ -140,7 +143,7 @@ class BridgeSession:
                 if any(map(stored_state.base_of, stored_state.topics)):
                     stored_state.add(PendingTask.CHECK_BACKUP)
             if consumer.expiry_s is not None and PendingTask.RENAME not in stored_state:
-                had = set()  # it was not configured, so changes were not noted
+                had = set()  # the bridge was not configured, so retained changes were not tracked
         await self._parts.local_values.offer(options.local_filters().keys() - had)
         if stored_state.is_new:
             if had:
@@ -153,10 +156,10 @@ class BridgeSession:
 
     @asynccontextmanager
     async def record(self) -> AsyncIterator[Record | None]:
-        """Lend the record, so that retention can skip the oldest messages. None = it cannot.
+        """Lend the record, so that retention can skip the oldest messages. Yields None on failure.
 
-        A connection ends first. Its session has claimed messages ahead, and the history keeps
-        everything behind those, so a skip would free nothing.
+        Any open connection is closed first. An online session has claimed messages, and the history
+        keeps everything after those messages, so a skip would free nothing.
         """
         async with self._opening, AsyncExitStack() as stack:
             if self.online is not None:
@@ -232,7 +235,7 @@ class BridgeSession:
         return REFUSED not in await session.subscriptions.subscribe(grants)
 
     async def forget(self, session: Session, unsubscribed: Iterable[bytes]) -> None:
-        """Forget outdated filters that the remote broker has unsubscribed (rule 2)."""
+        """Forget outdated filters that the remote broker has unsubscribed."""
         gone = [name for name in unsubscribed if name in self.outdated]
         if gone and not session.has_ended:
             self.outdated = [name for name in self.outdated if name not in gone]

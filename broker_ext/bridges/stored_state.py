@@ -1,13 +1,18 @@
-"""What a bridge must remember beside its session, whose record nobody owns while it is offline.
+"""Stores what a bridge must remember outside its session.
 
-These facts are states (``storage.api.states``), and change with the open batch:
+The session's record cannot hold this data, because no connection owns the record while the bridge
+is offline. So each item is a state (``storage.api.states``), written with the open batch:
 
-    STATE_PREFIX + name + "/"            what the bridge has yet to do
+    STATE_PREFIX + name + "/"            the pending tasks
     STATE_PREFIX + name + "/" + number   a changed topic
     STATE_PREFIX + name + "/remote"      what is known of the remote session
     STATE_PREFIX + name + "/id" + id     the checksum of the inbound QoS 2 message with this id
 
-The store does not encrypt a key, so a topic is not part of one.
+A *changed topic* has a local retained value, or a deletion, that the remote broker has not
+confirmed. Its *base* is the checksum of the remote value that the change is meant to replace. A
+*download* fetches the remote retained values with a SUBSCRIBE.
+
+The store does not encrypt keys, so no key contains a topic.
 """
 
 from __future__ import annotations
@@ -26,11 +31,11 @@ from storage.commit.policy import Wait
 
 STATE_PREFIX: Final = b"\0bridge/"
 READS_MAX: Final = 256
-"""Notes that are read at a time."""
+"""How many states are read concurrently."""
 NO_BASE: Final = 0
 """The base of a change that replaces any remote value."""
 _CROSSED: Final = -1
-"""Release 0.4.0 also noted deletions that had crossed, with this base."""
+"""The base with which release 0.4.0 marked deletions that were already forwarded."""
 
 
 class PendingTask(Enum):
@@ -39,32 +44,36 @@ class PendingTask(Enum):
     RELEASE_IDS = "release-ids"
     """The remote session may have packet ids that this store does not know."""
     RESEND_OUTBOUND = "resend"
-    """The remote broker may have lost the own values of topics that only go out."""
+    """The remote broker may have lost this broker's retained values on outbound-only topics."""
     RESEND_MIRRORED = "compare"
-    """It may have lost the other own values. They are sent unless the download has their topic."""
+    """The same for two-way topics. A value is resent unless the download includes its topic."""
     RESEND_ALL = "resend-all"
-    """The remote broker was restored, so own values are sent whatever the download has."""
+    """The remote broker was restored, so local values are resent regardless of the download."""
     DOWNLOAD = "deliver-fetch"
     """The remote broker may have values with any QoS that have never come as messages."""
     END_DOWNLOAD = "end-fetch"
     """A download has begun, so the remote session may still have copies queued."""
     RESOLVE = "fetch-own"
-    """There may be conflicts. They are not stored, so after a restart a download resolves them."""
+    """Both brokers may have changed a topic at once.
+
+    Such conflicts are not stored, so after a restart a download resolves them.
+    """
     DRAIN = "drain"
-    """The backlog is of release 0.3.0 or of an import, so its changes may have no note."""
+    """The backlog is from release 0.3.0 or an import, so it may contain untracked changes."""
     CHECK_BACKUP = "check-own"
     """This store was restored, so its changes may be older than the remote values."""
     RENAME = "rename"
-    """These facts are those of the bridge's former name, and its record is yet to follow."""
+    """This state was taken over from the bridge's former name, but the session's record not yet."""
 
 
 class RemoteSessionState(NamedTuple):
     """What is known of the remote session.
 
-    is_split: see ``RemoteSubscriptions``.
-    generation: that of the remote store, b"" = the remote broker is not of this kind.
-    address: that of the last connection, "" = there has been none.
-    former_names: those under which the bridge has dialled there, oldest first.
+    is_split: for each filter that covers overlapping patterns, whether the remote broker refused
+        the filter, so that the bridge subscribes to the patterns separately.
+    generation: the remote store's generation, or b"" if the remote broker is not amqtt-durable.
+    address: the address of the last connection, or "" before the first connection.
+    former_names: the bridge's earlier names, oldest first.
     """
 
     is_split: dict[bytes, bool]
@@ -106,9 +115,9 @@ def _key(prefix: bytes, number: int) -> bytes:
 
 
 def drop_others(committer: Committer, keys: Iterable[bytes], names: Container[bytes]) -> None:
-    """Delete the notes of all bridges but those with these names.
+    """Delete the stored state of every bridge that is not in ``names``.
 
-    keys: those of all states.
+    keys: the keys of all states in the store.
     """
     for key in _TODO.among(keys):
         if key.removeprefix(STATE_PREFIX).partition(b"/")[0] not in names:
@@ -116,13 +125,14 @@ def drop_others(committer: Committer, keys: Iterable[bytes], names: Container[by
 
 
 class StoredBridgeState:
-    """The notes of one bridge. Call ``load`` first.
+    """The stored state of one bridge. Call ``load`` first.
 
-    topics: changed topic -> the number of its note, and its base. Use ``put`` and ``remove``.
-    topic_bytes: the size of these topics.
-    remote: change it with ``note_filters`` and ``note_broker``.
-    contents: see ``packet_ids``, rule 5. Change them with ``put_content`` and ``remove_content``.
-    is_new: no earlier run has left notes.
+    topics: changed topic -> the number in its key, and its base. Use ``put`` and ``remove``.
+    topic_bytes: the total size of these topics.
+    remote: what is known of the remote session. Use ``note_filters`` and ``note_broker``.
+    contents: inbound QoS 2 packet id -> the checksum of the topic and payload, to detect a reused
+        id. Use ``put_content`` and ``remove_content``.
+    is_new: no earlier run has stored any state for this bridge.
     """
 
     def __init__(self, committer: Committer, name: str) -> None:
@@ -140,9 +150,9 @@ class StoredBridgeState:
         self._last_number = 0
 
     async def load(self, keys: Iterable[bytes]) -> None:
-        """Read the stored notes, and delete damaged ones. Raises StoreError.
+        """Read the bridge's states, and delete damaged states. Raises StoreError.
 
-        keys: those of all states.
+        keys: the keys of all states in the store.
         """
         store, prefix = self._committer.store, self._prefix
         todo = await _TODO.read(store, prefix)
@@ -158,7 +168,7 @@ class StoredBridgeState:
                     self._committer.submit(DropState(key), wait=Wait.BRIEFLY)
 
     def _load_one(self, key: bytes, packed: bytes | None) -> bool:
-        """Take the note of a topic or packet id. Returns False if it is damaged or obsolete."""
+        """Load the state of a topic or packet id. Returns False if it is damaged or obsolete."""
         if key.startswith(self._content_prefix):
             if (content := _CONTENT.decode(packed)) is not None:
                 self.contents[int.from_bytes(key.removeprefix(self._content_prefix))] = content
@@ -171,7 +181,7 @@ class StoredBridgeState:
         return True
 
     def take_over(self, former: StoredBridgeState) -> None:
-        """Replace these notes with those of the bridge's former name."""
+        """Replace this state with the state stored under the bridge's former name."""
         for topic in list(self.topics):
             self.remove(topic)
         for topic in former.topics:
@@ -192,24 +202,24 @@ class StoredBridgeState:
         return iter(self._todo)
 
     def add(self, todo: PendingTask) -> None:
-        """Remember something to do."""
+        """Store a pending task."""
         if todo not in self._todo:
             self._todo.add(todo)
             self.save()
 
     def done(self, todo: PendingTask) -> None:
-        """Forget something to do."""
+        """Remove a task, if it is pending."""
         if todo in self._todo:
             self._todo.remove(todo)
             self.save()
 
     def save(self) -> None:
-        """Store what there is to do, so that the notes are not new at the next start."""
+        """Store the pending tasks. Even an empty set makes ``is_new`` false at the next start."""
         todo = {one.value for one in self._todo}
         self._committer.submit(_TODO.put(todo, self._prefix), wait=Wait.BRIEFLY)
 
     async def saved(self) -> None:
-        """Wait until the notes are stored."""
+        """Wait until all changes so far are committed."""
         is_committed = asyncio.Event()
         self._committer.after(is_committed.set)
         await is_committed.wait()
@@ -223,7 +233,7 @@ class StoredBridgeState:
         self._note_remote(self.remote._replace(address=address, generation=generation))
 
     def give_up_names(self, names: Container[str]) -> None:
-        """Forget those of the former names that configured bridges have."""
+        """Forget any former name that a configured bridge now uses."""
         others = tuple(name for name in self.remote.former_names if name not in names)
         self._note_remote(self.remote._replace(former_names=others))
 
@@ -233,14 +243,14 @@ class StoredBridgeState:
             self._committer.submit(_REMOTE.put(remote, self._remote_key))
 
     def put_content(self, packet_id: int, checksum: int) -> None:
-        """Note the message of an inbound packet id."""
+        """Store the checksum of the inbound message with this packet id."""
         if self.contents.get(packet_id) != checksum:
             self.contents[packet_id] = checksum
             key = self._content_prefix + packet_id.to_bytes(2)
             self._committer.submit(_CONTENT.put(checksum, key), wait=Wait.BRIEFLY)
 
     def remove_content(self, packet_id: int) -> None:
-        """Forget the message of an inbound packet id, if it is noted."""
+        """Delete the checksum for an inbound packet id, if there is one."""
         if self.contents.pop(packet_id, None) is not None:
             key = self._content_prefix + packet_id.to_bytes(2)
             self._committer.submit(DropState(key), wait=Wait.BRIEFLY)

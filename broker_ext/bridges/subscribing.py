@@ -2,10 +2,10 @@
 
 A broker may send a copy of a message for each subscription that matches (MQTT 5, 3.3.4). So
 overlapping patterns share one filter that covers them (``topics.covering``). If the remote broker
-refuses that filter, it is *split*: they get their own.
+refuses that filter, the filter is *split*: each pattern gets its own subscription.
 
-MQTT cannot exchange subscriptions in one step: a message would come through both, or through none.
-So a remote session keeps the filters that it was first granted, and the notes say which.
+MQTT cannot replace a subscription atomically: a message would come through both, or through none.
+So a remote session keeps the filters that it was first granted, and the bridge stores that choice.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from storage.topics.filters import covers, is_shared
 log = logging.getLogger("amqtt_durable.bridges")
 
 FILTERS_MAX: Final = 8
-"""Filters in one packet. AWS IoT Core takes no more."""
+"""The limit of filters per packet. AWS IoT Core accepts no more."""
 _NO_RETAINED: Final = 0x20
 """Retain Handling 2."""
 
@@ -46,10 +46,10 @@ class RemoteSubscriptions:
 
     qos_max: the highest QoS of the remote broker.
     window: has the packet ids of the messages in flight.
-    stored_state: ``remote.is_split`` has each wider filter that the remote session has (False), or
-        in whose place it may have the own ones (True).
+    stored_state: ``remote.is_split`` maps each covering filter to False if the remote session has
+        that filter, or to True if the session may have the patterns' own filters instead.
     wanted: the filters to have at the remote broker, each with its QoS.
-    refused: those that it has refused, each with the reason code.
+    refused: the filters that the remote broker has refused, each with the reason code.
     is_complete: the remote session certainly has all subscriptions, with all their options.
     removed: the filters that the remote broker has unsubscribed.
     """
@@ -85,7 +85,7 @@ class RemoteSubscriptions:
             self.wanted |= self._narrower(wide)
 
     def _narrower(self, wide: bytes) -> dict[bytes, int]:
-        """Return the filters of the patterns that a wider one stands for."""
+        """Return the filters of the patterns that the filter ``wide`` covers."""
         return {
             name: qos
             for name, qos in self._own.items()
@@ -99,19 +99,19 @@ class RemoteSubscriptions:
 
     @property
     def oldest(self) -> Subscribe | Unsubscribe | None:
-        """The first request without an answer, None = every request has its answer."""
+        """The oldest unanswered SUBSCRIBE or UNSUBSCRIBE, if any."""
         return next(iter(self._unanswered.values()), None)
 
     @property
     def refusal(self) -> str:
-        """Why a subscription is not in force, "" = all are."""
+        """A description of the first refused subscription, or "" if none is refused."""
         for name, reason in self.refused.items():
             return f"the subscription {name.decode()!r} is refused: {Reason(reason).text}"
         return ""
 
     @property
     def covered(self) -> list[bytes]:
-        """The filters of patterns that a wider one stands for."""
+        """The patterns' filters that need no subscription, because a wider filter covers them."""
         return [name for name in self._own if name not in self.wanted]
 
     def subscribe(self, filters: Iterable[bytes], *, downloads: bool) -> None:
@@ -140,7 +140,7 @@ class RemoteSubscriptions:
             self._send(Unsubscribe(self._free_id(), tuple(filters[part])))
 
     def _free_id(self) -> int:
-        """Return an unused packet id from those that messages come to last."""
+        """Return an unused packet id, searching backwards so that messages will need it last."""
         packet_id = self._window.next_packet_id
         while True:
             packet_id = packet_id - 1 or PACKET_IDS
@@ -152,7 +152,7 @@ class RemoteSubscriptions:
         self._connection.channel.write(encode(packet, self._options.version))
 
     def answered(self, answer: Suback | Unsuback) -> None:
-        """Take an answer. Raises BridgeError if it fits no request."""
+        """Handle a SUBACK or UNSUBACK. Raises BridgeError if it matches no request."""
         request = self._unanswered.pop(answer.packet_id, None)
         if type(request) is Unsubscribe and type(answer) is Unsuback:
             if max(answer.reasons, default=0) < Reason.UNSPECIFIED_ERROR:
@@ -212,7 +212,7 @@ class RemoteSubscriptions:
         self._undo_vain_splits(reason)
 
     def _undo_vain_splits(self, reason: int) -> None:
-        """Want a wider filter again if all own ones are refused, too."""
+        """Return to a covering filter if all the narrower filters were refused, too."""
         for wide in sorted(self._just_split):
             narrower = self._narrower(wide)
             if narrower.keys() & self._granted.keys():

@@ -1,11 +1,14 @@
-"""The requests that a connection makes beside its messages.
+"""The background task that synchronizes retained messages and subscriptions after a bridge
+connects.
 
-It downloads the remote retained messages, has own values sent again, removes outdated
-subscriptions, reads the topics of conflicts again, and retries refused subscriptions.
+The task downloads the remote retained values with a SUBSCRIBE, resends local values, removes
+outdated subscriptions, and retries refused subscriptions. If both brokers have changed a topic at
+once (a *conflict*), the task *reads* the final value with a temporary subscription.
 
-A request waits until the bridge has *caught up* with the remote broker: few messages came in a
-second, and none during a ping. So the answers do not mix with a backlog. A busy connection never
-gets there, and goes on after a while.
+The answers must not mix with the remote broker's backlog. So a request waits until the bridge has
+*caught up*: few messages arrived in a second, and none during a ping. A locally changed topic is
+then *settled*, which means that no older remote value can still arrive. A busy connection never
+becomes that quiet, so the task continues after a timeout.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
     from broker_ext.bridges.link import BridgeLink
 
 QUIET_MESSAGES_MAX: Final = 20
-"""A backlog comes faster than so many messages a second, or during every round trip."""
+"""A backlog exceeds this many messages per second, or delivers messages during every round trip."""
 QUIET_S_MIN: Final = 0.5
 """The remote broker may need a moment to read its backlog."""
 BACKLOG_S: Final = 60.0
@@ -32,13 +35,13 @@ BACKLOG_S: Final = 60.0
 STEP_S: Final = 3.0
 """How long a busy connection waits if no backlog is expected."""
 READ_TOPICS_MAX: Final = 40
-"""Topics that are read again at a time. AWS IoT Core allows 50 subscriptions."""
+"""How many topics are read again at a time. AWS IoT Core allows 50 subscriptions."""
 RETRY_S: Final = (2.0, 300.0)
 """The first and the longest pause before a refused subscription is tried again."""
 
 
 class Synchronizer:
-    """Runs beside one connection. Call ``connected``, and then ``run``."""
+    """Synchronizes over one connection. Call ``connected``, and then ``run``."""
 
     def __init__(self, link: BridgeLink) -> None:
         self._link = link
@@ -51,7 +54,7 @@ class Synchronizer:
         self._second = asyncio.Event()
         self._has_begun_download = False
         self._backlog_end_s = 0.0
-        """Until when a busy connection may still bring the backlog, 0 = no backlog is expected."""
+        """When a busy connection stops waiting for the backlog, or 0 if no backlog is expected."""
 
     def next_second(self) -> None:
         """Note that a second has passed."""
@@ -81,7 +84,7 @@ class Synchronizer:
         self._subscriptions.subscribe(filters, downloads=True)
 
     async def run(self) -> None:
-        """Make all requests, in order. The end of the connection has to cancel this."""
+        """Perform all steps in order. The caller must cancel this when the connection ends."""
         link, stored_state, values = self._link, self._stored_state, self._values
         is_mirrored = link.parts.topics.is_mirrored
         changed, newest = set(values.of_outage), self._store.newest
@@ -196,7 +199,7 @@ class Synchronizer:
                 await self._pause(QUIET_S_MIN)
 
     def _end_backup_check(self) -> None:
-        """Allow the repairs of a backup's remaining changes, once its backlog has crossed."""
+        """Allow resending the changed values of a restored store, once its backlog is forwarded."""
         link, stored_state = self._link, self._stored_state
         if (
             PendingTask.CHECK_BACKUP in stored_state

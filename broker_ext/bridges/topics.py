@@ -1,4 +1,4 @@
-"""Maps topics between the two brokers of a bridge. Pure."""
+"""Maps topics between the two brokers of a bridge, and merges overlapping filters."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _RESERVED: Final = (b"$SYS/", b"$share/", b"$events/")
 class _Mapping(NamedTuple):
     """One pattern in one direction.
 
-    source_filter: the topics that the pattern takes.
+    source_filter: the topics that the pattern matches.
     source_prefix: what the pattern removes from a topic.
     target_prefix: what the pattern puts in its place.
     target_filter: the topics that may result.
@@ -48,15 +48,15 @@ class TopicMap:
         ]
 
     def to_remote(self, topic: bytes) -> bytes | None:
-        """Return the remote name of a local topic, None = no pattern sends it."""
+        """Return the remote name of a local topic, or None if no pattern sends it."""
         return _mapped(self._outbound, topic)
 
     def to_local(self, topic: bytes) -> bytes | None:
-        """Return the local name of a remote topic, None = no pattern receives it."""
+        """Return the local name of a remote topic, or None if no pattern receives it."""
         return _mapped(self._inbound, topic)
 
     def receives(self, topic: bytes) -> bool:
-        """Whether an inbound pattern matches a remote topic, which may yet have no local name."""
+        """Whether an inbound pattern matches a remote topic, even without a valid local name."""
         return any(matches(mapping.source_filter, topic) for mapping in self._inbound)
 
     def is_mirrored(self, topic: bytes) -> bool:
@@ -86,8 +86,8 @@ def _mapped(mappings: Iterable[_Mapping], topic: bytes) -> bytes | None:
 def covering(filters: Mapping[bytes, int]) -> dict[bytes, int]:
     """Return filters with their QoS, such that no message of QoS 2 matches two of them.
 
-    Overlapping filters are replaced by the narrowest one that covers both. Below QoS 2 that is
-    done only where it brings and queues no more messages.
+    Overlapping filters are replaced by the narrowest filter that covers both. Below QoS 2 they are
+    merged only if no additional messages would be received or queued.
 
     >>> covering({b"down/valve/#": 2, b"down/+/set": 1, b"news": 0})
     {b'news': 0, b'down/+/#': 2}
@@ -102,7 +102,7 @@ def covering(filters: Mapping[bytes, int]) -> dict[bytes, int]:
 def _are_joined(qos: Mapping[bytes, int], one: bytes, other: bytes) -> bool:
     if is_shared(one) or is_shared(other) or not overlap(one, other):
         return False
-    if (one[:1] == b"$") != (other[:1] == b"$"):  # no wildcard matches that [MQTT-4.7.2-1]
+    if (one[:1] == b"$") != (other[:1] == b"$"):  # no wildcard matches a leading $ [MQTT-4.7.2-1]
         return False
     return (
         max(qos[one], qos[other]) == 2

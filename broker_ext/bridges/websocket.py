@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class WebSocketClient(asyncio.Protocol):
-    """The protocol of a dialled socket, and the transport of a bridge's connection."""
+    """Adds WebSocket framing: the socket's protocol, and the ``BridgeConnection``'s transport."""
 
     def __init__(self, address: RemoteAddress, connection: BridgeConnection) -> None:
         self._connection = connection
