@@ -1,14 +1,17 @@
-"""The ACL check of each delivery, right before it is sent.
+"""Checks each delivery against the ACL and the topic plugins, immediately before it is sent.
 
-It covers all of them: live messages, the backlog, redeliveries, retained messages and those of
-groups. One question is open at a time, so messages keep their order. A delivery that waits for its
-answer is still first in its queue, so it counts as unsent if the connection ends.
+The check covers live messages, backlogs, retransmissions, retained messages and shared
+subscriptions. A session has one check pending at a time, so messages stay in order. The delivery
+stays first in its queue during the check, and so counts as unsent if the connection ends.
 
-A "no" may be an outage of the server behind a plugin. So before a stored message is dropped, the
-authorizer asks about the subscriptions that it matches. If one is denied, that subscription is
-paused (``sessions.denials``). If all are allowed, and the topic is denied again and again, the
-message is skipped and counted, or goes to another member of its group. A topic that the plugins
-leave undecided (None) pauses its subscriptions, too, for ``denial_grace`` at most.
+A denial may only mean that the server behind a plugin is down, and that must not lose stored
+messages. So the authorizer next checks the subscriptions that the message matches:
+
+- If a subscription is denied too, the subscription is paused (``sessions.denials``).
+- If the subscriptions are allowed and the topic is denied repeatedly, the message is dropped and
+  counted, or goes to another member of its group.
+- If the plugins leave the topic undecided (None), the subscriptions are paused, for at most
+  ``denial_grace``.
 """
 
 from __future__ import annotations
@@ -34,13 +37,13 @@ log = logging.getLogger("amqtt_durable.session")
 PLUGIN_FAILED: Final = CloseReason(CloseKind.TOPIC_PLUGIN_FAILED, reason=Reason.UNSPECIFIED_ERROR)
 FOLLOWER_DENIED: Final = CloseReason(CloseKind.ACCESS_REVOKED, reason=Reason.NOT_AUTHORIZED)
 TOPICS_LOGGED_MAX: Final = 10
-"""Denied topics that are logged for one connection, once each."""
+"""How many different denied topics are logged for one connection."""
 REPEATS: Final = 2
 REPEATS_IN_DOUBT: Final = 16
-"""Questions in a row that confirm a "no": two reach both backends of a round robin. There are more
-after the plugins have contradicted themselves, until a "no" is confirmed."""
+"""How often a denied check is repeated. Two repetitions reach both servers of a round robin. After
+the plugins have contradicted themselves, the higher number applies until a denial is confirmed."""
 UNDECIDED_MAX: Final = 100
-"""Undecided topics whose time one connection remembers."""
+"""For how many undecided topics a connection tracks the grace period."""
 
 
 class _PendingCheck(NamedTuple):
@@ -58,7 +61,7 @@ class _PendingCheck(NamedTuple):
 
     @property
     def is_open(self) -> bool:
-        """Whether the delivery still waits: it may have been acknowledged or given back."""
+        """Whether the delivery still waits, and was not acknowledged or withdrawn meanwhile."""
         return (
             bool(self.queue) and self.queue[0] is self.inflight and not self.inflight.state & PAST
         )
@@ -103,10 +106,10 @@ class Authorizer:
         return self._question is not None
 
     def permits(self, queue: deque[InFlightMessage], entry: Entry) -> bool:
-        """Whether the first delivery of a queue may be sent now.
+        """Return whether the first delivery of a queue may be sent now.
 
-        If not, either the authorizer ``is_asking`` and will call ``send_more``, or it has taken the
-        delivery out of the queue.
+        After False, either a check is pending (``is_asking``) and the authorizer will call
+        ``send_more``, or the delivery has been removed from the queue.
         """
         inflight = queue[0]
         if inflight is self._permitted:
@@ -119,7 +122,7 @@ class Authorizer:
             return False
         try:
             answer = self._peer.may_receive(entry.topic)
-        except Exception as error:  # noqa: BLE001 - not raised to the publisher, who is the caller
+        except Exception as error:  # noqa: BLE001 - must not reach the calling publisher
             answer = _raising(error)
         if answer is True:
             return True
@@ -132,11 +135,11 @@ class Authorizer:
         return False
 
     def _is_stored(self, inflight: InFlightMessage) -> bool:
-        """Whether the client could get a delivery later."""
+        """Return whether a delivery's message stays available, so the client could get it later."""
         return inflight.owner is not None or bool(self._subscriber.followers)
 
     async def _ask(self) -> None:
-        """Decide one question after the other, until sending raises no new one."""
+        """Complete the pending check and resume sending, until no further check is pending."""
         client = self._subscriber.client
         try:
             while self._question is not None and client.state is not ENDED:
@@ -145,7 +148,7 @@ class Authorizer:
                 self._subscriber.sender.answered()
                 self._subscriber.send_more()
         except Exception:
-            # no answer is no permission; the client reconnects, and the plugin is asked again
+            # A failure is not a permission. The check is repeated when the client reconnects.
             log.exception("a topic plugin failed for client %r", client.id)
             self._task = None
             client.close(PLUGIN_FAILED)
@@ -153,6 +156,7 @@ class Authorizer:
             self._task = None
 
     async def _decide(self, question: _PendingCheck) -> None:
+        """Await a check. Then permit the delivery, skip it, or pause its subscriptions."""
         queue, inflight, entry, answer = question
         is_permitted = await _resolved(answer)
         if not is_permitted and self._is_stored(inflight):
@@ -165,7 +169,7 @@ class Authorizer:
                 is_permitted = await self._ask_again(entry.topic)
                 if is_permitted is None and self._may_wait(entry.topic):
                     denied = {s.filter for s in matching}
-            if denied and inflight.owner is None:  # of a follower: the client keeps the position
+            if denied and inflight.owner is None:  # a follower can resume from its own position
                 self._subscriber.client.close(FOLLOWER_DENIED)
                 return
             if denied:
@@ -181,7 +185,7 @@ class Authorizer:
             self._skip(queue.popleft(), entry)
 
     async def _ask_again(self, topic: bytes) -> bool | None:
-        """Repeat a question that got no "yes". None = every answer was undecided."""
+        """Repeat a check that was denied or undecided. Return None if all answers are undecided."""
         verdict = None
         for _ in range(self._repeats):
             answer = await _resolved(self._peer.may_receive(topic))
@@ -208,7 +212,7 @@ class Authorizer:
         self._denials.forbid(inflight, entry)
 
     def end(self) -> None:
-        """Cancel the open question."""
+        """Cancel the pending check."""
         if self._task is not None:
             self._task.cancel()
             self._task.add_done_callback(self._abandon)

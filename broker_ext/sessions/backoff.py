@@ -12,7 +12,7 @@ RECHECK_MS_MAX: Final = 30_000
 
 
 class Backoff:
-    """The pause between two checks. It doubles, because a whole fleet asks a failing server.
+    """The pause between two checks, which doubles so that a fleet does not flood a failing server.
 
     pause_ms: the current pause.
     """

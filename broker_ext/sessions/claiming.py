@@ -1,9 +1,12 @@
-"""How far a session claims beyond its window.
+"""Decides how many deliveries a session claims beyond its in-flight window.
 
-A delivery that is claimed ahead follows an acknowledgement without waiting for the disk. But the
-store cannot tell it from one that was sent: after a crash it is sent again, even if it has expired.
-So a session claims ahead only what its client is about to take: as much as it has acknowledged
-beyond one window in PERIOD_S. A client that slows down gives the rest back.
+A delivery that was claimed ahead can be sent right after an acknowledgement, without waiting for a
+commit. But the store cannot distinguish such a delivery from a sent delivery, so after a crash the
+message is resent even if it has expired.
+
+A session therefore claims ahead only what its client is about to receive: the number of deliveries
+acknowledged in PERIOD_S, minus one window. If the client slows down, the unsent deliveries return
+to the backlog.
 """
 
 from __future__ import annotations
@@ -15,13 +18,14 @@ from typing import Final
 from broker_ext.delivery.window import Window
 
 PERIOD_S: Final = 0.25
-"""Well above a commit. A client that takes less than a window in this time can wait for one."""
+"""The measuring period, which is much longer than a commit. A client that acknowledges less than a
+window per period can afford to wait for commits."""
 PERIODS_MAX: Final = 4
-"""Deliveries are given back if they would wait for more than so many periods."""
+"""Unsent deliveries return to the backlog if they would wait longer than this many periods."""
 
 
 class ClaimPace:
-    """Sets ``Window.ahead`` of one session, from when it first lags.
+    """Adapts ``Window.ahead`` to the client's speed. Created when the session first lags.
 
     give_back: returns the unsent deliveries to the history.
     """
@@ -35,7 +39,7 @@ class ClaimPace:
         self._timer: asyncio.TimerHandle | None = None
 
     def settled(self, count: int) -> None:
-        """Note deliveries whose end is committed."""
+        """Count acknowledged deliveries, after their settlement is committed."""
         window = self._window
         self._settled += count
         window.ahead = max(window.ahead, self._settled - window.size)

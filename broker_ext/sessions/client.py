@@ -39,7 +39,7 @@ class SessionState(Enum):
     """The session has made its last write: nothing is delivered or saved any more (P7)."""
 
 
-# for each delivery: in Python 3.11 a global is several times faster than an enum's attribute
+# Every delivery uses these, and in Python 3.11 a global is much faster than an enum's attribute.
 ONLINE: Final = SessionState.ONLINE
 ENDED: Final = SessionState.ENDED
 
@@ -47,8 +47,8 @@ ENDED: Final = SessionState.ENDED
 class BrokerParts(NamedTuple):
     """The parts of a broker that its sessions use.
 
-    presence: None = the option ``events`` is off.
-    shard: None = there are no shards.
+    presence: publishes the events of connections. None if the option ``events`` is off.
+    shard: the broker's shard, or None without shards.
     """
 
     router: Router
@@ -71,7 +71,7 @@ class Client:
     id: the client id.
     user, login: as in ``ConnectRequest``.
     peer: the connection.
-    record: the session's record in the store. None = the session is transient.
+    record: the session's record in the store, or None for a transient session.
     """
 
     __slots__ = (
@@ -118,7 +118,7 @@ class Client:
             self.peer.finish(FENCED)
 
     def reset(self, error: ResumeHistoryUnavailable) -> None:
-        """Delete the session and close (410)."""
+        """Delete the session and close the connection, because a needed message is lost (410)."""
         if self.state is not ENDED:
             finding = Finding(Verdict.RESET, "history-unavailable", error)
             self.peer.finish(reset_by(finding))

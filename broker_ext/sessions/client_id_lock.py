@@ -1,7 +1,10 @@
-"""The line in which the CONNECTs for one client id take turns, and their deadlines (P7).
+"""Serializes the CONNECTs of each client id, and limits how long a CONNECT may take (P7).
 
-``sessions.connect`` has the rules. A fleet makes a thousand CONNECTs a second, and hardly any of
-them waits. So a turn is no generator, and a deadline has no timer of its own.
+Two concurrent CONNECTs must not load or delete the same session. ``ClientIdLock`` lets them proceed
+one at a time, in order, and ``ConnectDeadlines`` refuses CONNECTs that take too long.
+
+A fleet sends a thousand CONNECTs per second, and hardly any has to wait. To keep that case cheap,
+the lock is a class instead of a generator, and all deadlines share one timer.
 """
 
 from __future__ import annotations
@@ -16,21 +19,22 @@ from broker_ext.sessions.peer import Peer
 from storage.api import UNCLAIMED
 
 TICK_S: Final = 0.5
-"""A timer that is later than this was held up by a pause."""
+"""The timer's interval. A timer that is late by this much shows that the process was paused."""
 
 
 class LockTimeoutError(Exception):
-    """The CONNECT before this one took too long."""
+    """An earlier holder of the client id's lock took too long."""
 
 
 @dataclass(slots=True)
 class ClientIdLock:
-    """Waits for its turn at ``async with``. Raises LockTimeoutError, and what ``check_owner``
-    raises.
+    """Holds the lock of one client id for the duration of an ``async with`` block.
 
-    locks: for each client id, a future that is done when the last one in its line is.
-    user: UNCLAIMED = the broker itself takes the turn.
-    check_owner: is awaited with client id and user before a CONNECT waits.
+    Entering raises LockTimeoutError, or any error of ``check_owner``.
+
+    locks: for each locked client id, a future that completes when the last waiter has finished.
+    user: the user of the CONNECT, or UNCLAIMED if the broker itself needs the lock.
+    check_owner: called before waiting, so that another user's CONNECT is refused immediately (P14).
     """
 
     locks: dict[bytes, asyncio.Future[None]]
@@ -53,8 +57,10 @@ class ClientIdLock:
                     await self.check_owner(self.client_id, self.user)
                 await asyncio.wait([before])
         except BaseException as error:
+            # Later CONNECTs must still wait for the earlier holder, which may be loading the
+            # session.
             if self.locks.get(self.client_id) is self._mine and not before.done():
-                self.locks[self.client_id] = before  # the next one waits for the same
+                self.locks[self.client_id] = before
             else:
                 before.add_done_callback(self._done)
             if isinstance(error, TimeoutError):
@@ -74,8 +80,8 @@ class ClientIdLock:
 class ConnectDeadlines:
     """Calls ``too_late`` for each connection that is not discarded within ``timeout_s``.
 
-    A pause of the process does not count: neither the store nor an older connection could have
-    answered in it. It shows as a timer that is late, so the timer runs every TICK_S.
+    Time during which the process is paused does not count, because neither the store nor an older
+    connection could answer then. A late timer reveals a pause, so the timer runs every TICK_S.
     """
 
     def __init__(self, timeout_s: float, too_late: Callable[[Peer], None]) -> None:
@@ -83,27 +89,28 @@ class ConnectDeadlines:
         self._too_late = too_late
         self._loop = asyncio.get_running_loop()
         self._due_s: dict[Peer, float] = {}
-        """The earliest is the first, because all have the same time."""
+        """The deadlines, earliest first, because all connections have the same timeout."""
         self._timer: asyncio.TimerHandle | None = None
         self._tick_s = 0.0
-        """When the timer is due. Like ``_due_s``, it is a time without the pauses."""
+        """When the timer is due. As in ``_due_s``, the time excludes pauses."""
         self._paused_s = 0.0
 
     def add(self, connection: Peer) -> None:
-        """Start the time of a connection."""
+        """Start the timeout of a connection."""
         now_s = self._now_s()
         self._due_s[connection] = now_s + self._timeout_s
         if self._timer is None:
             self._wait(now_s)
 
     def discard(self, connection: Peer) -> None:
-        """Stop the time of a connection, if it still runs."""
+        """Cancel the timeout of a connection, if it is still running."""
         self._due_s.pop(connection, None)
         if not self._due_s and self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _now_s(self) -> float:
+        """Return the event loop's time, minus all detected pauses."""
         now_s = self._loop.time() - self._paused_s
         if self._timer is None or now_s < self._tick_s + TICK_S:
             return now_s

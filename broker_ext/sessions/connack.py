@@ -1,19 +1,16 @@
-"""Whether a client has read a CONNACK that tells of a reset, a gap or an unchecked resume.
+"""Decides when a client has read a CONNACK that reports a reset, a gap or an unchecked resume.
 
-MQTT has no acknowledgement of CONNACK, and a client need not wait for it (section 3.1.4). So its
-SUBSCRIBE, PUBLISH, PINGREQ and DISCONNECT prove nothing, whenever they arrive.
+A CONNACK can be lost, so the broker repeats the notice until the client has read it. But MQTT does
+not acknowledge CONNACK, and a client may send packets without waiting for CONNACK (section 3.1.4).
+SUBSCRIBE, PUBLISH, PINGREQ and DISCONNECT therefore prove nothing by themselves. The CONNACK counts
+as read in these cases:
 
-Rule 1. A client that answers a packet has read the CONNACK before it: PUBACK, PUBREC or PUBCOMP for
-        a delivery, PUBREL for a PUBREC.
-Rule 2. A client that still sends after two Keep Alive periods is taken to have read it. One that
-        receives nothing closes its connection before that.
-Rule 3. So is a client after REPORTS_MAX connections on which it subscribed or published. A sleeping
-        sensor may never have anything to answer. Losing all these CONNACKs hides the notice.
-Rule 4. A client may discard its state at each Session Present 0 [MQTT5-3.2.2-5], while the record
-        keeps the QoS 2 packet ids of earlier connections. Such an id stands for a repetition only
-        in a PUBLISH with DUP, and only until the client is known to have read the CONNACK.
-Rule 5. A bridge waits for its CONNACK, so its PUBLISH or SUBSCRIBE shows that it has read it. Thus
-        rule 4 never applies to its packet ids: it does not discard its messages in flight.
+- The client answers a later packet: with PUBACK, PUBREC or PUBCOMP for a delivery, or with PUBREL.
+- The client still sends after two Keep Alive periods. A client that received nothing would have
+  closed its connection by then.
+- The client has subscribed or published on REPORTS_MAX connections. A sleeping sensor may never
+  have a packet to answer. If all those CONNACKs were lost, the client misses the notice.
+- A bridge publishes or subscribes, because bridges wait for their CONNACK.
 """
 
 from __future__ import annotations
@@ -38,7 +35,7 @@ from broker_ext.wire import (
 from storage.api import NO_NOTICE
 
 IS_BRIDGE: Final = b"client", b"bridge"
-"""A User Property of CONNECT. Before MQTT 5, the protocol level says this."""
+"""The User Property that marks a bridge's CONNECT. Before MQTT 5, the protocol level does."""
 REPORTS_MAX: Final = 3
 TIMEOUT_MIN_S: Final = 30
 """Clients with a short Keep Alive may have a longer timeout for their CONNACK."""
@@ -63,6 +60,13 @@ class ConnackWatch:
         self._inbound = inbound
         self._window = window
         self._earlier_ids = set(inbound) if record.notice.is_reset else set()
+        """The unreleased QoS 2 packet ids of earlier connections, while a reset is reported.
+
+        A client may discard its state at each Session Present 0 [MQTT5-3.2.2-5], and reuse these
+        ids. So such an id marks a retransmission only in a PUBLISH with DUP, and only until the
+        CONNACK counts as read. A bridge keeps its in-flight messages, but never has such ids,
+        because its first PUBLISH clears the notice.
+        """
         self._is_active = False
         """The client has subscribed or published."""
         self._is_bridge = False
@@ -105,13 +109,14 @@ class ConnackWatch:
             self._confirm()
 
     def _shows_reading(self, packet: Packet) -> bool:
+        """Return whether a packet shows that the client has read the CONNACK."""
         match packet:
             case Puback() | Pubrec() | Pubcomp():
                 inflight = self._window.inflights.get(packet.packet_id)
                 return inflight is not None and (inflight.sent or inflight.dup)
             case Pubrel() if packet.packet_id in self._earlier_ids:
                 self._earlier_ids.discard(packet.packet_id)
-                return False  # repetitions of its other messages may follow
+                return False  # retransmissions of the client's other messages may follow
             case Pubrel():
                 return packet.packet_id in self._inbound
             case Publish() | Subscribe() if self._is_bridge:

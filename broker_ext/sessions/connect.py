@@ -1,20 +1,14 @@
-"""From a CONNECT to its answer: each client id has one session, and its CONNECTs take turns (P7).
+"""Handles CONNECT, and keeps the registry of online sessions.
 
-Rule 1. CONNECTs for one client id take turns in the order of their arrival, after authentication
-        and before anything is read or deleted.
-Rule 2. A newer CONNECT takes over. The older session saves, ends and closes. Its last write is
-        committed before the newer CONNECT acquires the record.
-Rule 3. The time from authentication to CONNACK is at most ``takeover_timeout_s``, whatever hangs,
-        unless the process is paused. A CONNECT that gives up keeps its place in the line until the
-        one before it is done. So no other passes a session that is still loading.
-Rule 4. If its client leaves, a CONNECT stops after the current step and takes nothing over. What it
-        has made is undone. One with messages behind it continues, unless the client has
-        reconnected.
-Rule 5. A client id that connects too often waits in its own line, so other clients do not wait for
-        it (``max_connects_per_second``).
-Rule 6. A CONNECT of another user does not wait in the line, and does not use up the rate limit
-        (P14). An anonymous session passes to the authenticated user whose name its client had
-        been sending, or to the first one if it sent none (``may_own``).
+Only one connection may own a client id, however connections overlap (P7). So after authentication,
+and before reading or deleting anything, a CONNECT acquires the lock of its client id
+(``sessions.client_id_lock``). The CONNECT then takes over from an older connection, acquires the
+stored session, checks whether the session can resume, and sends CONNACK.
+
+The time from authentication to CONNACK is limited to ``takeover_timeout``, unless the process is
+paused. If that time passes or the client disconnects, the CONNECT stops after its current step, and
+undoes what it has created. But if the client published before disconnecting, the CONNECT completes,
+unless the client has reconnected meanwhile.
 """
 
 from __future__ import annotations
@@ -121,7 +115,7 @@ class Registry:
         self.losses = parts.losses
         self.wills = wills
         self.stopping = False
-        """The broker stops, and accepts no CONNECT."""
+        """The broker is stopping, and refuses every CONNECT."""
         self.acquiring = 0
         """How many CONNECTs wait for the commit of their ``Acquire``."""
         self.owners: dict[bytes, Session] = {}
@@ -142,20 +136,20 @@ class Registry:
         self.router.deleted(gone.consumer_id, gone.filters)
 
     async def forget(self, client_id: bytes, close_reason: CloseReason = FORGOTTEN) -> bool:
-        """Delete a session in its turn, and end its connection.
+        """Delete a session under its client id's lock, and close its connection.
 
         Returns whether there was a session. Raises LockTimeoutError, StoreError.
         """
         async with self.turn(client_id):
             session = self.owners.get(client_id)
             if session is None:
-                await self.committer.barrier()  # its last connection may have left a SUBSCRIBE
+                await self.committer.barrier()  # a SUBSCRIBE may still be uncommitted
                 gone = await delete_offline(self.committer, client_id, close_reason)
                 if gone is not None:
                     self.clean_up(gone)
                 return gone is not None
             session.peer.finish(close_reason)
-            await self.committer.barrier(fails_if_full=True)  # the deletion is committed
+            await self.committer.barrier(fails_if_full=True)  # wait until the deletion is committed
             return True
 
     async def reset(self, client_id: bytes, finding: Finding) -> None:
@@ -165,7 +159,7 @@ class Registry:
                 self.losses.reset(client_id, finding)
 
     def is_connecting(self, client_id: bytes) -> bool:
-        """Return whether a CONNECT has the turn of a client id, or waits for it."""
+        """Return whether a CONNECT holds or awaits the lock of a client id."""
         return client_id in self._connecting.values()
 
     def checkpoint(self) -> None:
@@ -174,7 +168,7 @@ class Registry:
             session.checkpoint()
 
     def lagging(self) -> dict[int, int]:
-        """Return consumer id -> subscriptions of the online sessions that are behind the head."""
+        """Return the number of subscriptions of each lagging online session, by consumer id."""
         return {
             one.consumer_id: len(one.subscriber.subscriptions)
             for one in self.owners.values()
@@ -191,7 +185,7 @@ class Registry:
 
         A client that is online as another user is disconnected.
 
-        user: b"" = the session becomes anonymous.
+        user: the new owner, or b"" to make the session anonymous.
         Returns whether there is such a session. Raises LockTimeoutError, StoreError.
         """
         async with self.turn(client_id):
@@ -201,18 +195,19 @@ class Registry:
             return await assign_offline(self.committer, client_id, user)
 
     def recheck_denied(self) -> None:
-        """Ask again about subscriptions that the ACL has denied (periodic)."""
+        """Check denied subscriptions again, if their check is due. A timer calls this method."""
         for client_id in list(self.losses.denied):
             self.owners[client_id].denials.recheck_if_due()
 
-    # ------------------------------------------------------------------------ the line
+    # ------------------------------------------------------------------------ the lock
 
     def turn(self, client_id: bytes, user: bytes = UNCLAIMED) -> ClientIdLock:
-        """Return what waits for this client id's turn, at ``async with``.
+        """Return the lock of a client id, for use with ``async with``.
 
-        user: the user of the CONNECT. UNCLAIMED = the broker itself takes the turn.
-        Raises LockTimeoutError after ``takeover_timeout_s``, and NotOwner at once if the client id
-        belongs to another user.
+        user: the user of the CONNECT, or UNCLAIMED if the broker itself needs the lock.
+
+        If the lock is held, entering raises LockTimeoutError after ``takeover_timeout_s``, or
+        NotOwner immediately if the client id belongs to another user.
         """
         timeout_s = self.settings.takeover_timeout_s
         return ClientIdLock(self._locks, client_id, user, timeout_s, self._check_owner)
@@ -220,7 +215,7 @@ class Registry:
     # --------------------------------------------------------------------- the CONNECT
 
     async def connect(self, connection: Peer, packet: Connect) -> None:
-        """Handle a CONNECT: authenticate, take a turn, take over, answer, and start the session."""
+        """Handle a CONNECT: authenticate, lock the client id, take over, and start the session."""
         if not packet.client_id and (packet.clean_start or connection.version == 5):
             packet = packet._replace(client_id=self._new_client_id())  # [MQTT-3.1.3-6]
         client_id = packet.client_id
@@ -259,7 +254,8 @@ class Registry:
                 self._none_taking.set()
 
     async def settle(self) -> None:
-        """Wait until the CONNECTs whose connections have ended have undone what they made."""
+        """When the broker stops, wait briefly until interrupted CONNECTs have undone their
+        changes."""
         if self._taking:
             self._none_taking.clear()
             with suppress(TimeoutError):
@@ -276,7 +272,7 @@ class Registry:
         return self.parts.shard is None or self.parts.shard.is_home(client_id)
 
     def _refusal(self, connection: Peer, packet: Connect) -> Reason | None:
-        """Return why a CONNECT is refused before authentication, None = it is not."""
+        """Return the reason to refuse a CONNECT before authentication, or None."""
         if not 0 < len(packet.client_id) <= self.settings.max_client_id_bytes:
             return Reason.CLIENT_IDENTIFIER_NOT_VALID  # [MQTT-3.1.3-8]
         if packet.client_id.startswith(INLINE) and not isinstance(connection, LocalPeer):
@@ -296,9 +292,12 @@ class Registry:
         self._must_own(client_id, user, stored)
 
     def _must_own(self, client_id: bytes, user: bytes, stored: bytes | None) -> None:
-        """Raise NotOwner if a client id belongs to another user, without reading the store.
+        """Raise NotOwner if a client id belongs to another user, without reading the store (P14).
 
-        stored: the user of the record. None = there is no record, or ``Acquire`` will check it.
+        An anonymous session passes to the authenticated user whose name its client had been
+        sending, or to the first user if the client sent no name.
+
+        stored: the record's user, or None if there is no record or ``Acquire`` will check the user.
             ``Acquire`` also checks the login of an anonymous record.
         """
         older = self.owners.get(client_id)
@@ -307,7 +306,11 @@ class Registry:
             raise NotOwner(0)
 
     async def _wait_for_rate_limit(self, client_id: bytes, user: bytes) -> None:
-        """Wait, if a client id connects too often."""
+        """Delay a client that connects more often than ``max_connects_per_second``.
+
+        The CONNECT holds only its own client id's lock, so other clients are not delayed. The limit
+        is also per user, so another user cannot use up the owner's allowance (P14).
+        """
         wait_s = self.rate_limit.take((client_id, user), self.committer.clock.monotonic())
         if wait_s:
             await self._check_owner(client_id, user)
@@ -315,7 +318,7 @@ class Registry:
             await asyncio.sleep(wait_s)
 
     async def _take(self, connection: Peer, packet: Connect, user: bytes, arrival: int) -> None:
-        """In its turn: take over from the older session, make the new one, and answer."""
+        """Take over from an older connection, open the session, and answer. Needs the lock."""
         client_id = packet.client_id
         expiry_s = connection.expiry_s(packet)
         stored = None
@@ -336,6 +339,7 @@ class Registry:
             return
         if older is not None:
             self.metrics.takeovers += 1
+            # The older session's last write is submitted here, and so precedes our ``Acquire``.
             older.peer.finish(TAKEN_OVER)
         if will is not None:
             self.wills.store(will)
@@ -360,7 +364,7 @@ class Registry:
         opened: _PendingSession | None,
         deleted_wills: list[tuple[PendingWill, Will]],
     ) -> None:
-        """Undo what a CONNECT has made that gets no CONNACK (rule 4)."""
+        """Undo the changes of a CONNECT that is not accepted."""
         self.wills.abandon(incarnation)  # [MQTT-3.1.2-8]
         if self.parts.presence is not None:
             self.parts.presence.disconnected(incarnation, NO_CONNACK)
@@ -372,7 +376,7 @@ class Registry:
     async def _settle_wills(
         self, connection: Peer, packet: Connect, incarnation: bytes
     ) -> list[tuple[PendingWill, Will]]:
-        """Store the will, and delete those that waited for the client to return. Returns them."""
+        """Wait until the new will is stored. Delete and return the client's pending wills."""
         if packet.will is not None:
             await self.wills.stored(incarnation)
         if _is_gone(connection):
@@ -380,7 +384,7 @@ class Registry:
         return await self.wills.returned(packet.client_id, clean=packet.clean_start)
 
     def _accept(self, request: ConnectRequest, opened: _PendingSession) -> None:
-        """Answer, and start the session."""
+        """Send CONNACK, and start the session."""
         connection, packet = request.connection, request.packet
         self.losses.missing_sessions.returned(packet.client_id)
         opened.session.watch_connack(packet.keep_alive_s)
@@ -392,7 +396,7 @@ class Registry:
         opened.session.start(opened.denied)
 
     async def _open(self, request: ConnectRequest, *, is_stored: bool) -> _PendingSession:
-        """Make the session.
+        """Create or load the session.
 
         is_stored: the client id has a record. The caller knows this only if the session may be
             transient.
@@ -420,7 +424,7 @@ class Registry:
         elif not packet.clean_start:  # ask again: the notice may have expired meanwhile
             session.record.notify(missing.notice_for(packet.client_id))
         notice = session.record.notice
-        # a record that knows why the earlier session is gone stays, even if the CONNECT fails
+        # A record whose notice explains a lost session is kept, even if the CONNECT fails.
         return _PendingSession(
             session, set(), reason_string=reason_string(notice), is_fresh=not notice.code
         )
@@ -550,7 +554,7 @@ async def delete_offline(
 
 
 def _about(request: ConnectRequest, opened: _PendingSession) -> dict[str, object]:
-    """Return what the event ``connected`` says of a CONNECT."""
+    """Return the fields of the ``connected`` event for a CONNECT."""
     made = "new" if opened.session.durable else "transient"
     return {
         "user": text_of(request.user),
@@ -561,7 +565,7 @@ def _about(request: ConnectRequest, opened: _PendingSession) -> dict[str, object
 
 
 def _asked_expiry_s(request: ConnectRequest) -> int:
-    """Return the Session Expiry Interval of a CONNECT that is granted less, and otherwise 0."""
+    """Return the requested Session Expiry Interval if the broker granted less, and otherwise 0."""
     properties = request.packet.properties
     if properties is None or request.expiry_s is None:
         return 0

@@ -1,16 +1,13 @@
-"""Subscriptions that the ACL denies for now: they are paused, and lose nothing for a grace period.
+"""Pauses subscriptions that the ACL denies, so that a temporary denial loses no messages.
 
-Rule 1. A paused subscription has its own position: ``denied_ms`` is set, and the store keeps its
-        messages above ``from_offset`` while the session's cursor moves on for the others.
-Rule 2. When it is allowed again, the cursor goes back to that position. In the same commit the
-        ``from_offset`` of the others rises to where the cursor was, so they get nothing twice.
-        ``subscribed_at`` keeps the original, for filters that overlap (``storage.engine.owed``).
-Rule 3. Deliveries that the history cannot give again are *parked*: those that may have been sent,
-        and copies of retained messages. They stay claimed, outside the send queue.
-Rule 4. When ``denial_grace`` is over, the backlog is dropped and recorded as a loss, and the next
-        period begins. A shared subscription only leaves its group, which has the backlog.
-Rule 5. Nobody asks about an offline client, so an old denial proves little: it must also have
-        lasted CONFIRM_MS on this connection.
+A denial can be a mistake, or an outage of the server behind a topic plugin. So a denied
+subscription is paused (``denied_ms``) and checked again periodically. The store keeps its messages
+after ``from_offset``, while the session's cursor moves on for the other subscriptions. When the
+subscription is allowed again, the cursor moves back to that offset.
+
+After ``denial_grace``, the backlog is dropped and recorded as a loss, and a new grace period
+begins. A denied shared subscription only leaves its group, because the backlog belongs to the
+group.
 
 Overlapping subscriptions are not exact. When a paused subscription continues, it skips what another
 subscription is assumed to have delivered. If the client has removed that other subscription
@@ -45,9 +42,13 @@ from storage.topics.filters import is_shared, overlap
 log = logging.getLogger("amqtt_durable.session")
 
 ASKED_MAX: Final = 16
-"""Subscriptions of one session that plugins are asked about at a time."""
+"""How many subscriptions of one session are checked concurrently."""
 CONFIRM_MS: Final = 300_000
-"""See Rule 5. Longer than the restart of an access server."""
+"""How long a client must have been connected before a denial drops its backlog.
+
+Offline clients are not checked, so an old denial proves little. This time is longer than the
+restart of an access server.
+"""
 
 
 async def denied_of(peer: Peer, filters: Sequence[bytes], *, timeout_s: float) -> set[bytes]:
@@ -63,7 +64,7 @@ async def denied_of(peer: Peer, filters: Sequence[bytes], *, timeout_s: float) -
             elif answer:
                 denied.discard(name)
         if pending:
-            with suppress(TimeoutError):  # the unanswered ones stay denied
+            with suppress(TimeoutError):  # unanswered filters stay denied
                 async with asyncio.timeout_at(deadline_s):
                     await asyncio.gather(*pending, return_exceptions=True)
             answered = [asked for asked in pending if not asked.cancelled()]
@@ -79,9 +80,9 @@ def _has_backlog(subscription: Subscription) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _DropCounter:
-    """The router's ``Receiver`` for the paused subscriptions of a session.
+    """A ``Receiver`` that counts the messages which paused subscriptions cannot queue.
 
-    It counts the messages that are not queued for them. Two counters of one session are equal.
+    Counters of the same session compare equal, so a new counter can detach an earlier counter.
     """
 
     subscriber: Subscriber
@@ -113,7 +114,7 @@ class Denials:
     """The paused subscriptions of one session.
 
     filters: the filters of the paused subscriptions.
-    changing: is locked while the session's subscriptions change (P8).
+    changing: the lock that serializes changes of the session's subscriptions (P8).
     """
 
     __slots__ = (
@@ -138,7 +139,7 @@ class Denials:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, denied: set[bytes]) -> None:
-        """Apply the answers that the CONNECT got."""
+        """Pause the subscriptions that were denied at CONNECT, and resume all others."""
         if denied or self.filters:
             self.allow(self.filters.keys() - denied)
             _DropCounter(self._subscriber).attach(self.filters)
@@ -189,7 +190,8 @@ class Denials:
         self._save(paused)
 
     def allow(self, filters: Collection[bytes]) -> None:
-        """Resume those of these subscriptions that are paused. The caller holds ``changing``."""
+        """Resume any paused subscriptions among these filters. The caller must hold
+        ``changing``."""
         subscriber, client = self._subscriber, self._client
         names = sorted({name for name in filters if name in self.filters})
         if not names or client.state is ENDED:
@@ -200,6 +202,8 @@ class Denials:
         back = min((s.from_offset for s in resumed if _has_backlog(s)), default=at)
         ahead: list[Subscription] = []
         if back < at:
+            # The cursor moves back. In the same commit, the other subscriptions get its present
+            # position as their start, so that they receive nothing twice.
             flowing = (s for s in subscriber.subscriptions.values() if not s.denied_ms)
             ahead = [self._at_cursor(s.filter) for s in flowing if _has_backlog(s)]
         ahead += self._overlapping_qos0([s.filter for s in resumed if _has_backlog(s)])
@@ -239,7 +243,11 @@ class Denials:
         self._subscriber.window.unpark()
 
     def _at_cursor(self, name: bytes) -> Subscription:
-        """Return a flowing subscription with the session's progress as its own."""
+        """Return an active subscription with its start moved up to the session's cursor.
+
+        ``subscribed_at`` keeps the original start, which overlapping filters need
+        (``storage.engine.owed``).
+        """
         subscriber = self._subscriber
         subscription = subscriber.subscriptions[name]
         return subscription._replace(
@@ -249,16 +257,17 @@ class Denials:
         )
 
     def _save(self, changed: Sequence[Subscription], *, back: int | None = None) -> None:
-        """Put changed subscriptions into force, and write them in one operation with the cursor.
+        """Apply changed subscriptions, and store them in one operation with the cursor.
 
-        back: the offset that the cursor goes back to, None = it stays.
+        back: the offset to which the cursor moves back, if any.
         """
         subscriber, record = self._subscriber, self._client.record
         subscriber.cursor.pause()
         for subscription in changed:
             subscriber.subscriptions[subscription.filter] = subscription
         if record is not None:
-            # with the cursor as it was: below it, the old starts would ask for deleted messages
+            # Write before moving back. With a lower cursor, the old subscriptions would be owed
+            # messages that are already deleted.
             record.collect()
         if back is not None:
             subscriber.cursor.go_back(back)
@@ -299,7 +308,11 @@ class Denials:
         return bool(matching) and all(s.denied_ms for s in matching)
 
     def set_aside(self, inflight: InFlightMessage) -> None:
-        """Take a delivery that ``covers`` has found, and that has left its queue."""
+        """Handle a dequeued delivery whose subscriptions are all paused.
+
+        Retransmissions and copies of retained messages cannot be read from the history again. These
+        deliveries are *parked*: they stay claimed, outside the send queue.
+        """
         window, member = self._subscriber.window, self._subscriber.member
         assert inflight.entry is not None
         if not inflight.qos:
@@ -311,10 +324,10 @@ class Denials:
         elif inflight.dup or inflight.state & RETAINED_COPY:
             window.park(inflight)
         else:
-            window.discard(inflight)  # it lies above the position of the paused subscription
+            window.discard(inflight)  # the subscription reads the message again when it resumes
 
     def forbid(self, inflight: InFlightMessage, entry: Entry) -> None:
-        """End a delivery that the client may not have. One of a group may go to another member."""
+        """End a delivery that the ACL denies. A group's delivery may go to another member."""
         subscriber = self._subscriber
         if inflight.dup and inflight.qos == 2:
             self._client.outcomes.dropped(self._client.id, inflight, DropReason.FORBIDDEN)
@@ -345,7 +358,7 @@ class Denials:
             self.recheck()
 
     def recheck(self) -> None:
-        """Ask about the paused and the shared subscriptions now."""
+        """Start a check of the paused and the shared subscriptions."""
         member = self._subscriber.member
         has_questions = self.filters or (member is not None and member.groups)
         if has_questions and self._task is None and self._client.state is not ENDED:
@@ -359,7 +372,7 @@ class Denials:
             flowing = shared.keys() - self.filters.keys()
             denied: set[bytes] = set()
             timeout_s = self._client.parts.settings.takeover_timeout_s
-            # a deadline for each part, or a request that always hangs would deny all behind it
+            # Each slice has its own timeout, or one hanging check would deny all later filters.
             for begin in range(0, len(asked), ASKED_MAX):
                 some = asked[begin : begin + ASKED_MAX]
                 denied |= await denied_of(self._client.peer, some, timeout_s=timeout_s)
@@ -370,7 +383,7 @@ class Denials:
                 if overdue := self._overdue():
                     await self._drop_backlog(overdue)
         except Exception:
-            # of a plugin, or of the store: all stays as it is until the next attempt
+            # A plugin or the store failed. The next check tries again.
             log.exception("session %r: denied subscriptions were not checked", self._client.id)
         finally:
             self._task = None
@@ -387,6 +400,7 @@ class Denials:
         return max(self._subscriber.subscriptions[name].denied_ms + grace_ms, confirmed_ms)
 
     async def _drop_backlog(self, overdue: list[Subscription]) -> None:
+        """Drop the backlog of these subscriptions, record the loss, and restart their grace."""
         subscriber, client = self._subscriber, self._client
         head = client.committer.head
         messages = await self._count_backlog([s for s in overdue if _has_backlog(s)], head)
@@ -416,7 +430,7 @@ class Denials:
         if not paused:
             return 0
         committer, names = self._client.committer, {one.filter for one in paused}
-        await committer.barrier()  # the store has the subscriptions as they are here
+        await committer.barrier()  # the store must have the current subscriptions
         now_ms = committer.clock.now_ms()
         owed = await committer.store.backlog(self._client.id, now_ms, only=names, through=head)
         return owed.messages

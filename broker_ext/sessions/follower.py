@@ -1,24 +1,24 @@
-"""A SUBSCRIBE that reads the history from a position that the client has kept itself. It is our
-extension to MQTT 5, for clients without a stored session. User Properties say where to begin:
+"""Lets an MQTT 5 client without a stored session read the history from a position that it keeps.
+
+Such a client is a *follower*. In this extension to MQTT 5, the User Properties of SUBSCRIBE say
+where to begin:
 
     resume-generation, resume-position   resume after this position
     previous-count                       begin with the last N messages that the history still has
 
 Each message from the history has the User Properties ``position`` and ``generation``, which the
-client keeps with its results. SUBACK has them, too: where the reading begins.
+client stores with its results. In SUBACK, the same properties say where reading begins.
 
 If the SUBSCRIBE also has ``with-time`` = ``1``, SUBACK repeats that property, and each message gets
 ``time-ms``: its time of arrival, in milliseconds since 1970. Retained messages have no such time.
 The broker's User Properties come before those of the publisher.
 
-The position is checked before SUBACK, as in ``history.subscribe``
-(``broker_ext.history.subscription``). If it cannot be continued, the SUBSCRIBE is refused with 0x83
-and the verdict in the Reason String.
+The position is checked before SUBACK (``broker_ext.history.subscription``). If reading cannot
+resume there, the SUBSCRIBE is refused with 0x83, and the Reason String says why.
 
-Rule 1. Messages with QoS >= 1 come from the history, in its order, as fast as the client takes
-        them. Messages with QoS 0 come as they are published, without a position.
-Rule 2. The broker stores nothing of this. If the client leaves, it gets all messages behind the
-        position that it returns with, acknowledged or not.
+QoS 1 and 2 messages come from the history, in order, as fast as the client accepts them. QoS 0
+messages are forwarded as they are published, without a position. The broker stores no state for a
+follower. A returning follower gets all messages after its position, acknowledged or not.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from storage.system.tasks import spawn
 log = logging.getLogger("amqtt_durable.feed")
 
 FOLLOWER_SUBSCRIPTIONS_MAX: Final = 16
-"""Followers of one client. Each has a range of the history in memory (P12)."""
+"""The limit per client, because each follower subscription buffers a range of the history (P12)."""
 PREVIOUS_MAX: Final = 100_000
 """Largest ``previous-count``."""
 _DIGITS_MAX: Final = 19
@@ -60,14 +60,14 @@ _NAMES: Final = frozenset({GENERATION, POSITION, PREVIOUS})
 STORED_SESSION: Final = ReasonString(
     b"resume: 400 stored-session", ((b"resume", b"400 stored-session"),)
 )
-"""A stored session has a position already."""
+"""Refuses a persistent session, whose position the broker keeps."""
 OTHER_SHARD: Final = ReasonString(
     b"resume: 400 other-shard: with shards, the client id must begin with 'follower'",
     ((b"resume", b"400 other-shard"),),
 )
 """Only shard 0 has the history for followers."""
 NOT_RESUMABLE: Final = b"history_filters does not cover every filter: a resume will get 410"
-"""Reason String of a SUBACK that grants such filters."""
+"""The Reason String of a SUBACK that grants filters outside ``history_filters``."""
 
 
 class StartPositionError(Exception):
@@ -85,8 +85,8 @@ class StartPositionError(Exception):
 class StartPosition(NamedTuple):
     """Where a follower begins. Either ``resume`` or ``previous`` is set.
 
-    resume: the follower begins behind this position.
-    previous: the follower begins with the last so many messages.
+    resume: the follower begins after this position.
+    previous: the follower begins with this many of the latest messages.
     with_time: each message gets its time of arrival.
     """
 
@@ -96,7 +96,7 @@ class StartPosition(NamedTuple):
 
 
 def ask_of(properties: Properties | None) -> StartPosition | None:
-    """Read where a SUBSCRIBE begins, None = it is an ordinary one. Raises StartPositionError."""
+    """Parse the start position of a SUBSCRIBE, if it has one. Raises StartPositionError."""
     if properties is None:
         return None
     pairs = [pair for pair in properties.all(Property.USER_PROPERTY) if pair[0] in _NAMES]
@@ -133,7 +133,10 @@ def reason_string_for(error: ResumeRefused) -> ReasonString:
 
 
 class FollowerSubscription:
-    """The subscriptions of one such SUBSCRIBE. The router gives it messages with QoS 0."""
+    """Feeds a session from the history, for the filters of one SUBSCRIBE with a start position.
+
+    The object is also the ``Receiver`` through which the router passes QoS 0 messages.
+    """
 
     durable: Final = False
     keeps_qos0: Final = False
@@ -158,7 +161,7 @@ class FollowerSubscription:
         self._task: asyncio.Task[None] | None = None
         self._quota_freed: asyncio.Future[None] | None = None
         self._unsent_offset = 0
-        """The offset of the message that is read and waits for send quota, 0 = there is none."""
+        """The offset of the message that is waiting for send quota, or 0."""
 
     @property
     def filters(self) -> Collection[bytes]:
@@ -174,7 +177,7 @@ class FollowerSubscription:
         return f"<follower of {self.client_id!r}>"
 
     def start(self) -> None:
-        """Begin to read: SUBACK is sent."""
+        """Start reading. Call this method after SUBACK is sent."""
         if self._task is None:
             self._task = spawn(self._run())
             self._task.add_done_callback(self._done)
@@ -260,17 +263,17 @@ class FollowerSubscription:
 
     def _done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
-            # a bug of ours: the client returns with its position
+            # After an unexpected error, the client can reconnect and resume from its position.
             self._disconnect(Reason.UNSPECIFIED_ERROR, NO_REASON_STRING)
 
 
 async def open_follower(
     session: Subscriber, grants: list[Grant], start_position: StartPosition
 ) -> tuple[FollowerSubscription | None, list[int], ReasonString]:
-    """Make a follower for subscriptions from a position.
+    """Check a start position, and create the follower subscription.
 
-    Returns the follower (None = the subscriptions are refused), the SUBACK reason codes of a
-    refusal, and the SUBACK's reason string.
+    Returns the follower (None after a refusal), the SUBACK reason codes of a refusal, and the
+    SUBACK's reason string.
     """
     metrics, history = session.client.metrics, session.client.parts.history
     wanted = [Subscription(g.filter, g.qos, 0, *g[3:5]) for g in grants if not g.code]

@@ -1,4 +1,7 @@
-"""What sessions, wills and groups need of the shard that they live on (``broker_ext.shards``)."""
+"""The interfaces through which sessions, wills and groups use ``broker_ext.shards``.
+
+That package is in a higher layer, so sessions cannot import it.
+"""
 
 from __future__ import annotations
 
@@ -23,26 +26,30 @@ class HomeShard(Protocol):
         ...
 
     def has_history_for(self, client_id: bytes) -> bool:
-        """Return whether a client may read the history from a position of its own."""
+        """Return whether a client may be a follower on this shard."""
         ...
 
     async def admit(self, connection: Peer, connect: Connect, user: bytes) -> None:
-        """Check a CONNECT in its turn. Raises StoreUnavailable if it must not be served."""
+        """Check a CONNECT that holds its client id's lock. Raises StoreUnavailable to refuse."""
         ...
 
     def publisher(self, client: Client, snapshot: Snapshot) -> Publisher:
-        """Make the part of a session that takes its client's messages."""
+        """Create the part of a session that handles the client's PUBLISH packets."""
         ...
 
     async def barrier(self, client_id: bytes) -> None:
-        """Wait until this shard has routed all that any shard has acknowledged, and all that this
-        client has published. A shard that cannot read the log does not wait: a client whose
-        SUBSCRIBE is refused stays connected, and never hears anything."""
+        """Wait until this shard has routed all acknowledged messages, and all of this client's.
+
+        A shard that cannot read the log returns without waiting. Refusing the SUBSCRIBE instead
+        would leave the client connected, but without any messages.
+        """
         ...
 
     async def save_packet_ids(self, client_id: bytes) -> None:
-        """Wait until the store has been given the QoS 2 packet ids of a client's earlier
-        connections. Raises StoreUnavailable."""
+        """Wait until the QoS 2 packet ids of a client's earlier connections are submitted.
+
+        Raises StoreUnavailable.
+        """
         ...
 
     @property
@@ -53,7 +60,8 @@ class HomeShard(Protocol):
     def publish_will(self, will: Will, message: Entry) -> Awaitable[None]:
         """Publish a will. ``Wills.published`` is called when the log has it, even after a crash.
 
-        The result is ready then, or when the log is stuck: the client may have to return first.
+        The result is ready at that point, or when the log is stalled, because the stall may last
+        until the client has reconnected.
         """
         ...
 
@@ -66,10 +74,13 @@ class OtherShards(Protocol):
         ...
 
     def keeps(self, group: Group) -> bool:
-        """Return whether a group without members has to stay: messages may still be assigned to it,
-        or its backlog is for members elsewhere."""
+        """Return whether a group without local members must be kept.
+
+        Messages may still be assigned to the group, or members on other shards may need its
+        backlog.
+        """
         ...
 
     async def announce(self, filters: Iterable[bytes]) -> None:
-        """Wait until all shards count the members that these subscriptions have here."""
+        """Wait until all shards know this shard's members of these shared subscriptions."""
         ...
