@@ -1,4 +1,8 @@
-"""What a session knows of its connection."""
+"""The interface between a session and its connection, and the values that they exchange.
+
+A ``Peer`` is a network connection, a bridge or an inline subscription, so all three share the
+session code.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ if TYPE_CHECKING:
     from broker_ext.sessions.session import Session
 
 REFUSED: Final = 0x80
-"""SUBACK return code: failure; UNSUBACK has it too in MQTT 5."""
+"""The reason code for a failure in SUBACK, and in the UNSUBACK of MQTT 5."""
 
 
 class CloseKind(StrEnum):
@@ -51,13 +55,12 @@ class CloseReason(NamedTuple):
 
     kind: the cause.
     publish_will: the will is published [MQTT-3.1.2-8].
-    reason: the reason code of the DISCONNECT to an MQTT 5 client. 0 = no DISCONNECT is sent.
+    reason: the reason code of the DISCONNECT to an MQTT 5 client, or 0 to send no DISCONNECT.
     reason_string: the Reason String and User Properties of that DISCONNECT.
-    resets: the session is deleted although its client did not ask for that. The next CONNACK says
-        so.
-    finding: why the session is reset. None = an operator deleted it.
-    was_accepted: the connection has got its CONNACK.
-    is_attempt: it counts for ``max_delivery_attempts``.
+    resets: the session is deleted against the client's wish, which the next CONNACK reports.
+    finding: why the session is reset. None if an operator deleted the session.
+    was_accepted: the broker has accepted the CONNECT.
+    is_attempt: the connection counts as an attempt for ``max_delivery_attempts``.
     """
 
     kind: CloseKind
@@ -70,7 +73,7 @@ class CloseReason(NamedTuple):
     is_attempt: bool = True
 
     def cause(self, now_ms: int) -> Cause:
-        """Return what the store records if this end deletes the session."""
+        """Return the cause that the store records if the session is deleted with its connection."""
         if self.finding is not None:
             return self.finding.cause(now_ms)
         if self.resets:
@@ -92,7 +95,7 @@ REFUSED_RESUME: Final = CloseReason(
 
 
 def reset_by(finding: Finding) -> CloseReason:
-    """Return the end of a session that cannot continue."""
+    """Return the close reason for a session that is reset."""
     return REFUSED_RESUME._replace(reason_string=reason_string_of(finding), finding=finding)
 
 
@@ -101,10 +104,10 @@ class Grant(NamedTuple):
 
     filter: the topic filter.
     qos: the granted QoS.
-    code: the reason code of a refusal. 0 = the subscription is not refused.
+    code: the reason code of a refusal, or 0 if the subscription is allowed.
     options: the Subscription Options of MQTT 5 without the QoS (No Local 0x04, Retain As Published
         0x08, Retain Handling 0x30).
-    identifier: the Subscription Identifier. 0 = there is none.
+    identifier: the Subscription Identifier, or 0 if there is none.
     gives: retained messages follow the SUBACK.
     """
 
@@ -133,11 +136,11 @@ class Peer(Protocol):
     version: int
     """Protocol level: 3, 4 or 5."""
     receive_maximum: int
-    """How many deliveries (QoS >= 1) the client takes at a time."""
+    """How many unacknowledged QoS 1 and 2 messages the client accepts."""
     packet_bytes_max: int
-    """The largest packet that the client takes, 0 = any."""
+    """The largest packet that the client accepts, or 0 for no limit."""
     since_ms: int
-    """When its CONNECT was answered."""
+    """When the CONNECT was answered."""
 
     @property
     def congested(self) -> bool: ...
@@ -175,12 +178,12 @@ class Peer(Protocol):
 
 
 class ConnectRequest(NamedTuple):
-    """A CONNECT in its turn.
+    """An authenticated CONNECT that holds the lock of its client id.
 
-    user: the authenticated user. b"" = the client is anonymous.
-    incarnation: what this CONNECT writes on the record of its session.
-    expiry_s: how long the session is kept after its connection. None = for ever.
-    arrival: a serial number. A CONNECT that came later has a higher one.
+    user: the authenticated user, or b"" for an anonymous client.
+    incarnation: the random bytes that this CONNECT writes to its session's record.
+    expiry_s: how long the session is kept after its connection, or None if it never expires.
+    arrival: a serial number, in the order in which CONNECTs arrived.
     """
 
     connection: Peer

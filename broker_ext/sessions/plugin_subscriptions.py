@@ -1,7 +1,7 @@
-"""Subscriptions that a plugin makes for a client, online or offline.
+"""Lets a plugin subscribe on behalf of a client, whether the client is online or offline.
 
-If the client is offline, the broker takes a turn among its CONNECTs, owns the record of its
-session for a moment, and changes nothing but the subscription.
+For an offline client, the broker locks the client id and briefly acquires the session's record, as
+a CONNECT does. Only the subscription changes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ SESSION_DB_IMPORTED: Final = StateKind[bool](b"\x00session-db-imported", bool)
 
 
 def could_subscribe(settings: Settings, client_id: bytes, topic_filter: bytes, qos: int) -> bool:
-    """Whether a client could send this SUBSCRIBE. No decoder has checked it."""
+    """Validate a plugin's subscription, which has not passed through the packet decoder."""
     return (
         0 < len(client_id) <= settings.max_client_id_bytes
         and settings.allows_name(topic_filter)
@@ -52,8 +52,9 @@ def could_subscribe(settings: Settings, client_id: bytes, topic_filter: bytes, q
 async def subscribe(registry: Registry, client_id: bytes, grant: Grant) -> int:
     """Subscribe a client, online or offline. Returns the SUBACK return code.
 
-    If the client has no session, a durable one is made. It belongs to the first user who connects
-    with this client id. Plugins run on every shard, and only the client's own one does this.
+    If the client has no session, a persistent session is created, which will belong to the first
+    user who connects with this client id. Plugins run on every shard, so all shards but the
+    client's home shard ignore the call.
     """
     if not registry.is_home(client_id):
         return grant.qos
@@ -99,13 +100,13 @@ async def _subscribe_offline(registry: Registry, client_id: bytes, grant: Grant)
     if before:
         last = wanted.from_offset
         wanted = before[0]._replace(qos=grant.qos, from_offset=last, downgraded_at=None)
-        if grant.qos and not had:  # it has taken no earlier message from the history
+        if grant.qos and not had:  # with QoS 0, it read no earlier message from the history
             wanted = wanted._replace(subscribed_at=None)
         cursor = acquired.snapshot.consumer.cursor
         has_backlog = registry.router.last_logged([grant.filter]) > cursor
         if had and has_backlog and not (grant.qos or is_shared(grant.filter)):
             wanted = downgraded(wanted, before[0], last)
-    # counted before it is saved, as a session does: what is published meanwhile is logged
+    # Count the filter before saving it, so that messages published meanwhile are stored.
     registry.router.count(grant.filter, 1)
     try:
         await registry.committer.apply(Subscribe(consumer_id, incarnation, (wanted,)))

@@ -1,4 +1,9 @@
-"""The messages that a client publishes."""
+"""Routes the messages that a client publishes, and acknowledges them once they are stored.
+
+A QoS 2 message must be routed only once, even if the client retransmits it after a reconnect. So
+the session keeps each packet id until its PUBREL, and a persistent session stores the id in the
+same commit as the message (P5).
+"""
 
 from __future__ import annotations
 
@@ -23,10 +28,10 @@ def encode_answer(qos: int, packet_id: int, reason: int) -> bytes:
 
 
 class Publisher:
-    """A client that publishes.
+    """The part of a session that handles the client's PUBLISH and PUBREL packets.
 
-    inbound: the packet ids of its QoS 2 messages that are not completed.
-    earlier: the fingerprints of those packet ids that this connection has not used yet.
+    inbound: the packet ids of the QoS 2 messages that await their PUBREL.
+    earlier: the fingerprints of earlier connections' packet ids, until this connection uses the id.
     """
 
     __slots__ = ("client_id", "earlier", "fingerprints", "inbound", "peer", "record", "router")
@@ -68,10 +73,10 @@ class Publisher:
         expires_ms: int = 0,
         properties: bytes = b"",
     ) -> None:
-        """Route a PUBLISH of this client, and acknowledge it when it is safe (P1, P5)."""
+        """Route a PUBLISH, and acknowledge it after any commit that it needs (P1, P5)."""
         stored = False
         reason = 0
-        if qos < 2 or packet_id not in self.inbound:  # else it is a repetition [MQTT-4.3.3-2]
+        if qos < 2 or packet_id not in self.inbound:  # else a retransmission [MQTT-4.3.3-2]
             if qos and self.peer.version == 5:
                 reason = self._reason(topic, payload, qos, properties, retain=retain)
                 if reason >= Reason.UNSPECIFIED_ERROR:
@@ -87,7 +92,8 @@ class Publisher:
                 properties=properties,
                 saves_packet_id=qos == 2 and self.record is not None,
             )
-            if qos and not stored:  # a new owner may have subscribers that this one lacks
+            # If another node has taken over, it may have subscribers that this node does not know.
+            if qos and not stored:
                 stored = self.router.committer.confirm_ownership()
         if qos == 0:
             return
@@ -113,7 +119,7 @@ class Publisher:
         self.peer.acknowledge(data, stored=False)
 
     def needs_space(self, packet: Publish) -> bool:
-        """Return whether a PUBLISH would add a promised message to the store."""
+        """Return whether a PUBLISH would add a QoS 1 or 2 message to the store."""
         if not packet.qos or (packet.qos == 2 and packet.packet_id in self.inbound):
             return False
         audience = self.router.audience(packet.topic, self.client_id)
@@ -122,11 +128,11 @@ class Publisher:
     def _reason(
         self, topic: bytes, payload: bytes, qos: int, properties: bytes, *, retain: bool
     ) -> int:
-        """Return the reason code for a message of MQTT 5 with QoS >= 1.
+        """Return the MQTT 5 reason code for a message's PUBACK or PUBREC.
 
-        No matching subscribers: no client receives it, though it may be retained. Quota exceeded:
-        it is refused, because it cannot be retained, or because the disk is full. If an earlier
-        acknowledgement waits for the disk, this message waits, too, instead of being refused (P11).
+        With "No matching subscribers", the message may still be retained. "Quota exceeded" refuses
+        a message that cannot be retained, or that needs space on a full disk. But if an earlier
+        acknowledgement is waiting for the disk, this message waits too (P11).
         """
         audience = self.router.audience(topic, self.client_id)
         if audience is None:
@@ -143,8 +149,8 @@ class Publisher:
     def forget_packet_ids(self) -> None:
         """Delete the packet ids of a session that resumes unchecked.
 
-        A backup lacks the PUBRELs that followed it. An id that stayed would hide the next message
-        that uses it, which is worse than a message that comes twice.
+        A backup lacks the PUBRELs that arrived later. An outdated id would suppress the next
+        message with that id, which is worse than a duplicate.
         """
         assert self.record is not None
         while self.inbound:

@@ -1,12 +1,12 @@
-"""Dead letters of sessions and groups that an operator has reissued.
+"""Delivers the dead letters of sessions and groups again, after an operator has reissued them.
 
-They wait in the queue ``$sessions`` of the outbox until their client is online. Then its session
-claims a copy of the message, as of a retained one. After that commit the letter is done. If the
-broker dies between the two commits, the client gets the message twice.
+A reissued letter waits in the outbox queue ``$sessions`` until its client is online. The session
+then stores a copy of the message, as for a retained message. A second commit marks the letter as
+done, so a crash between the two commits delivers the message twice. A group's letter goes to a
+persistent member that has send quota.
 
-If the session is gone, or not subscribed to the topic any more, the message is a dead letter again.
-It keeps RETAIN as published only while it is the present value, so that it replaces no newer one.
-A message of a group goes to the session of a durable member that has send quota.
+If the session is gone, or no longer subscribes to the topic, the message becomes a dead letter
+again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from storage.topics.filters import matches, unshared
 AGAIN_MS: Final = (5_000, 15_000, 60_000)
 """Pauses between attempts while the client is offline."""
 LOOK_MAX: Final = 64
-"""Letters that are delivered at a time."""
+"""How many letters one call of ``look`` delivers."""
 
 
 class ReissuedDeadLetters:
@@ -64,7 +64,7 @@ class ReissuedDeadLetters:
                 await self._worker.failed(message, failure)
 
     async def _deliver(self, message: Message) -> Failure | None:
-        """Give a message to its session. Returns why that failed, None = it did not."""
+        """Pass a message to its session. Return the reason for a failure, or None."""
         body = message.message
         assert body is not None, "a live message has its body"
         if message.destination.startswith(GROUP):
@@ -86,6 +86,10 @@ class ReissuedDeadLetters:
 
 
 def _keeps_retain(session: Subscriber, message: Entry) -> bool:
+    """Return whether Retain As Published applies to a reissued message.
+
+    It applies only to the topic's current value, so that an old value cannot replace a newer value.
+    """
     value = session.client.router.retained.get(message.topic)
     is_present = message.payload == (b"" if value is None else value.payload)
     matching = (s for s in session.subscriptions.values() if matches(s.filter, message.topic))

@@ -1,29 +1,20 @@
-"""The send queues of a session: every PUBLISH to its client is written here, in order.
+"""Writes every PUBLISH to a session's client, and decides the order of the messages.
 
-Rule 1. A delivery enters its queue when it is claimed. It is sent when it is first, its claim is
-        committed (P2), the window has send quota, the socket has capacity, and the ACL permits it.
-Rule 2. QoS 0 takes its place in the same queue, so messages keep their order across QoS. While the
-        session reads a backlog, live QoS 0 is *deferred* until the cursor has passed everything
-        that was published before it.
-Rule 3. QoS 0 overtakes if the client or the store has held up a live message for STALL_S, the store
-        cannot write (P11), or ``max_queued_bytes`` of it wait. To wait for its turn at a working
-        store is no stall. Behind a busy socket or a slow plugin it does not overtake, which would
-        starve QoS 1; what exceeds ``max_queued_bytes`` is dropped instead.
-Rule 4. Shared subscriptions have a queue of their own, which goes first. But the retransmissions of
-        both queues go before the new messages of either (P6).
-Rule 5. A message that was published with QoS 2 waits in its place for the commit of its publisher's
-        packet id, whatever QoS it is sent with (``Router.awaits_commit``). It never overtakes
-        before that. With shards, one with receipts waits in this way for the shard's position.
-Rule 6. A delivery with AT_MOST_ONCE is claimed and queued like one with QoS 1. It is sent with QoS
-        0, which settles it, and never again (P18).
-Rule 7. An entry of the history with QoS 0 never overtakes. The entries that were sent are thus all
-        before the unsent ones, and the cursor can go back to those without repeating any (P18).
-        While such an entry is unsent, live QoS 0 overtakes only if the store stalls or fails,
-        because a topic's older value then arrives last.
-Rule 8. Under ``keep: latest``, only the newest QoS 0 message of a topic waits for a busy socket. It
-        replaces the older message even in a full queue. Not so for groups and bridges.
-Rule 9. If live QoS 0 keeps waiting for a busy socket, the link is overloaded. QoS 1 and 2 then pass
-        the live QoS 0 of other topics (``delivery.priority``), except for followers and bridges.
+A delivery enters a send queue when it is claimed. The first delivery is sent as soon as its claim
+is committed (P2), the window has send quota, the socket has capacity, and the ACL permits. Shared
+subscriptions have a separate queue.
+
+QoS 0 messages wait in the same queues, so messages keep their order across QoS levels. A *live* QoS
+0 message is not in the history. While the session reads a backlog, a live message is *deferred*
+until the cursor has passed all messages that were published earlier.
+
+Strict order would let one kind of message block the other, so there are two exceptions:
+
+- Live QoS 0 *overtakes* if the client or the store has stalled for STALL_S, if the store cannot
+  write (P11), or if ``max_queued_bytes`` of QoS 0 are waiting. Behind a busy socket or a slow
+  plugin, overtaking would starve QoS 1, so QoS 0 beyond ``max_queued_bytes`` is dropped instead.
+- If live QoS 0 keeps waiting for a busy socket, the link is *overloaded*. QoS 1 and 2 then pass the
+  live QoS 0 of other topics (``delivery.priority``), except for followers and bridges.
 """
 
 from __future__ import annotations
@@ -56,18 +47,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("amqtt_durable.session")
 
 STALL_S: Final = 1.0
-"""Well above a commit, and above the round trip of a mobile network."""
+"""How long a queue must stand still to be stalled: well above a commit or a mobile round trip."""
 STALL_TURNS: Final = 8
-"""A stall also lasts so many turns of the loop. A busy loop may need all of STALL_S for one, and
-has then seen neither the commit nor the acknowledgement that waits for it."""
+"""A stall must also last this many iterations of the event loop. A busy loop can spend all of
+STALL_S on one iteration, without seeing a finished commit or a received acknowledgement."""
 OVERLOAD_CHECKS: Final = 3
-"""A link is overloaded when so many checks for a stall have found the socket busy, and QoS 0 has
-waited all the time. A shorter burst keeps its order."""
+"""A link is overloaded when this many stall checks have found the socket busy while QoS 0 was
+waiting continuously. A shorter burst keeps its order."""
 BRIDGE_QOS0_BYTES_MAX: Final = 256 << 10
-"""QoS 0 that waits for a busy bridge. On a slow uplink, more would delay QoS 1 for too long."""
+"""How much QoS 0 may wait for a busy bridge. On a slow uplink, more would delay QoS 1 too long."""
 DEAD_BYTES_MAX: Final = 16 << 20
-"""Payloads in the dead letters of one connection. A client that takes only small packets could have
-every message stored twice. Beyond this size dead letters have no payload."""
+"""How many payload bytes one connection may store in dead letters. Later letters have no payload.
+Otherwise a client with a small Maximum Packet Size could have every message stored twice."""
 
 _DEAD_LETTERS: Final = {
     DropReason.TOO_LARGE: Failure.TOO_LARGE,
@@ -93,12 +84,12 @@ class Sender:
 
     A queue that most sessions never need is None until it is needed.
 
-    authorizer: checks each delivery against the ACL. None = there is no ACL.
+    authorizer: checks each delivery against the ACL. None if there is no ACL.
     shared: the send queue for deliveries of groups.
-    deferred: the deferred QoS 0 deliveries (rule 2), each with the last offset before it.
+    deferred: live QoS 0 deliveries, each with the offset that the cursor must pass first.
     has_follower: the client reads the history from a position of its own, and must see no gap.
     last_stored_qos0: the offset of the newest stored QoS 0 message that the session was offered.
-    packet_bytes_max: the largest packet that the client takes. 0 = any.
+    packet_bytes_max: the largest packet that the client accepts, or 0 for no limit.
     """
 
     __slots__ = (
@@ -190,6 +181,7 @@ class Sender:
             self._pass_live_qos0()
         shared, ready = self.shared, self._window.ready
         if shared:
+            # Groups go first, but all retransmissions precede new messages of either queue (P6).
             if self._retransmit(shared) and self._retransmit(ready):
                 self._send(shared)
                 self._send(ready)
@@ -201,7 +193,8 @@ class Sender:
             self._is_behind = bool(ready) and ready[0].is_due and not self._is_asking
 
     def _pass_live_qos0(self) -> None:
-        """Reorder the queue of an overloaded link. That is costly, so each check allows it once."""
+        """Reorder the queue of an overloaded link. This is costly, so it runs once per stall
+        check."""
         client = self._client
         if client.peer.congested or self._is_asking:
             return
@@ -211,7 +204,12 @@ class Sender:
             self._busy_checks = OVERLOAD_CHECKS - 1
 
     def send_after_commit(self, inflight: InFlightMessage) -> None:
-        """Keep a delivery that has no claim in its queue until the open batch is committed."""
+        """Keep an unclaimed delivery in its place in the queue until the open batch commits.
+
+        A message that was published with QoS 2 waits like this for its publisher's packet id,
+        whatever QoS it is sent with. With shards, a message with receipts waits for the shard's
+        position (``Router.awaits_commit``). The delivery cannot overtake meanwhile.
+        """
         inflight.is_due = False
         self._client.committer.after(partial(self._committed, inflight), patience=1)
 
@@ -222,7 +220,7 @@ class Sender:
             self._watch_for_stall()
 
     def _retransmit(self, queue: deque[InFlightMessage]) -> bool:
-        """Send what earlier connections left in a queue. Returns whether none of it is left."""
+        """Resend a queue's deliveries from earlier connections. Return whether all were resent."""
         self._send(queue, only_dup=True)
         return not (queue and queue[0].dup)
 
@@ -260,7 +258,8 @@ class Sender:
                 window.note_sent(inflight)
                 if self._has_receipts:
                     self._client.outcomes.prepare(inflight)
-                if inflight.offset >= 0:  # else it is in memory only, and may go to another member
+                # A group's unstored message (negative offset) is kept for another member.
+                if inflight.offset >= 0:
                     inflight.entry = None
             else:
                 metrics.queued_qos0 += inflight.offset > 0
@@ -279,13 +278,14 @@ class Sender:
             )
 
     def _fetch(self, queue: deque[InFlightMessage]) -> None:
-        """Read the messages of the next deliveries, which an earlier connection left."""
+        """Load the messages of the next deliveries, which an earlier connection left unsettled."""
         owner = queue[0].owner
         some = (f for f in islice(queue, FETCH_MAX) if f.owner is owner)
         left = [f for f in some if f.entry is None and not f.state & PAST]
         copy = next((f for f in left if f.state & RETAINED_COPY), None)
         record = self._client.record
-        if copy is not None and record is not None:  # the snapshot had them all, so it is lost
+        # Every stored copy was loaded at CONNECT, so this copy is lost.
+        if copy is not None and record is not None:
             self._client.reset(ResumeHistoryUnavailable(record.saved_at, copy.offset))
         elif owner is not None:
             owner.read(left)
@@ -325,8 +325,8 @@ class Sender:
     ) -> None:
         """Add a QoS 0 message that was just published.
 
-        inflight: if it is not due yet, it is after the commit of the open batch.
-        queue: the send queue to add it to. None = the message is deferred.
+        inflight: the delivery. If it is not due, it becomes due when the open batch commits.
+        queue: the send queue for the delivery, or None to defer the delivery.
         """
         client, window = self._client, self._window
         if not (self.takes_qos0 or self._makes_room(inflight, queue)):
@@ -356,9 +356,10 @@ class Sender:
             client.parts.queue_limit.added(self, inflight.entry)
 
     def _makes_room(self, inflight: InFlightMessage, queue: deque[InFlightMessage] | None) -> bool:
-        """Whether a QoS 0 message may wait although the socket is busy or the queue is full.
+        """Return whether a QoS 0 message may wait although the socket is busy or the queue is full.
 
-        Under ``keep: latest``, this drops the older message of the same topic.
+        With ``keep: latest``, the message replaces the waiting message of its topic, even in a full
+        queue. That does not apply to groups and bridges.
         """
         entry, window, settings = inflight.entry, self._window, self._client.parts.settings
         assert entry is not None
@@ -396,7 +397,7 @@ class Sender:
             window.ready.append(inflight)
 
     def defer_behind_unsent(self) -> None:
-        """Defer the QoS 0 messages behind deliveries that are about to be given back."""
+        """Defer the live QoS 0 messages that follow deliveries about to return to the backlog."""
         window, after = self._window, 0
         behind: deque[tuple[int, InFlightMessage]] = deque()
         for _ in range(len(window.ready)):
@@ -413,7 +414,7 @@ class Sender:
             self.deferred = behind
 
     def answered(self) -> None:
-        """Watch for a stall again, if a question of the authorizer has interrupted that."""
+        """Restart the stall timer, if it was suspended during an access check."""
         if self._watches_after_answer and self._client.state is ONLINE:
             self._watch_for_stall()
 
@@ -425,6 +426,7 @@ class Sender:
         )
 
     def _check_stall(self, batches: int, reads: int, turns_left: int) -> None:
+        """Let live QoS 0 overtake if the queue has made no progress since the timer was set."""
         self._stall_timer = None
         if not self._window.qos0_bytes:
             return
@@ -442,10 +444,11 @@ class Sender:
             self._overtake()
 
     def _waits_for_its_turn(self, batches: int, reads: int) -> bool:
-        """Return whether live QoS 0 keeps its place in the queue.
+        """Return whether live QoS 0 keeps its place, because its wait is not a stall.
 
-        It does behind a busy socket, behind stored QoS 0 that waits for a slow client, and behind a
-        store that has worked since ``batches`` and ``reads`` were counted.
+        The message may be waiting for a busy socket, or for a store that has made progress since
+        ``batches`` and ``reads`` were counted. The message also stays behind stored QoS 0 that
+        waits for a slow client, or a topic's older value would arrive last.
         """
         window, client = self._window, self._client
         if client.peer.congested:
@@ -466,7 +469,11 @@ class Sender:
         return (record.cursor.at if unsent_after is None else unsent_after) < self.last_stored_qos0
 
     def _overtake(self) -> None:
-        """Move the QoS 0 messages that are not from the history ahead of the other deliveries."""
+        """Move the QoS 0 messages that are not from the history ahead of the other deliveries.
+
+        Entries of the history never overtake. All sent entries thus precede the unsent entries, and
+        the cursor can move back without repeating a message (P18).
+        """
         self.release_deferred(self._client.committer.last)
         for queue in (self.shared, self._window.ready):
             if queue:
@@ -475,10 +482,10 @@ class Sender:
         self.send()
 
     def expedite(self, inflights: Iterable[InFlightMessage]) -> None:
-        """Let the retained ones of some QoS 0 messages pass those of other topics.
+        """Let the retained messages among these QoS 0 deliveries pass messages of other topics.
 
-        The store has them as sent, so they would be lost if the connection ended while they waited
-        for the window.
+        The store has recorded these messages as sent, so they would be lost if the connection ended
+        while they waited for the window.
         """
         retained = {f for f in inflights if f.state & RETAINED_COPY}
         if not retained:
@@ -541,12 +548,16 @@ class Sender:
                 self._client.note_full_queue()
 
     def _end_unacknowledged(self, inflight: InFlightMessage) -> None:
-        """End a delivery with AT_MOST_ONCE (rule 6)."""
+        """Settle a delivery of a subscription that was downgraded to QoS 0 (AT_MOST_ONCE).
+
+        Such a delivery is claimed and queued like QoS 1, but sent with QoS 0 and never resent
+        (P18).
+        """
         self._client.outcomes.sent_with_qos0(self._client.id, inflight)
         self._window.discard(inflight)
 
     def _may_send(self, inflight: InFlightMessage, entry: Entry) -> bool:
-        """Whether to send a delivery. If not, it is settled, and may become a dead letter."""
+        """Return whether to send a delivery. Otherwise settle it, possibly as a dead letter."""
         if inflight.dup and inflight.state & AT_MOST_ONCE:
             self._end_unacknowledged(inflight)
             return False
@@ -564,7 +575,7 @@ class Sender:
         return False
 
     def _failure(self, inflight: InFlightMessage, entry: Entry) -> DropReason | None:
-        """Return why a delivery is not sent, None = it is.
+        """Return the reason to drop a delivery, or None if the delivery may be sent.
 
         A delivery that may have been sent before is sent again, even if it is stale: it must be
         completed [MQTT5-3.3.2-5, MQTT5-4.4.0-1].
@@ -589,7 +600,8 @@ class Sender:
     def _why_not(
         self, entry: Entry, qos: int, options: Options, *, is_repeated: bool = False
     ) -> DropReason | None:
-        """Return whether a message has expired, or is too large [MQTT5-3.1.2-24]."""
+        """Return EXPIRED or TOO_LARGE [MQTT5-3.1.2-24] if a message cannot be sent, or else
+        None."""
         if not is_repeated and 0 < entry.expires_ms <= self._client.committer.clock.now_ms():
             return DropReason.EXPIRED
         bytes_max = self.packet_bytes_max
@@ -598,7 +610,7 @@ class Sender:
         return None
 
     def end(self) -> None:
-        """Count the queued QoS 0 messages that the next connection cannot read again."""
+        """Stop the timer, and count the queued QoS 0 messages that are lost with the connection."""
         self.authorizer = None
         self._client.parts.queue_limit.forget(self)
         if self._stall_timer is not None:

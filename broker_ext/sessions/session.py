@@ -32,7 +32,8 @@ from broker_ext.wire.home import INLINE
 from storage.api import NO_NOTICE, RECEIVED, Consumer, LostBacklog, Snapshot
 
 TRANSIENT: Final = Snapshot(Consumer(0, b"", b"", b"", "", 1 << 62), (), (), {}, frozenset())
-"""The snapshot of a transient session. Its cursor is behind every entry, so it reads none."""
+"""The snapshot of a transient session. Its cursor is beyond every offset, so it reads no
+history."""
 
 
 class Session:
@@ -40,15 +41,15 @@ class Session:
 
     Callers use the parts directly.
 
-    snapshot: what the record has, or TRANSIENT.
+    snapshot: the content of the stored record, or TRANSIENT.
     peer: the connection.
-    user: the authenticated user. b"" = the client is anonymous.
+    user: the authenticated user, or b"" for an anonymous client.
     login: the unverified user name that an anonymous client sent.
     arrival: the serial number of the CONNECT.
-    incarnation: what the CONNECT wrote on the record.
-    expiry_s: how long the session is kept after its connection. None = for ever.
-    consumer_id: the number of the record. 0 = the session is transient.
-    record: the session's record in the store. None = the session is transient.
+    incarnation: the random bytes that the CONNECT wrote to the record.
+    expiry_s: how long the session is kept after its connection, or None if it never expires.
+    consumer_id: the id of the record, or 0 for a transient session.
+    record: the session's record in the store, or None for a transient session.
     """
 
     __slots__ = (
@@ -106,7 +107,7 @@ class Session:
         return self.client.state is ENDED
 
     def start(self, denied: set[bytes]) -> None:
-        """Begin to deliver, because CONNACK is sent.
+        """Start delivering. Call this method after CONNACK is sent.
 
         denied: the stored filters that the ACL denies now.
         """
@@ -140,7 +141,7 @@ class Session:
             )
 
     def checkpoint(self) -> None:
-        """Save what has changed without a delivery (by the clock)."""
+        """Finish downgrades, end expired deliveries and save the cursor. Called periodically."""
         subscriber = self.subscriber
         if subscriber.downgraded:
             self.subscriptions.finish_downgrades()
@@ -153,7 +154,7 @@ class Session:
     def end(self, close_reason: CloseReason, *, keeps: bool) -> None:
         """End the session. Call this once.
 
-        keeps: the record is saved. False = it is deleted, unless another connection owns it.
+        keeps: save the record. Otherwise the record is deleted, unless another connection owns it.
         """
         client, subscriber, record = self.client, self.subscriber, self.record
         if keeps and subscriber.downgraded:
@@ -187,7 +188,7 @@ class Session:
         self.client.parts.losses.deleted(lost)
 
     def _save(self, record: Record) -> None:
-        """Make the last write: the next connection reads again what this one did not send."""
+        """Write the session's final state. Unsent deliveries return to the backlog."""
         committer, subscriber = self.client.committer, self.subscriber
         if subscriber.window.inflights or subscriber.window.has_unsent:
             subscriber.rewind()

@@ -1,5 +1,12 @@
-"""The receiving side of a session: takes messages from the router and from the history, claims
-them, and leaves them to the ``Sender``."""
+"""Accepts the messages for a session's client, and queues them for the ``Sender``.
+
+A message arrives in one of three ways:
+
+- ``offer``: the router passes a message that is being stored. A live persistent session claims the
+  message in the same batch.
+- ``take``: the cursor of a lagging session passes a message that it has read from the history.
+- ``deliver``: the message bypasses the cursor, as for transient sessions and unstored QoS 0.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +54,7 @@ log = logging.getLogger("amqtt_durable.session")
 AHEAD_MIN: Final = 1024
 """Deliveries that may be claimed beyond the window of a fast client (``sessions.claiming``)."""
 DELAYED_MS: Final = 10_000
-"""A QoS 1 or 2 message that waits so long behind stored QoS 0 is a client problem."""
+"""A QoS 1 or 2 message that waits this long behind stored QoS 0 is reported as a client problem."""
 
 
 class Subscriber:
@@ -56,7 +63,7 @@ class Subscriber:
     window: the deliveries in flight.
     cursor: the session's position in the history.
     retained: the retained messages that new subscriptions are still to get.
-    member: the session as a member of groups. None = it has never been in one.
+    member: the session's part in shared subscriptions, or None if it has never joined a group.
     followers: the subscriptions that read from a position of the client's own.
     subscriptions: all subscriptions by filter, as they are stored.
     downgraded: the filters that were subscribed again with QoS 0, and still follow the history.
@@ -133,10 +140,11 @@ class Subscriber:
         return f"<subscriber {self.client_id!r}>"
 
     def resume(self) -> None:
-        """Begin to deliver to a persistent session: first what was in flight, in order (P6)."""
+        """Start delivering to a persistent session, beginning with its unsettled deliveries
+        (P6)."""
         client, router = self.client, self.client.router
         for inflight in self.window.inflights.values():
-            if inflight.sent:  # as far as its PUBREC
+            if inflight.sent:  # an earlier connection received the PUBREC
                 self.sender.pubrel(inflight.packet_id)
             elif inflight.dup:
                 client.metrics.redelivered += 1
@@ -167,7 +175,7 @@ class Subscriber:
     # ------------------------------------------------------------------- from the router
 
     def offer(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
-        """Claim an entry that is being logged, if the session has all earlier ones."""
+        """Claim an entry that is being stored, if the session is live and has send quota."""
         if not qos:
             self.sender.last_stored_qos0 = entry.offset
         if not self.cursor.live:
@@ -179,7 +187,7 @@ class Subscriber:
             is_claimed = self._take_new_qos0(entry, options)
         elif self.downgraded:
             is_claimed = self._claim(entry, qos, options)
-        else:  # one call less for each delivery
+        else:  # saves a call per delivery
             is_claimed = self.window.claim(entry, qos, options)
         if not is_claimed:
             self.cursor.fall_behind(entry)
@@ -198,14 +206,15 @@ class Subscriber:
             self.client.parts.problems.behind_qos0(self.client_id, now_ms)
 
     def _take_new_qos0(self, entry: Entry, options: Options) -> bool:
-        """Take an entry with QoS 0 that is being logged. Returns False without send quota.
+        """Send or queue a QoS 0 entry that is being stored. Return False without send quota.
 
         The entry need not wait for a commit: the cursor is saved in the entry's own batch, so a
         crash undoes both or neither.
         """
         record = self.client.record
         assert record is not None, "only a persistent session is offered entries"
-        # after a crash, a bridge would not know that the remote broker has a retained value
+        # A bridge sends a retained value only after the commit. Otherwise a crash would make the
+        # bridge forget that the remote broker has the value.
         is_due = not entry.flags & RETAINED or is_client(self.client_id)
         if is_due and self.sender.send_at_once(entry, 0, options):
             self.client.parts.cursor_moves.add(record)
@@ -239,7 +248,8 @@ class Subscriber:
         if self.saving and entry.offset and self.saving.match(entry.topic):
             return  # the subscription that is being saved will read it
         if entry.flags & RETAINED and not is_client(self.client.id):
-            # after a crash, a bridge would not know that the remote broker has this value
+            # Wait for the commit, or a crash would make the bridge forget that the remote broker
+            # has this value.
             waits = waits or self.client.committer.failing_since is None  # P11
         is_lagging = self.durable and not self.cursor.live
         if waits or is_lagging or not sender.send_at_once(entry, 0, options):
@@ -249,7 +259,7 @@ class Subscriber:
     def take_over(
         self, of_group: InFlightMessage, entry: Entry, qos: int, options: Options
     ) -> InFlightMessage:
-        """Go on with a delivery that a group has in memory only. The session is persistent."""
+        """Store, in this persistent session, a delivery that its group has only in memory."""
         copy = self._add_copy(entry, qos, options, GROUP_COPY)
         copy.was_returned = of_group.was_returned
         return copy
@@ -257,7 +267,7 @@ class Subscriber:
     def _add_copy(
         self, entry: Entry, qos: int, options: Options, state: int = SENT
     ) -> InFlightMessage:
-        """Store a copy of a message until the client has it."""
+        """Queue a message, and store a copy until the client acknowledges the message."""
         flags = entry.flags if options.retain else entry.flags & ~RETAINED
         properties = options.identifiers + entry.properties
         return self.window.add_copy(entry._replace(flags=flags, properties=properties), qos, state)
@@ -270,10 +280,11 @@ class Subscriber:
         window, settings = self.window, self.client.parts.settings
         queued_bytes = window.unsent_bytes - window.qos0_bytes
         is_full = (
-            # what fits in the window is not queued, even if it waits for a commit or a read
+            # Messages within the window do not count, even if they wait for a commit or a read.
             len(window.inflights) - window.size >= settings.max_queued_messages
             or queued_bytes >= settings.max_queued_bytes
-            or len(window.inflights) >= PACKET_IDS - bool(self.retained)  # one is left for those
+            # One packet id is reserved for retained messages.
+            or len(window.inflights) >= PACKET_IDS - bool(self.retained)
         )
         latest = older = None
         if self.client.router.rules.keeps_latest(entry.topic):
@@ -281,7 +292,7 @@ class Subscriber:
             if is_full or len(window.inflights) >= window.size:
                 older = latest.superseded(entry, queued_bytes, settings.max_queued_bytes)
         if older is not None:
-            with suppress(ValueError):  # the ACL has parked it
+            with suppress(ValueError):  # the older delivery may be parked
                 window.ready.remove(older)
             self.sender.drop(older, DropReason.SUPERSEDED)
         elif is_full:
@@ -316,7 +327,7 @@ class Subscriber:
     # ------------------------------------------------------------------- from its record
 
     def join(self, *, lazy: bool) -> None:
-        """Retained messages were claimed: save that, or send them if nothing is stored."""
+        """Save newly claimed retained messages. A transient session sends them immediately."""
         if self.client.record is not None:
             self.client.record.join(lazy=lazy)
         else:
@@ -330,7 +341,7 @@ class Subscriber:
         return self.client.state is ONLINE and not self.cursor.live
 
     def saved(self, changes: Changes) -> None:
-        """Send what is committed: deliveries (P2), and PUBREL for those that were received (P5)."""
+        """Send the PUBLISH (P2) and PUBREL (P5) packets that waited for these changes to commit."""
         for inflight in changes.received:
             self.sender.pubrel(inflight.packet_id)
         if changes.qos0:
@@ -346,7 +357,7 @@ class Subscriber:
             self._save_as_sent()
 
     def _save_as_sent(self) -> bool:
-        """Tell the store if entries were sent that it has as unsent. Returns whether any were."""
+        """Save the position if entries stored as unsent were sent since. Return True if so."""
         record = self.client.record
         if record is None or record.saved_unsent_after in {None, self.window.unsent_after}:
             return False
@@ -413,7 +424,7 @@ class Subscriber:
         return Reader(client.committer, own, client_id=client.id, router=client.router, stale=stale)
 
     def reached(self) -> None:
-        """The cursor is live. The first time, this verifies the stored position."""
+        """Release deferred messages, now that the cursor is live. Count the resume as verified."""
         client = self.client
         if self.sender.deferred:
             self.sender.release_deferred(client.committer.last)
@@ -423,7 +434,7 @@ class Subscriber:
             client.metrics.verified += 1
 
     def failed(self, error: BaseException) -> None:
-        """Close the connection: the history could not be read. The client returns and resumes."""
+        """Close the connection after a failed read. The client can reconnect and resume."""
         if not isinstance(error, StoreError):
             log.error("session %r failed", self.client_id, exc_info=error)
         elif self.client.state is not ENDED:
@@ -431,7 +442,7 @@ class Subscriber:
         self.client.close(STORE)
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
-        """A message for this session is lost: reset it, or continue behind the gap."""
+        """Handle a lost message: reset the session, or record the gap and return True."""
         parts = self.client.parts
         if parts.settings.on_history_pruned == "reset":
             self.client.reset(error)
@@ -444,7 +455,7 @@ class Subscriber:
 
     @contextmanager
     def paused(self, added: Iterable[bytes] = ()) -> Iterator[None]:
-        """Take nothing while subscriptions change, and afterwards read what was missed, if any."""
+        """Pause the cursor while subscriptions change. Afterwards, read any missed messages."""
         cursor = self.cursor
         was_live = cursor.live
         cursor.pause()
@@ -459,8 +470,8 @@ class Subscriber:
     def checkpoint(self) -> None:
         """Save the position if it has passed matching messages without a claim.
 
-        Such messages have No Local, or have expired. Retention can delete them only after
-        this. An idle session writes nothing.
+        Such messages were excluded by No Local, or have expired. Compaction can delete them only
+        after the stored cursor has passed them. An idle session writes nothing.
         """
         record, router = self.client.record, self.client.router
         if record is None:
@@ -481,25 +492,28 @@ class Subscriber:
             if not is_own or inflight.state & RETAINED_COPY:
                 self.sender.drop(inflight, DropReason.EXPIRED)
         if any(f.packet_id in window.inflights for f in expired):
-            # not dropped here: a later rewind could go back past one that has ended out of turn
+            # Let the cursor skip these messages. If they were dropped here, out of order, a later
+            # rewind could read them again.
             self._claim_again()
 
     def _claim_again(self) -> None:
-        """Give back the unsent deliveries, and claim as many as the window takes now."""
+        """Return the unsent deliveries to the backlog, and claim as many as the window now
+        allows."""
         if self.client.state is ONLINE and not self.cursor.is_paused:
             self.give_back()
             self.send_more()
 
     def give_back(self) -> None:
-        """Rewind a session that goes on. Live QoS 0 messages keep their places."""
+        """Rewind a session that stays online. Live QoS 0 messages keep their place in the order."""
         self.sender.defer_behind_unsent()
         self.rewind()
         if (record := self.client.record) is not None and record.joined:
-            # before the cursor moves again: see ``storage.engine.reporting.stale``, rule 3
+            # The store must see the rewind before the cursor moves on, to report the returned
+            # messages that have become stale (``storage.engine.reporting.stale``).
             record.collect()
 
     def rewind(self) -> None:
-        """Give back the claimed entries that were never sent, and move the cursor before them."""
+        """Return the unsent deliveries to the backlog, and move the cursor back before them."""
         offset = self.window.release_unsent()
         if offset is not None:
             self.cursor.go_back(offset)
