@@ -1,13 +1,14 @@
-"""SUBSCRIBE and UNSUBSCRIBE of one session.
+"""Handles the SUBSCRIBE and UNSUBSCRIBE packets of one session.
 
-Changes apply one at a time, in order, and are saved before they are answered (P8). A SUBSCRIBE that
-changes nothing is answered without a write: most devices send one at every connect.
+The store and the router must agree on a session's subscriptions. So changes are applied one at a
+time, in order, and are saved before they are acknowledged (P8). A SUBSCRIBE that changes nothing
+needs no write, which matters because most devices subscribe at every connect.
 
-A subscription that is made again with QoS 0 keeps its backlog [MQTT-3.8.4-3]. It is *downgraded*:
-it goes on as before, in the store and in the router, and only its later messages are sent with QoS
-0 (AT_MOST_ONCE). When all that it was owed is sent, a plain subscription with QoS 0 replaces it.
+Subscribing again with QoS 0 must not lose the backlog [MQTT-3.8.4-3]. The subscription is
+*downgraded*: it keeps its old QoS in the store and the router, and only later messages are sent
+with QoS 0 (AT_MOST_ONCE). When the backlog is sent, an ordinary QoS 0 subscription replaces it.
 
-A change of No Local brings none of the client's own messages that were published before it.
+After a change of No Local, the client receives none of the messages that it published earlier.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from storage.topics.filters import Filters, is_shared
 log = logging.getLogger("amqtt_durable.session")
 
 FILTERS_AT_ONCE: Final = 256
-"""Filters of one SUBSCRIBE or UNSUBSCRIBE that are handled without a pause."""
+"""How many filters of one packet are handled before yielding to the event loop."""
 
 
 def _filters(names: Iterable[bytes]) -> Filters[bytes]:
@@ -65,9 +66,9 @@ def _only_first_has_no_local(first: Subscription, second: Subscription) -> bool:
 
 
 def downgraded(wanted: Subscription, had: Subscription, last: int) -> Subscription:
-    """Return a subscription with QoS 0 that keeps the backlog of the one that it replaces.
+    """Return a downgraded subscription, which keeps the backlog of the subscription ``had``.
 
-    last: the newest entry of the history.
+    last: the newest offset of the history.
     """
     at = last if had.downgraded_at is None else had.downgraded_at
     return wanted._replace(qos=had.qos, downgraded_at=at)
@@ -101,7 +102,7 @@ class Subscriptions:
             for begin in range(0, len(grants), FILTERS_AT_ONCE):
                 some = grants[begin : begin + FILTERS_AT_ONCE]
                 if begin:
-                    await asyncio.sleep(0)  # others have a turn, also if nothing is saved
+                    await asyncio.sleep(0)  # let other clients run, even if nothing is saved
                 if self._client.record is None:
                     codes += self.subscribe_now(some)
                 else:
@@ -111,7 +112,7 @@ class Subscriptions:
         return codes
 
     async def _read_shared_log(self) -> None:
-        """With shards, route what was published before a change."""
+        """With shards, wait until the messages published before this change have been routed."""
         if (shard := self._client.parts.shard) is not None:
             await shard.barrier(self._client.id)
 
@@ -142,7 +143,7 @@ class Subscriptions:
     def subscribe_now(
         self, grants: list[Grant], follower: FollowerSubscription | None = None
     ) -> list[int]:
-        """Make subscriptions that ``can_subscribe_now``. Returns the SUBACK reason codes.
+        """Subscribe without waiting, if ``can_subscribe_now``. Returns the SUBACK reason codes.
 
         follower: reads the history for these subscriptions, if they have a position.
         """
@@ -157,20 +158,20 @@ class Subscriptions:
 
     @property
     def _retained_now(self) -> RetainedDue:
-        """The retained messages that belong to a SUBSCRIBE of now."""
+        """The cut-off for the retained messages of a subscription that is made now."""
         return RetainedDue(self._client.committer.last, self._client.router.retained.newest)
 
     def _asked(self, grants: list[Grant], due: RetainedDue) -> dict[bytes, Subscription]:
-        """Return the subscriptions that may be granted, as they are stored."""
+        """Build the subscriptions to store, keeping the progress of those that they replace."""
         asked: dict[bytes, Subscription] = {}
         for name, qos, code, options, identifier, gives in grants:
             if not code:
-                left = self._subscriber.retained.due(name)  # of an earlier SUBSCRIBE
+                left = self._subscriber.retained.due(name)  # left from an earlier SUBSCRIBE
                 if gives:
                     left = due if self._client.router.retained.may_have(name) else None
                 subscription = Subscription(name, qos, due.behind, options, identifier, left)
                 had = self._subscriber.subscriptions.get(name)
-                if had is not None and had.qos:  # messages that it missed are still to be sent
+                if had is not None and had.qos:  # keep the existing backlog
                     subscription = subscription._replace(
                         from_offset=had.from_offset,
                         subscribed_at=had.subscribed_at,
@@ -189,7 +190,8 @@ class Subscriptions:
         return asked
 
     async def _subscribe(self, grants: list[Grant], record: Record) -> list[int]:
-        """Make the groups of some subscriptions durable, and then the subscriptions."""
+        """Store the groups that the session joins, then the subscriptions. Return the reason
+        codes."""
         joined = self._count(grant.filter for grant in grants if _joins_group(grant))
         try:
             await self._client.parts.groups.prepare(joined)
@@ -204,8 +206,9 @@ class Subscriptions:
     async def _put_in_force(self, grants: list[Grant], record: Record, joined: list[bytes]) -> bool:
         """Save subscriptions, and grant them. Returns whether that succeeded.
 
-        The router logs for a filter from the turn of the loop in which its write is submitted. So
-        the store owes the session each of these messages, whenever the connection ends.
+        The router starts storing a filter's messages in the same iteration of the event loop that
+        submits the write. So each of these messages is owed to the session, even if the connection
+        ends meanwhile.
 
         joined: the shared subscriptions that newly have QoS >= 1.
         """
@@ -222,11 +225,11 @@ class Subscriptions:
                 for name, one in asked.items()
             )
         ):
-            subscriber.give_back()  # so the store drops all own messages that were not sent
+            subscriber.give_back()  # so that No Local also applies to the unsent deliveries
         has_qos0 = len(self._counted) - len(joined) < len(subscriber.subscriptions)
         own = self._count(name for name, one in asked.items() if one.qos)
         with subscriber.paused([*own, *joined]):
-            record.collect()  # what was claimed of retained messages that are replaced
+            record.collect()  # save the progress of retained messages before it is replaced
             subscriber.saving = _filters(own) if has_qos0 else None
             try:
                 op = Subscribe(record.consumer_id, record.incarnation, tuple(asked.values()))
@@ -242,7 +245,7 @@ class Subscriptions:
                 subscriber.saving = None
 
     def _logged_in_vain(self, filters: list[bytes], after: int) -> None:
-        """See to the receipts of what was logged for filters that could not be saved."""
+        """Publish receipts for messages that were stored only for filters that failed to save."""
         router, receipts = self._client.router, self._client.outcomes.receipts
         if receipts is None:
             return
@@ -332,7 +335,7 @@ class Subscriptions:
         return [grant.code or grant.qos for grant in grants]
 
     def _count(self, filters: Iterable[bytes]) -> list[bytes]:
-        """Count filters that get QoS >= 1, so that what matches is logged. Returns the new ones."""
+        """Have the router store messages for these filters. Return the filters that are new."""
         new = [name for name in dict.fromkeys(filters) if name not in self._counted]
         for topic_filter in new:
             self._counted.add(topic_filter)
@@ -340,14 +343,14 @@ class Subscriptions:
         return new
 
     def _uncount(self, filters: Iterable[bytes]) -> None:
-        """Count filters that the record does not have any more with QoS >= 1."""
+        """Undo ``_count`` for filters that the record no longer has with QoS 1 or 2."""
         for topic_filter in filters:
             if topic_filter in self._counted:
                 self._counted.discard(topic_filter)
                 self._client.router.count(topic_filter, -1)
 
     def suback_sent(self) -> None:
-        """Begin to send what follows a SUBACK: retained messages [MQTT-3.3.1-6], and followers."""
+        """Start the retained messages [MQTT-3.3.1-6] and followers that waited for SUBACK."""
         if self._subscriber.retained:
             self._subscriber.cursor.live = False
             self._subscriber.cursor.pump()
@@ -361,15 +364,15 @@ class Subscriptions:
     async def unsubscribe(self, filters: list[bytes]) -> list[int]:
         """Remove subscriptions. Returns the UNSUBACK reason codes.
 
-        0x11 = there was no such subscription. 0x80 = the change could not be saved, so nothing has
-        changed.
+        The code is 0x11 if the subscription did not exist, and 0x80 if the removal could not be
+        saved, in which case the subscription remains.
         """
         codes: list[int] = []
         async with self._changing:
             await self._read_shared_log()
             for begin in range(0, len(filters), FILTERS_AT_ONCE):
                 if begin:
-                    await asyncio.sleep(0)  # others have a turn, also if nothing is saved
+                    await asyncio.sleep(0)  # let other clients run, even if nothing is saved
                 codes += await self._unsubscribe(filters[begin : begin + FILTERS_AT_ONCE])
             await self._announce(filters)
         return codes
@@ -377,7 +380,7 @@ class Subscriptions:
     async def _unsubscribe(self, filters: list[bytes]) -> list[int]:
         codes: list[int] = []
         subscribed = {f for f in filters if f in self._subscriber.subscriptions}
-        for topic_filter in filters:  # a filter that is named twice is there once
+        for topic_filter in filters:  # only the first occurrence of a repeated filter succeeds
             codes.append(0 if topic_filter in subscribed else Reason.NO_SUBSCRIPTION_EXISTED)
             subscribed.discard(topic_filter)
         record = self._client.record
@@ -387,7 +390,7 @@ class Subscriptions:
         counted = self._counted.intersection(filters)
         unread = [name for name in sorted(counted) if await self._has_unread_message(name)]
         if counted and self._client.state is not ENDED and self._subscriber.window.has_unsent:
-            self._subscriber.give_back()  # so the store drops all that was not sent, in one step
+            self._subscriber.give_back()  # so that the store also drops the unsent deliveries
         backlogs = sum(map(self._has_backlog, unread))
         with self._subscriber.paused():
             record.collect()  # what was sent is not part of the backlog that is dropped
@@ -396,14 +399,14 @@ class Subscriptions:
                 return [REFUSED] * len(filters)
             self._forget(filters)
             self._uncount(filters)
-        # one for each: to know their sizes, the UNSUBACK would have to wait for a scan
+        # Count one drop per backlog. An exact count would make UNSUBACK wait for a scan.
         self._client.metrics.drop(DropReason.SESSION_ENDED, backlogs)
         if counted and self._client.outcomes.receipts is not None:
-            await asyncio.sleep(0)  # the dropped backlog gets its end before the next PUBLISH
+            await asyncio.sleep(0)  # let the dropped backlog be closed before the next PUBLISH
         return codes
 
     def _has_backlog(self, topic_filter: bytes) -> bool:
-        """Whether messages may be queued for a subscription that are not sent yet."""
+        """Return whether a subscription may have unsent messages, without reading the history."""
         return self._client.router.last_logged([topic_filter]) > self._sent_through(topic_filter)
 
     def _sent_through(self, topic_filter: bytes) -> int:
@@ -414,8 +417,11 @@ class Subscriptions:
         return max(at, subscription.from_offset)
 
     async def _has_unread_message(self, topic_filter: bytes) -> bool:
-        """Whether one read finds a backlog. The router cannot tell what an earlier run has logged,
-        nor what No Local leaves out."""
+        """Return whether one read of the history finds a message for a subscription.
+
+        ``_has_backlog`` is only an upper bound. The router knows neither which messages an earlier
+        run stored, nor which messages No Local excludes.
+        """
         if not self._has_backlog(topic_filter):
             return False
         subscription = self._subscriber.subscriptions[topic_filter]._replace(denied_ms=0)
@@ -428,7 +434,8 @@ class Subscriptions:
         return any(reader.granted(entry) >= 0 for entry in found.entries)
 
     def _forget(self, filters: Sequence[bytes]) -> None:
-        """Remove subscriptions that are saved as removed."""
+        """Remove subscriptions from memory and from the router, after any removal from the
+        store."""
         for topic_filter in filters:
             self._subscriber.detach(topic_filter)
             self._subscriber.subscriptions.drop(topic_filter)
@@ -475,5 +482,5 @@ class Subscriptions:
             self._followers.pop().close()
 
     def deleted(self) -> None:
-        """Stop logging for the session: the deletion of its record is committed."""
+        """Stop storing messages for the session, after the deletion of its record is committed."""
         self._uncount(list(self._counted))

@@ -1,29 +1,23 @@
-"""Wills. Each belongs to one connection, whose end publishes or deletes it (P9).
+"""Stores and publishes wills, so that a will survives a crash of the broker.
 
-A will is stored before CONNACK. Its message stays in the store until it is published; the headers
-are in memory. If the connection ends without DISCONNECT, the will is read, published like any
-message, and deleted in the same commit.
+A will belongs to one connection, and only the end of that connection publishes or deletes the will
+(P9). The will is stored before CONNACK, and only its header stays in memory. If the connection ends
+without DISCONNECT, the message is read, and is published and deleted in one commit.
 
-A will with a Will Delay Interval waits, and the store has its deadline. It is published when the
-delay is over or when its session ends, and deleted if its client returns to the session before that
-[MQTT5-3.1.3-9]. A user may have only so many of them, and so many bytes; then CONNECT is refused.
+A will with a Will Delay Interval gets a stored deadline. The will is published at that deadline or
+when its session ends, and is deleted if the client resumes the session earlier [MQTT5-3.1.3-9]. The
+number and size of each user's delayed wills are limited, and a CONNECT beyond a limit is refused.
 
-A will without a deadline that is found at start is an *orphan*: its connection died with the
-broker. No will that is found at start is published before ``will_recovery_delay_s``, so that
-clients have time to return.
+A will is *recovered* if it is found at start, or if the node that relayed its connection was lost.
+A recovered will waits for ``will_recovery_delay``, so that its client has time to return. If it has
+no deadline, it is an *orphan*: its connection ended with the broker or node.
 
-A will that is found at start, or whose node was lost, is *recovered*. It comes late, and its client
-may be back under another id. So if it has RETAIN, and its topic has a retained message from after
-that outage, it is dropped. The numbers of wills begin with the ``boot`` of the database, as those
-of retained messages do, so this holds however many restarts follow.
+A client's wills are published in the order of its connections, and before its next CONNACK. So
+"offline" never follows the "online" message of a later connection.
 
-The wills of one client are published in the order of its connections, and before its next CONNECT
-is answered. So "offline" never follows the "online" of the next connection. If the broker died
-during a CONNECT, a client may have two stored wills. Then the earlier one waits no longer than the
-later one.
-
-A will that the topic plugins leave *undecided* (None, an exception, no answer in time) waits and is
-asked about again, for ``denial_grace`` at most. Its client's return or a later will deletes it.
+A will is *undecided* if the topic plugins return None, raise an exception or time out. The check is
+then repeated, for at most ``denial_grace``. The client's return, or a later will, deletes an
+undecided will.
 """
 
 from __future__ import annotations
@@ -65,24 +59,25 @@ from storage.system.tasks import spawn
 log = logging.getLogger("amqtt_durable.wills")
 
 BEHIND_AGAIN_MS: Final = 1000
+"""How long a shard that lags behind the shared log postpones a recovered will with RETAIN."""
 PUBLISHING_MAX: Final = 16
-"""Wills whose messages are in memory at a time. If a network fails, thousands are due."""
+"""How many will messages are in memory at a time. A network failure makes thousands due at once."""
 SETTLE_S: Final = 3.0
 """How long a stop waits for wills that are being published. The others stay in the store."""
 UNDECIDED_MAX: Final = 100_000
 SESSIONS_KEPT_MAX: Final = 1000
-"""Undecided wills, and those of them whose ended session stays in memory for the plugins (P12)."""
+"""The limits for undecided wills, and for ended sessions kept in memory to check them (P12)."""
 EVENT_TOPIC_MAX: Final = 200
-"""Characters of a will's topic that its event keeps."""
+"""A will's topic is truncated to this many characters in the operator's event."""
 
 
 class PendingWill(NamedTuple):
     """A will whose connection has ended.
 
-    due_ms: when the will is published, or asked about again.
+    due_ms: when the will is published or checked again.
     orphan: the connection died with the broker.
-    outage: retained messages with a higher number are newer than this recovered will. None = the
-        will is not recovered.
+    outage: for a recovered will, the number above which retained messages are newer than the
+        outage. None for other wills.
     is_postponed: a shard that is behind cannot tell yet whether the will is superseded.
     """
 
@@ -98,7 +93,7 @@ class _UndecidedWill(NamedTuple):
 
     since_ms: when the will was first undecided.
     backoff: the pause before the next check.
-    session: the session to ask with. None = the plugins get only what is stored.
+    session: the ended session, for the plugins. If None, the plugins get only the stored data.
     """
 
     since_ms: int
@@ -130,7 +125,7 @@ class Wills:
         self.events = events
         self.settings = settings
         self.permits: Callable[[Will, Session | None], Awaitable[bool | None]] | None = None
-        """Asks the topic plugins, if there are some."""
+        """Checks a will with the topic plugins, if there are any."""
         self.shard: HomeShard | None = None
         self._in_shared_log: dict[bytes, WillHeader] = {}  # by incarnation
         self._connected: dict[bytes, WillHeader] = {}  # by incarnation
@@ -141,17 +136,17 @@ class Wills:
         self._undecided: dict[bytes, _UndecidedWill] = {}  # by incarnation
         self._last = router.retained.base
         self._retained: dict[bytes, int] = {}
-        """Topic -> number of the retained message that a recovered will has left there."""
-        self._publishing: dict[bytes, asyncio.Task[None]] = {}  # client id -> of its last will
+        """By topic, the number of a retained message that must not supersede recovered wills."""
+        self._publishing: dict[bytes, asyncio.Task[None]] = {}  # the latest task, by client id
         self._slots = asyncio.Semaphore(PUBLISHING_MAX)
         self._is_unreadable = False
 
     # ------------------------------------------------------------------- with a CONNECT
 
     def has_capacity(self, will: Will | None, older: Session | None) -> bool:
-        """Whether the user of a will may have one more with a delay.
+        """Return whether a will fits within its user's limits for delayed wills.
 
-        The older wills of the same client do not count, because they will go.
+        The client's older wills do not count, because this CONNECT publishes or deletes them.
 
         older: the session that the client takes over.
         """
@@ -192,7 +187,7 @@ class Wills:
         self._saving[will.incarnation] = self.committer.begin(StoreWill(will))
 
     async def stored(self, incarnation: bytes) -> None:
-        """Wait for the commit of a will. Raises StoreError; then there is no will."""
+        """Wait for the commit of a will. Raises StoreError if the will was not stored."""
         try:
             await self._saving.pop(incarnation)
         except BaseException:
@@ -205,7 +200,7 @@ class Wills:
         """Delete the will of a CONNECT that failed."""
         saving = self._saving.pop(incarnation, None)
         if saving is not None and not saving.cancel():
-            saving.exception()  # else asyncio reports that no one has looked at it
+            saving.exception()  # prevents asyncio's "exception was never retrieved"
         will = self._connected.pop(incarnation, None)
         if will is not None:
             self._delete(will)
@@ -244,7 +239,7 @@ class Wills:
             self._publish(will, session)
         elif (
             close_reason.kind is not CloseKind.SHUTDOWN
-        ):  # else it stays in the store, as after a crash
+        ):  # after a shutdown, the will stays in the store, as after a crash
             self._delete(will)
 
     def _delete(self, will: WillHeader) -> None:
@@ -257,7 +252,7 @@ class Wills:
     def _publish(
         self, will: WillHeader, session: Session | None = None, outage: int | None = None
     ) -> None:
-        """Publish a will, after the earlier ones of its client.
+        """Start publishing a will, after its client's earlier wills.
 
         session: the session to ask the topic plugins with, if it is still in memory.
         outage: see ``PendingWill``.
@@ -284,9 +279,11 @@ class Wills:
         outage: int | None,
         before: asyncio.Task[None] | None,
     ) -> None:
+        """Wait for the task ``before``, then read, check, publish and delete a will."""
         if before is not None:
             await asyncio.wait([before])
-        for earlier in self._take_undecided(header.client_id):  # it must not follow this one
+        # An earlier undecided will must not be published after this will.
+        for earlier in self._take_undecided(header.client_id):
             self.metrics.drop(DropReason.PUBLISH_DENIED)
             self._delete(earlier.will)
             if earlier.outage is not None:
@@ -318,7 +315,7 @@ class Wills:
                 topic, now_ms = will.message.topic, self.committer.clock.now_ms()
                 self.events.problems.denied(will.client_id, "publish its will to", topic, now_ms)
                 outcome = "denied"
-            if self.shard is None or outcome != "published":  # else ``published`` has deleted it
+            if self.shard is None or outcome != "published":  # else ``published`` deletes it
                 self._delete(header)
             if outage is not None:
                 self._add_event(header, outcome, b"" if will is None else will.message.topic)
@@ -331,7 +328,7 @@ class Wills:
     def _add_event(self, will: WillHeader, outcome: str, topic: bytes = b"") -> None:
         """Add the event of a recovered will.
 
-        topic: the will's topic. b"" = its message was not read.
+        topic: the will's topic, or b"" if the message was not read.
         """
         about: dict[str, Any] = {"outcome": outcome}
         if topic:
@@ -346,7 +343,7 @@ class Wills:
             log.error("wills wait until the store can be read: %s", error)
 
     async def _is_permitted(self, will: Will, session: Session | None) -> bool | None:
-        """Whether the client may publish its will, as by a PUBLISH. None = undecided."""
+        """Return whether the client may publish to its will's topic, or None if undecided."""
         if will.message.topic.startswith(b"$"):
             log.info("the will of %r is for a topic of the broker", will.client_id)
             return False
@@ -357,7 +354,7 @@ class Wills:
             # the client's next CONNECT waits for this
             async with asyncio.timeout(self.settings.takeover_timeout_s / 2):
                 answer = await permits(will, session)
-                if answer is False:  # some plugins say the same after a 503
+                if answer is False:  # some plugins also deny after an HTTP 503
                     answer = await permits(will, session)
         except Exception:
             if will.incarnation not in self._undecided:
@@ -370,7 +367,8 @@ class Wills:
         return answer
 
     def _ask_later(self, will: WillHeader, session: Session | None, outage: int | None) -> bool:
-        """Let an undecided will wait for its next check. Returns False if it may wait no more."""
+        """Schedule the next check of an undecided will. Return False if the will must be
+        dropped."""
         now_ms, undecided = self.committer.clock.now_ms(), self._undecided
         kept = session if len(undecided) < SESSIONS_KEPT_MAX else None
         first = undecided.setdefault(will.incarnation, _UndecidedWill(now_ms, Backoff(), kept))
@@ -378,7 +376,7 @@ class Wills:
         if waited_ms >= self.settings.denial_grace_s * 1000 or len(undecided) > UNDECIDED_MAX:
             log.warning("the will of %r is dropped: topic plugins did not decide", will.client_id)
             return False
-        if not will.due_ms:  # or a restart would take it for an orphan
+        if not will.due_ms:  # without a deadline, a restart would treat the will as an orphan
             will = self._remember(will, now_ms)
         self._wait(PendingWill(now_ms + first.backoff.pause_ms, will, outage=outage))
         if waited_ms:  # the shortest pause comes twice, because a will should be timely
@@ -396,7 +394,8 @@ class Wills:
     async def _send_unless_outdated(self, will: Will, outage: int | None) -> str:
         """Publish a will, unless it is recovered and would replace a newer retained message.
 
-        Returns the outcome for its event.
+        A recovered will is late, and its client may be back under another client id. Returns the
+        outcome for the operator's event.
         """
         topic, retained = will.message.topic, self.router.retained
         if outage is None or not will.message.flags & RETAINED:
@@ -413,7 +412,8 @@ class Wills:
         return "published"
 
     async def _send(self, will: Will) -> None:
-        """Publish a will. Without shards this does not wait, so its deletion is in its batch."""
+        """Publish a will. Without shards this never suspends, so the deletion joins the same
+        batch."""
         message = will.message
         lifetime_ms = message.expires_ms
         expires_ms = self.committer.clock.now_ms() + lifetime_ms if lifetime_ms else 0
@@ -446,8 +446,10 @@ class Wills:
                 self._wait(waiting)
 
     def predates_outage(self, topic: bytes) -> None:
-        """Note that the retained message of a topic is from before the outage, although it was read
-        from the shared log after it. So it does not supersede a recovered will."""
+        """Keep a topic's retained message from superseding recovered wills.
+
+        The message was published before the outage, but read from the shared log afterwards.
+        """
         if self._waiting and (message := self.router.retained.get(topic)):
             self._retained[topic] = message.offset
 
@@ -463,7 +465,7 @@ class Wills:
     # --------------------------------------------------------------------- pending wills
 
     def load(self, wills: tuple[WillHeader, ...]) -> None:
-        """Take the wills that the last run of the broker left."""
+        """Schedule the wills that the last run of the broker left."""
         settings = self.settings
         now_ms = self.committer.clock.now_ms()
         recovered_ms = now_ms + int(settings.will_recovery_delay_s * 1000)
@@ -474,6 +476,7 @@ class Wills:
             is_delayed = not will.due_ms and will.delay_s and settings.publish_wills_after_crash
             if is_delayed:
                 due_ms = max(due_ms, now_ms + will.delay_s * 1000)
+            # A crash during CONNECT can leave two wills. The earlier will must not be due later.
             due_ms = latest_ms[will.client_id] = min(due_ms, latest_ms.get(will.client_id, due_ms))
             kept = self._remember(will, due_ms) if is_delayed else will
             found.append(
@@ -485,9 +488,12 @@ class Wills:
         self._last = max([self._last, *(will.number for will in wills)])
 
     def _outage(self, will: WillHeader) -> int:
-        """Return the number at which the run of the broker ended that stored a will.
+        """Return the number above which retained messages are newer than the run that stored a
+        will.
 
-        Up to 0.2.0 a will's number had no boot. Such a will counts as one of the last run.
+        The numbers of wills and of retained messages both begin with the database's boot count, so
+        the comparison holds across any number of restarts. Up to 0.2.0, a will's number had no boot
+        count. Such a will is attributed to the last run.
         """
         boot = will.number >> BOOT_BITS
         return (boot + 1) << BOOT_BITS if boot else self.router.retained.base
@@ -509,7 +515,7 @@ class Wills:
         return taken
 
     def _take_undecided(self, client_id: bytes) -> list[PendingWill]:
-        """Like ``_take``, but only the undecided ones."""
+        """Remove and return the undecided wills of a client."""
         taken: list[PendingWill] = []
         for waiting in self._take(client_id):
             if waiting.will.incarnation in self._undecided:
@@ -524,8 +530,8 @@ class Wills:
         The deletion is committed before CONNACK, so that a crash does not bring the wills back. The
         method also waits for wills that are being published.
 
-        clean: the client starts a new session. So the old one ends, and its wills are published
-            (section 3.1.4 of MQTT 5), except orphans.
+        clean: the client starts a new session. The old session ends, so its wills are published
+            (section 3.1.4 of MQTT 5), except for orphans.
         Returns the deleted wills, for ``wait_again``.
         Raises StoreError. Then the wills are pending as before.
         """
@@ -561,7 +567,7 @@ class Wills:
     async def _all_published(self, client_id: bytes) -> list[PendingWill]:
         """Wait until the wills of a client that are due are published.
 
-        Removes and returns those that stay undecided or postponed. Raises StoreUnavailable.
+        Removes and returns the wills that stay undecided or postponed. Raises StoreUnavailable.
         """
         while client_id in self._publishing:
             await asyncio.wait([self._publishing[client_id]])
@@ -577,7 +583,7 @@ class Wills:
         for waiting, _ in deleted:
             self._count(waiting.will, 1)
             self._wait(waiting)
-        self.publish_due()  # their time may have come meanwhile
+        self.publish_due()  # the wills may have become due meanwhile
 
     def session_ended(self, client_id: bytes) -> None:
         """Publish the wills of a session that has ended while its client was offline."""
@@ -595,7 +601,7 @@ class Wills:
                 del self._waiting[waiting.will.client_id]
             self._finish(waiting)
             if self._is_unreadable:
-                return  # one attempt is enough
+                return  # one will is enough to test whether the store can be read again
 
     def _finish(self, waiting: PendingWill) -> None:
         if waiting.orphan and not self.settings.publish_wills_after_crash:
