@@ -1,4 +1,4 @@
-"""The operation that says which release runs, and for how long."""
+"""The operation ``about``, which reports the broker's version and uptime."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ async def about(parts: OperationContext) -> responses.About:
 @cache
 def release() -> str:
     """Return the version of this package."""
-    from importlib.metadata import version  # noqa: PLC0415 - a start need not wait for it
+    from importlib.metadata import version  # noqa: PLC0415 - would slow down the start
 
     return version("amqtt-durable")

@@ -1,11 +1,8 @@
-"""Authorizes a request to the admin listener by its headers. Pure.
+"""Decides from its headers what a request to the admin listener may do.
 
-Rule 1. The token may do everything.
-Rule 2. On loopback, everybody else may read.
-Rule 3. A page of another origin may do nothing but link to here. A browser names the origin, or at
-        least says that the request is for another site.
-Rule 4. Without the token, the Host header must be an IP address or localhost. Another name may
-        belong to an attacker who points it at this machine (DNS rebinding).
+A request with the admin token may do everything. On loopback, a request without the token may read.
+A web page in the operator's browser can also reach loopback, so requests from other origins are
+refused.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ class AdminAccess:
     """The access rules of one admin listener.
 
     token: The secret that permits everything.
-    is_open: Whether requests without the token may read (rule 2).
+    is_open: Whether requests without the token may read.
     """
 
     def __init__(self, token: str, *, is_open: bool) -> None:
@@ -38,6 +35,8 @@ class AdminAccess:
         """
         host = headers.get("Host", "")
         origin = headers.get("Origin")
+        # A page of another origin may only link to the dashboard. A browser sends Origin, or at
+        # least marks the request with Sec-Fetch-Site.
         is_embedded = (
             headers.get("Sec-Fetch-Site") in {"cross-site", "same-site"}
             and headers.get("Sec-Fetch-Dest") != "document"
@@ -51,6 +50,8 @@ class AdminAccess:
             raise OperationRefused(401, "wrong admin token")
         if not self.is_open:
             raise OperationRefused(401, "the admin token is required")
+        # Any other host name may belong to an attacker who points the name at this machine (DNS
+        # rebinding).
         if not _is_plain(host):
             raise OperationRefused(
                 403, "without the token, Host must be an IP address or localhost"

@@ -1,6 +1,6 @@
-"""The arguments of an operation: JSON that is checked against its signature.
+"""Validates the JSON arguments of an admin request against the operation's signature.
 
-Client ids and topics are text: MQTT's are UTF-8.
+Client ids and topics can be plain JSON strings, because MQTT requires them to be UTF-8.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
 
 def name_of(text: str) -> bytes:
-    """Encode a name from a request as the store has it. Raises OperationRefused."""
+    """Encode a client id, topic or other name as UTF-8. Raises OperationRefused."""
     try:
         return text.encode()
     except UnicodeEncodeError:  # a surrogate, from undecodable bytes on the command line
@@ -45,7 +45,7 @@ def number_of(text: str) -> int:
 
 @cache
 def arguments_type(operation: Operation) -> type[msgspec.Struct]:
-    """The keyword-only parameters of an operation, as the type of its request body."""
+    """Build the type of an operation's request body from its keyword-only parameters."""
     hints = get_type_hints(operation, include_extras=True)
     fields: list[tuple[str, Any, object]] = [
         (

@@ -1,4 +1,4 @@
-"""The state of the bridges."""
+"""Reports the state of the two-way bridges to the admin API."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ async def bridges(broker: Broker) -> list[responses.BridgeRow]:
 
 
 async def bridge_queues(broker: Broker) -> list[responses.QueueRow]:
-    """Return the outbound backlog of each bridge, in the form of a sink's."""
+    """Return the outbound backlog of each bridge, in the row format of outbox queues."""
     return [
         {
             "queue": row["name"],
@@ -29,7 +29,7 @@ async def bridge_queues(broker: Broker) -> list[responses.QueueRow]:
             "waiting": max(row["backlog"] - row["in_flight"], 0),
             "claimed": row["in_flight"],
             "done": row["sent"],
-            "dead": 0,  # they are in the queue of sessions
+            "dead": 0,  # a bridge's dead letters are counted in the sessions' queue
             "superseded": 0,
             "expired": 0,
             "reissued": 0,
@@ -42,7 +42,7 @@ async def bridge_queues(broker: Broker) -> list[responses.QueueRow]:
 
 async def _row(broker: Broker, bridge: Bridge) -> responses.BridgeRow:
     backlog = 0
-    with suppress(RecordDamaged):  # the bridge's trouble says so
+    with suppress(RecordDamaged):  # `bridge.trouble` reports the damage
         counted = await broker.store.backlog(bridge.options.session_id, broker.clock.now_ms())
         backlog = counted.messages
     link, metrics = bridge.link, bridge.metrics

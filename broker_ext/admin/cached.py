@@ -1,4 +1,7 @@
-"""A query that is repeated less often the longer it takes."""
+"""Caches expensive queries, so that dashboards and monitoring cannot overload the broker.
+
+The longer a query takes, the longer its result is reused.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,9 @@ from storage.system.clock import Clock
 from storage.system.tasks import spawn
 
 SHARE: Final = 20
-"""A query is repeated after so many times its own duration, so that it takes a twentieth of the
-broker's time at most."""
+"""A result is reused for this multiple of the query's duration, so the query takes at most a
+twentieth of the broker's time.
+"""
 
 
 class CachedAnswer:
@@ -45,7 +49,7 @@ class CachedAnswer:
         return self.value
 
     def outdate(self) -> None:
-        """Have the query repeated next time, however long it took."""
+        """Make the next ``get`` repeat the query, even if the query is not due."""
         self._is_outdated = True
 
     async def stop(self) -> None:
@@ -57,7 +61,7 @@ class CachedAnswer:
     async def _renew(self) -> None:
         begun_s, now_ms = self._clock.monotonic(), self._clock.now_ms()
         try:
-            with suppress(StoreError):  # then the last answer is the best there is
+            with suppress(StoreError):  # keep the previous result
                 self.value = await self._ask()
                 self.at_ms = now_ms
         finally:  # a query that has failed is repeated, too

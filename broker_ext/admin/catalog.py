@@ -1,8 +1,9 @@
 """Every operation of the admin API, declared once.
 
-Routes, the check of arguments, OpenAPI, the log of changes, forwarding in a cluster and the view of
-all shards follow from this table. The command of an operation is in the module of the same name in
-``broker_ext.cli``.
+Each declaration names the function for a single broker, and the function that merges the results of
+shards. Routes, argument validation, OpenAPI, the logging of changes and forwarding in a cluster are
+derived from this table. The corresponding commands are in ``broker_ext.cli``, in modules with the
+same names as here.
 """
 
 from __future__ import annotations

@@ -25,8 +25,9 @@ ANSWER_S: Final = 30.0
 
 
 def address(path: Path) -> AbstractContextManager[str]:
-    """Return ``storage.system.unix_sockets.address`` of a path."""
-    # not at the top: the commands must start, to say that another `storage` hides ours
+    """Return a context manager that yields the address for the Unix socket at ``path``."""
+    # Imported late, so that the command line can start and report the error if another package
+    # named `storage` shadows ours.
     from storage.system import unix_sockets  # noqa: PLC0415
 
     return unix_sockets.address(path)
@@ -49,7 +50,7 @@ class _UnixHttpConnection(http.client.HTTPConnection):
 
 
 class _PortHttpConnection(http.client.HTTPConnection):
-    """HTTP to the port and with the token that a file names (``broker_ext.admin.control_port``)."""
+    """HTTP over loopback, with the port and token from ``control.token``."""
 
     def __init__(self, path: Path, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
@@ -93,7 +94,7 @@ def readiness(data: Path) -> dict[str, Any]:
 
 @contextmanager
 def _connected(data: Path, timeout_s: float) -> Iterator[http.client.HTTPConnection]:
-    """Connect for one request. An answer that the block cannot read raises NoAnswer."""
+    """Connect for one request. I/O and parsing errors in the ``with`` block become NoAnswer."""
     has_socket = os.path.lexists(data / SOCKET_NAME)
     has_port = IS_WINDOWS or (not has_socket and os.path.lexists(data / TOKEN_NAME))
     path = data.absolute() / (TOKEN_NAME if has_port else SOCKET_NAME)
@@ -115,9 +116,9 @@ def _connected(data: Path, timeout_s: float) -> Iterator[http.client.HTTPConnect
 
 
 def pages(data: Path, name: str, limit: int, **arguments: Any) -> dict[str, Any]:
-    """Return the first rows of a paged operation under its name, and whether there are ``more``.
+    """Collect up to ``limit`` rows of a paged operation, as ``{name: rows, "more": bool}``.
 
-    If a page lacks a shard, the result has ``missing_shards``.
+    If a shard did not contribute to some page, the result also has ``missing_shards``.
     """
     found: list[dict[str, Any]] = []
     missing: set[int] = set()

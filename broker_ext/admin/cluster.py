@@ -1,6 +1,6 @@
 """Operations on the cluster: its nodes, its NATS servers, and the owner of the sessions.
 
-Every node answers them, also a standby.
+Every node answers these operations itself, even a standby.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class NodeRow(TypedDict):
     trouble: Why the node cannot take over or, as the owner, cannot write.
     forwarding_trouble: Why the node cannot forward clients to the owner.
     differences: The node's options that differ from those in force.
-    shard: With shards, a node has a row for each.
+    shard: The shard that the row describes. With shards, a node has one row per shard.
     """
 
     node: str
@@ -72,7 +72,7 @@ class Moved(TypedDict):
 
 
 async def cluster(broker: Broker) -> ClusterStatus:
-    """The nodes of the cluster, and the NATS servers that keep its log."""
+    """List the nodes of the cluster, and the NATS servers that keep its log."""
     known = _cluster_of(broker)
     nodes = known.nodes()
     return {

@@ -12,7 +12,7 @@ from storage.api import Consumer
 
 
 def unprefixed_route(operations: Iterable[str]) -> str:
-    """The aiohttp route for ``POST /NAME``, the same as ``POST /api/NAME``."""
+    """Return the aiohttp route for ``POST /NAME``, an alias of ``POST /api/NAME``."""
     return "/{name:" + "|".join(operations) + "}"
 
 
@@ -27,7 +27,7 @@ class Counts(Metrics):
 
 
 def counts(broker: Broker) -> Counts:
-    """The broker's counters, with ``logged``."""
+    """Return a copy of the broker's counters, with ``logged`` added."""
     counted = {one.name: getattr(broker.metrics, one.name) for one in fields(Metrics)}
     return Counts(**counted, logged=broker.committer.head - broker.opened.log.head)
 

@@ -1,12 +1,9 @@
 """The control socket, through which the command line reaches a running broker.
 
-The Unix socket ``control.sock`` in the data directory serves the admin API without a token.
-``broker_ext.admin.client`` is its client. ``broker_ext.admin.control_port`` replaces the socket on
-Windows, and wherever the path is too long for a socket.
-
-Rule 1. Only the owner of the data may connect: the socket has mode 0600 from its first moment.
-Rule 2. If the socket cannot be opened, that is logged and the broker starts without it.
-Rule 3. The socket of a killed broker is replaced. A socket that answers is left alone.
+The Unix socket ``control.sock`` in the data directory serves the admin API. No token is needed,
+because the socket has mode 0600 before it accepts connections. ``broker_ext.admin.client`` is the
+client. ``broker_ext.admin.control_port`` replaces the socket on Windows, and wherever the path is
+too long for a socket.
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ class Control:
         self._server: Server | None = None
 
     def start(self) -> None:
-        """Open the socket; requests may come from now on."""
+        """Open the socket. A failure is logged, and the broker runs without a control socket."""
         try:
             opened, caller_of = self._open()
         except OSError as error:
@@ -64,7 +61,8 @@ class Control:
             except OSError as error:
                 if error.errno != errno.ENAMETOOLONG:
                     raise
-            self.path.unlink(missing_ok=True)  # clients would prefer the socket of a killed broker
+            # Clients would try a stale socket file instead of the port.
+            self.path.unlink(missing_ok=True)
         return self._open_port()
 
     def _open_port(self) -> tuple[socket.socket, CallerOf]:
@@ -77,6 +75,7 @@ class Control:
         path = self.path
         if path.exists() and not stat.S_ISSOCK(path.lstat().st_mode):
             raise OSError(errno.EEXIST, "another file already has this name")
+        # The stale socket of a killed broker is replaced, but a socket in use is left alone.
         if _is_listening(path):
             raise OSError(errno.EADDRINUSE, "another process answers there")
         fresh = path.with_name(f"{SOCKET_NAME}.new")
@@ -105,13 +104,13 @@ class Control:
 
 def _remove(path: Path, inode: int) -> None:
     """Remove a socket, unless another broker has replaced the socket."""
-    with contextlib.suppress(OSError):  # it is gone already, or the disk is
+    with contextlib.suppress(OSError):  # the file or its disk is already gone
         if path.lstat().st_ino == inode:
             path.unlink()
 
 
 def _is_listening(path: Path) -> bool:
-    """Whether somebody listens on a socket."""
+    """Return whether a process listens on the Unix socket at ``path``."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:

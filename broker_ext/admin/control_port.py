@@ -1,9 +1,10 @@
-"""The control socket where no Unix socket can be used: a loopback port with a token.
+"""Replaces the control socket with a loopback port, where no Unix socket can be used.
 
-Rule 1. The file ``control.token`` in the data directory has the port and a random token. Other
-        users cannot read the file, and every start makes a new token.
-Rule 2. The broker keeps the file locked. A client ignores a file that is not locked, because
-        another program may have taken the port of a killed broker.
+Every local user can connect to a port, so requests need a token. Each start writes the port and a
+new random token to ``control.token`` in the data directory, which other users cannot read.
+
+The broker keeps the file locked. A client ignores a file that is not locked, because another
+program may have taken the port of a killed broker.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ HOST: Final = "127.0.0.1"
 def open_port(file: Path, undo: ExitStack) -> tuple[socket.socket, str]:
     """Listen on a free port, and write the file. Returns the socket and the token. Raises OSError.
 
-    undo: gets the steps that withdraw the file. Run them before the socket is closed.
+    undo: Receives a callback that unlocks and deletes the file. Close ``undo`` before the socket.
     """
     file.unlink(missing_ok=True)  # Windows refuses if a running broker has the file open
     fd = native.create_private(file)
@@ -54,7 +55,7 @@ def find_port(file: Path) -> tuple[int, str]:
     fd = os.open(file, os.O_RDONLY | native.OPEN_FLAGS)
     try:
         line = os.read(fd, 100)
-        # an empty file is not tested, because its broker is about to take the lock
+        # Do not test the lock of an empty file, because a starting broker is about to lock it.
         if not line or native.try_lock(fd, is_shared=True):
             raise ConnectionRefusedError
     finally:

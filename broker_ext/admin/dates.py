@@ -1,4 +1,8 @@
-"""Turns the broker times in a result into dates of the wall clock (storage.system.timeline)."""
+"""Converts the timestamps in an admin result from broker time to wall-clock time.
+
+Broker time follows the monotonic clock, so the two differ after the system clock has been set
+(``storage.system.timeline``).
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,10 @@ from storage.system.timeline import EARLIEST_MS, Timeline
 
 
 def with_dates(result: Any, timeline: Timeline) -> Any:
-    """Return a result of the admin API, as JSON values, with a date for each time in it.
+    """Return a JSON result with each timestamp converted to wall-clock time.
 
-    A time is a number from EARLIEST_MS on, under a key that ends with ``_ms``. A smaller number
-    there is a duration, or 0 for none.
+    A timestamp is a number of at least EARLIEST_MS under a key that ends with ``_ms``. A smaller
+    number under such a key is a duration, or 0 for "not set".
     """
     return _dated(result, timeline, is_time=False) if timeline.is_shifted else result
 

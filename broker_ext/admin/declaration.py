@@ -1,4 +1,4 @@
-"""What is declared of an admin operation. ``broker_ext.admin.catalog`` has the declarations."""
+"""The types with which ``broker_ext.admin.catalog`` declares the admin operations."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ from broker_ext.admin.users import UserFiles
 from broker_ext.broker import Broker
 
 Merge: TypeAlias = Callable[[ShardSet, Result], Awaitable[Any]]
-"""Carries out an operation on the shards, with arguments that are checked. Raises
-OperationRefused."""
+"""A function that runs an operation on the shards, with validated arguments, and merges the
+results. Raises OperationRefused.
+"""
 
 
 class OperationContext(NamedTuple):
-    """What operations work on.
+    """The objects that admin operations have access to.
 
-    started_s: When the broker began to answer operators, on the monotonic clock.
-    rekeying: None = the store is not encrypted.
-    reload_files: Reloads, and returns what is wrong with each invalid file. None = no files.
+    started_s: When the admin API was set up, on the monotonic clock.
+    rekeying: Re-encrypts the store. None if the store is not encrypted.
+    reload_files: Reloads passwords, ACLs and other files, and returns an error text for each
+        invalid file. None if there is nothing to reload.
     describe_denied: Returns lines that name the denied users.
     validities: Tells when the certificates and CRLs of the listeners expire.
     """
@@ -41,9 +43,9 @@ class OperationContext(NamedTuple):
 class AnsweredBy(Enum):
     """Which node of a cluster answers an operation.
 
-    OWNER: A standby refers the caller to the owner. That of a shard passes the call on.
-    OWNER_OF_SHARD: A standby answers for itself. That of a shard passes the call on.
-    EACH_NODE: A standby answers for itself.
+    OWNER: A standby refers the caller to the owner. With shards, a standby forwards the call.
+    OWNER_OF_SHARD: A standby answers for itself. With shards, a standby forwards the call.
+    EACH_NODE: A standby always answers for itself.
     """
 
     OWNER = auto()
@@ -53,15 +55,17 @@ class AnsweredBy(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """One operation.
+    """The implementation and the access rules of one admin operation.
 
-    run: Carries it out on one broker. Its annotations are the schema.
-    merge: Carries it out on all shards. None = only a shard has it, for its supervisor.
-    writes: It changes something, so it needs the token, and each call is logged.
-    is_private: It changes nothing, but needs the token.
+    run: Runs the operation on one broker. The function's annotations are the schema.
+    merge: Runs the operation on a sharded broker. None for an internal operation, which only an
+        individual shard or node offers.
+    writes: Whether the operation changes something. Such calls need the token, and are logged.
+    is_private: Whether the operation needs the token even though it only reads.
     redact: Removes from a result what only a caller with the token may see.
-    works_on: Picks the first argument of ``run``.
-    shard: With shards it has the further argument ``shard``, which this text describes.
+    works_on: Selects the first argument of ``run`` from the context.
+    shard: The description of the additional argument ``shard`` on a sharded broker, or "" if the
+        operation has no such argument.
     """
 
     run: Operation

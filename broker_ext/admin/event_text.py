@@ -1,4 +1,4 @@
-"""Events as sentences for people. The log has the same events as fields."""
+"""Formats events as sentences for operators. The log shows the same events as fields."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLOSE_REASONS: Final = {
     "access revoked": "lost its access and was disconnected",
     "shutdown": "was disconnected by the broker's shutdown",
 }
-"""What a client did or suffered, by the ``reason`` of the event ``disconnected``."""
+"""The phrase for each ``reason`` of the event ``disconnected``."""
 
 TEMPLATES: Final = {
     "refused": "{client} was refused{origin}: {why}.",
@@ -55,11 +55,13 @@ TEMPLATES: Final = {
     "store_stopped": "The store cannot write: {why}.",
     "store_writes": "The store writes again.",
 }
-"""The sentence of each other kind. Its fields are those of ``Event.about`` and ``_subjects``."""
+"""The sentence for each kind of event, except ``connected`` and ``disconnected``. The placeholders
+are filled from ``Event.about`` and ``_subjects``.
+"""
 
 
 def event_row(event: Event) -> responses.EventRow:
-    """Return an event as the admin API has it."""
+    """Convert an event to a row of the admin API."""
     return {
         "number": event.number,
         "at_ms": event.at_ms,
@@ -74,7 +76,7 @@ def event_row(event: Event) -> responses.EventRow:
 
 
 def sentence(event: Event) -> str:
-    """Describe an event. Without a template, or a field that it needs, that is the log line."""
+    """Describe an event. Falls back to its log line if the template or a field is missing."""
     with suppress(KeyError):
         if event.kind == "connected":
             return _connected(event)

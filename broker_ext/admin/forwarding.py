@@ -1,7 +1,7 @@
-"""Passes an operation from the standby of a shard to its owner.
+"""Forwards an admin operation from a shard's standby to the node that owns the shard.
 
-The owners of shards are spread over the hosts, so no host could show all shards otherwise. A broker
-without shards refers the caller to the owner instead.
+Different hosts own different shards, so without forwarding no host could show all shards. In a
+cluster without shards, a standby refers the caller to the owner instead.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class ForwardedCall(msgspec.Struct, frozen=True):
 
 
 async def forward(cluster: Cluster, call: ForwardedCall) -> Response:
-    """Return the owner's response. Raises OwnerUnreachable."""
+    """Send a call to the owner, and return the response. Raises OwnerUnreachable."""
     status, body = json.loads(await cluster.ask_owner(msgspec.msgpack.encode(call)))
     return status, body
 
@@ -40,7 +40,7 @@ async def forward(cluster: Cluster, call: ForwardedCall) -> Response:
 async def answer_forwarded(
     carry_out: Callable[[ForwardedCall], Awaitable[Response]], question: bytes
 ) -> bytes:
-    """Answer what ``forward`` has sent. Raises ConnectionError if it is something else."""
+    """Run a forwarded call on the owner. Raises ConnectionError if the call is malformed."""
     try:
         call = msgspec.msgpack.decode(question, type=ForwardedCall)
     except msgspec.DecodeError:

@@ -1,7 +1,7 @@
-"""The health of one broker: what a supervisor, a load balancer and an operator ask first.
+"""The health checks of one broker, which ``/health/ready`` reports.
 
-A check fails if clients are not served, and warns if somebody has to look. Reasons name no client
-and no topic, because everybody may read them.
+A check fails if clients are not being served, and warns if an operator should investigate. The
+reasons never name a client or a topic, because the route needs no token.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 COUNT_TIMEOUT_S: Final = 0.25
 """How long a health check waits for a count of the backlogs, before it uses the previous count."""
 FREE_SHARE_MIN: Final = 0.05
-"""Of the disk; below it, it is about to be full."""
+"""The disk check warns when less than this fraction of the disk is free."""
 
 
 class Check(NamedTuple):
@@ -53,7 +53,7 @@ class Health:
 
     data: The data directory of the broker.
     is_listening: Returns whether the MQTT listeners are bound.
-    signing_keys: Those of each issuer of tokens.
+    signing_keys: The signing keys of each JWT issuer.
     validities: Tells when the certificates and CRLs of the listeners expire.
     """
 
@@ -96,7 +96,11 @@ class Health:
         return Check("listeners", "ok", "clients can connect")
 
     def _certificates(self) -> Check:
-        """Only warn: a failure would restart a container, and so end the remaining connections."""
+        """Warn if a certificate or CRL needs renewal.
+
+        This check never fails, because a failure would restart a container and close the remaining
+        connections.
+        """
         wall_ms = self._broker.clock.wall_ms()
         if due := renewals(self._validities, wall_ms):
             return Check("certificates", "warning", "; ".join(due))
@@ -128,7 +132,7 @@ class Health:
         return Check("disk", state, f"{disk.free / disk.total:.0%} of the disk is free")
 
     async def _sessions(self) -> Check:
-        """Warn if the backlogs near a limit of the history, at which sessions lose messages."""
+        """Warn if the backlogs approach a history limit, at which sessions lose messages."""
         usage = history_usage(self._broker, await self._broker.store.log())
         reason = f"the history takes {usage.share:.0%} of {usage.limit}"
         if usage.share >= NEAR and self._broker.settings.retain_for_s:
@@ -149,7 +153,10 @@ class Health:
 
 
 def _tokens(issuers: Sequence[SigningKeys]) -> Check:
-    """Only warn: clients that are connected, or have passwords, are served."""
+    """Warn if the signing keys for tokens cannot be read.
+
+    This check never fails, because connected clients and clients with passwords are still served.
+    """
     if not all(keys.current for keys in issuers):
         return Check("tokens", "warning", "no keys could be read yet: tokens are refused")
     if any(keys.failure for keys in issuers):

@@ -1,6 +1,7 @@
-"""The admin listener: its TCP address, TLS and token. ``broker_ext.admin.routes`` answers.
+"""Opens the TCP listener of the admin API and dashboard, and loads its certificate and token.
 
-If the listener cannot be opened, that is logged and the broker starts without it.
+``broker_ext.admin.routes`` handles the requests. If the listener cannot be opened, the error is
+logged and the broker starts without the listener.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class AdminListener:
     Call ``start`` when the broker has loaded, and ``stop`` before the broker stops.
 
     data: The directory of the token, unless the settings name a file.
-    reserved: The ports of MQTT listeners, which may not be bound yet.
+    reserved: Ports to leave free for MQTT listeners, which may not be bound yet.
     url: The address of the dashboard, or "" while the listener is closed.
     """
 
@@ -153,7 +154,7 @@ def server_tls(settings: AdminSettings) -> ssl.SSLContext | None:
 def _load(tls: ssl.SSLContext, settings: AdminSettings) -> None:
     files = (Path(settings.cert_file).expanduser(), Path(settings.key_file).expanduser())
     try:
-        tls.load_cert_chain(*files, password="")  # nobody to ask
+        tls.load_cert_chain(*files, password="")  # never prompt for a pass phrase
     except ssl.SSLError:
         msg = (
             f"{files[0]}, {files[1]}: expected a certificate and its key, in PEM format "

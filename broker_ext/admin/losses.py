@@ -1,7 +1,7 @@
-"""Who lost messages, and who is about to.
+"""Reports which subscribers have lost messages, and which are about to lose messages.
 
-Past losses come from the store's records, so they outlive a restart. The forecast comes from the
-last count of all backlogs, which is repeated less often the longer it takes; its time is reported.
+Past losses are recorded in the store, so they survive a restart. The forecast uses the last count
+of all backlogs. A slow count is repeated less often, so the report includes the time of the count.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _tightest(*usages: Usage) -> Usage:
 
 
 def session_usage(settings: Settings, backlog: BacklogSize) -> Usage:
-    """The per-session limit that a backlog is closest to."""
+    """Return the usage of the per-session limit that a backlog is closest to."""
     return _tightest(
         Usage("max_held_messages", backlog.messages, settings.max_held_messages),
         Usage("max_held_bytes", backlog.bytes, settings.max_held_bytes),
@@ -58,7 +58,7 @@ def session_usage(settings: Settings, backlog: BacklogSize) -> Usage:
 
 
 def history_usage(broker: Broker, log: LogState) -> Usage:
-    """The limit that the history is closest to."""
+    """Return the usage of the limit that the history is closest to."""
     return _tightest(
         Usage("max_bytes", log.bytes, broker.retention.compaction.bytes_max),
         Usage("max_messages", log.messages, broker.settings.max_messages or 0),
@@ -87,7 +87,7 @@ async def forecast(broker: Broker) -> Forecast:
     backlogs = dict(await broker.retention.urgent())
     counted_ms = broker.retention.urgency.counted_ms
     for loss in takewhile(lambda loss: loss.at_ms > counted_ms, reversed(broker.losses.recent)):
-        backlogs.pop(loss.client_id, None)  # what was counted is gone
+        backlogs.pop(loss.client_id, None)  # the backlog was lost after it was counted
     largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
     usage = {name: session_usage(broker.settings, backlog) for name, backlog in backlogs.items()}
     times = [(name, backlog.loses_ms) for name, backlog in backlogs.items()]
@@ -118,7 +118,7 @@ async def _other_backlogs(broker: Broker) -> dict[bytes, BacklogSize]:
     bridges = [options.session_id for options in broker.settings.bridges]
     backlogs = {}
     for name in [*sinks, *bridges, *group_names(broker)]:
-        with suppress(RecordDamaged):  # check reports it
+        with suppress(RecordDamaged):  # the command `check` reports the damage
             backlog = await broker.store.backlog(name, broker.clock.now_ms())
             if backlog.messages:
                 backlogs[name] = BacklogSize(backlog.messages, backlog.bytes)
@@ -148,9 +148,9 @@ async def owed_usage(broker: Broker) -> Usage:
 
 
 def _full_ms(broker: Broker, log: LogState, part: LogState) -> int:
-    """Return when a part of the history reaches ``max_bytes``, 0 = never.
+    """Estimate when a part of the history will reach ``max_bytes``. Returns 0 for never.
 
-    The part is assumed to have its present share of the last hour's growth.
+    The estimate uses the last hour's growth, scaled by the part's current share of the history.
     """
     growth = broker.hour.growth * (part.bytes / max(log.bytes, 1))
     if not broker.bytes_max or growth <= 0:
@@ -160,7 +160,7 @@ def _full_ms(broker: Broker, log: LogState, part: LogState) -> int:
 
 
 def _unwanted(broker: Broker) -> Iterator[LostBacklog]:
-    """Losses, newest first, without the deletions that a client or an operator asked for."""
+    """Yield the recent losses, newest first, except deletions that were requested."""
     return (loss for loss in reversed(broker.losses.recent) if not loss.is_requested)
 
 
@@ -201,7 +201,7 @@ async def losses(broker: Broker) -> responses.LossReport:
 
 
 def loss_rows(broker: Broker, newest_first: Iterable[LostBacklog]) -> list[responses.LossRow]:
-    """Describe the first RECENT_MAX of some losses."""
+    """Convert the newest RECENT_MAX losses to rows of the admin API."""
     return [
         {
             "client_id": display_name(broker, loss.client_id),
@@ -226,7 +226,9 @@ def group_names(broker: Broker) -> dict[bytes, bytes]:
 
 
 def display_name(broker: Broker, client_id: bytes) -> str:
-    """A client id, or the name of the sink, bridge or shared subscription with this stored id."""
+    """Return a consumer's name for operators: a client id, or a sink's, bridge's or group's
+    name.
+    """
     if client_id.startswith(GROUP):
         return text_of(group_names(broker).get(client_id, DELETED_GROUP))
     return text_of(client_id.removeprefix(SINK_PREFIX).removeprefix(BRIDGE_PREFIX))

@@ -29,7 +29,7 @@ from broker_ext.retention.urgent_sessions import BacklogSize
 from storage.api import LogState
 
 BACKLOG_OWNERS_MAX: Final = 10
-"""How many sessions have a series of their own."""
+"""The number of most urgent sessions whose backlogs get their own time series."""
 SCAN_TIMEOUT_S: Final = 1.0
 """How long a scrape waits for the backlog scan. A later result goes into the next scrape."""
 
@@ -70,7 +70,9 @@ LABELLED: Final = {
         "refused_topics": "topic_too_long",
     },
 }
-"""By a metric's name, label and help text: the label's value for each counter of ``Metrics``."""
+"""Metrics that combine several counters. Each key is (metric name, label name, help text), and each
+value maps counters of ``Metrics`` to label values.
+"""
 
 RESETS: Final = (
     "history-pruned",
@@ -84,8 +86,9 @@ RESETS: Final = (
     "max_held_messages",
     "max_held_bytes",
 )
-"""Reasons of resets. Each has a series from the start, because Prometheus sees no increase in one
-that begins with 1."""
+"""The reasons for session resets. Each series is exported as 0 from the start, because Prometheus
+sees no increase in a series that first appears with the value 1.
+"""
 
 SINKS: Final = {
     "done": "Messages that a sink delivered.",
@@ -110,7 +113,7 @@ BRIDGES: Final = {
 
 
 class Scrapes(Protocol):
-    """Answers the scrapes of one server."""
+    """Answers the Prometheus scrapes that one HTTP server receives."""
 
     async def answer(self, accept: str) -> tuple[bytes, str]:
         """Return the text of all metrics, and its content type.
@@ -120,7 +123,7 @@ class Scrapes(Protocol):
         ...
 
     async def stop(self) -> None:
-        """End what runs in the background."""
+        """Cancel any background queries."""
         ...
 
 
@@ -144,7 +147,7 @@ class BrokerScrapes:
 
 
 class _Families:
-    """What a registry collects from."""
+    """A Prometheus collector that returns a fixed list of metrics."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
         self._families = families
@@ -200,7 +203,7 @@ def _counters(broker: Broker) -> Iterator[Metric]:
 
 
 def _backlog_owners(urgent: Mapping[bytes, BacklogSize]) -> list[Metric]:
-    """The most urgent sessions: a few, because each label is a series of its own."""
+    """Return backlog gauges for the most urgent sessions only, to limit the number of series."""
     backlog_messages, backlog_bytes = (
         GaugeMetricFamily(
             _named(name), f"{meaning}, for the most urgent ones.", labels=["client_id"]

@@ -1,11 +1,8 @@
 """Calls the operations of ``broker_ext.admin.catalog`` on one broker.
 
-The control socket and the admin listener share this code, so an operation is the same on both.
-
-Rule 1. Arguments are checked against the signature of the operation before it is called.
-Rule 2. A response never quotes the text of an exception (P13).
-Rule 3. Each call that changes something leaves a line in the log: who asked, for what, with what
-        outcome.
+Each call is validated against the operation's signature, authorized, executed and, if the operation
+changes something, logged. The control socket and the admin listener share this code, so an
+operation behaves the same on both.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ NEVER_LOGGED: Final = frozenset({"payload", "correlation_data", "user_properties
 class Caller(NamedTuple):
     """The sender of a request.
 
-    name: The log calls the sender this.
+    name: The sender's name in the log.
     may_write: Whether the sender may change something, and read payloads.
     """
 
@@ -52,7 +49,7 @@ class Caller(NamedTuple):
 
 
 class AdminApi(Protocol):
-    """What a server needs of one broker, or of all shards.
+    """The interface between an HTTP server and either one broker or all shards.
 
     by_name: The operations.
     """
@@ -62,7 +59,7 @@ class AdminApi(Protocol):
 
     @property
     def timeline(self) -> Timeline:
-        """Gives the dates of the clock's times."""
+        """The timeline that converts the times of ``clock`` to wall-clock times."""
         ...
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
@@ -74,7 +71,7 @@ class AdminApi(Protocol):
         ...
 
     def scrapes(self) -> Scrapes:
-        """Make what answers Prometheus, for one server."""
+        """Create the handler of Prometheus scrapes for one HTTP server."""
         ...
 
 
@@ -85,7 +82,7 @@ class Signatures:
         self._by_name = by_name
 
     def admit(self, name: str, body: bytes, caller: Caller) -> dict[str, Any]:
-        """Return the arguments of a call that may be carried out. Raises OperationRefused."""
+        """Validate and authorize a call, and return its arguments. Raises OperationRefused."""
         if name not in self._by_name:
             raise OperationRefused(404, f"there is no operation {name[:100]!r}")
         given = read_arguments(arguments_type(self._by_name[name].run), body)
@@ -100,7 +97,7 @@ class Signatures:
             redact(answer["result"])
 
     def log_change(self, caller: Caller, name: str, given: Mapping[str, Any], status: int) -> None:
-        """Log a call if its operation changes something (rule 3)."""
+        """Log the caller, arguments and status of a call, if the operation changes something."""
         if self._by_name[name].writes:
             logged = (item for item in given.items() if item[0] not in NEVER_LOGGED)
             arguments = " ".join(f"{key}={value!r}" for key, value in logged)[:LOGGED_MAX]
@@ -173,6 +170,7 @@ class Operations:
         except OperationRefused as refusal:
             return error(refusal.code, str(refusal))
         except StoreUnavailable:
+            # These responses never quote the exception, which could reveal a payload (P13).
             return error(503, "the store does not answer; try again")
         except StoreError as refusal:
             log.warning("%s was refused: %s", name, refusal)

@@ -1,7 +1,8 @@
 """Operations on the outbox, for operators: metrics, dead letters, one message, and the audit.
 
-A running broker answers them on its control socket. If none runs, the command line answers them
-from the store. Times are milliseconds since the epoch. A payload is shown only if it is asked for.
+A running broker answers these operations on its control socket. If no broker runs, the command line
+opens the store and calls the same functions. Times are milliseconds since the epoch. A payload is
+shown only if it is asked for.
 """
 
 from __future__ import annotations
@@ -85,7 +86,10 @@ async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
 
 
 async def _in_history(store: Store, sink: str) -> int:
-    """Count a sink's messages that are still in the history, because of ``outstanding``."""
+    """Count the messages that a sink has not yet moved from the history to the outbox.
+
+    The sink's option ``outstanding`` limits how many messages are in the outbox.
+    """
     return (await store.backlog(SINK_PREFIX + sink.encode())).messages
 
 
@@ -222,7 +226,7 @@ async def outbox_audit(
 async def _message_rows(
     source: OutboxSource, messages: Sequence[Message]
 ) -> list[responses.OutboxMessage]:
-    """Describe messages. Those of a group are stored under the random name of its record."""
+    """Convert outbox messages to rows, replacing a group's random record id with its name."""
     store, now_ms = source.store, source.committer.clock.now_ms()
     rows = [_message_row(message, now_ms) for message in messages]
     names: dict[bytes, str] = {}
@@ -233,7 +237,7 @@ async def _message_rows(
 
 
 async def _group_name(store: Store, client_id: bytes) -> str:
-    with suppress(RecordDamaged):  # check reports it
+    with suppress(RecordDamaged):  # the command `check` reports the damage
         snapshot = await store.snapshot(client_id)
         for subscription in snapshot.subscriptions if snapshot else ():
             if is_shared(subscription.filter):

@@ -86,10 +86,10 @@ async def events(
     wait_s: int = 0,
     per_client: int = 0,
 ) -> responses.EventPage:
-    """List the events after a number, or the newest.
+    """List the events that follow the event number in after, or else the newest events.
 
     wait_s: How long to wait if there is no event, 20 seconds at most.
-    per_client: Only so many events of each client are listed, its newest; 0 means all.
+    per_client: How many of each client's newest events are listed; 0 means all.
     """
     if kind and kind not in LEVELS:
         raise OperationRefused(
@@ -113,9 +113,11 @@ async def events(
 
 
 def _newest_of_each_client(found: list[Event], most: int) -> tuple[list[Event], dict[int, int]]:
-    """Return the events that stay, and by the number of some, how many before each are left out.
+    """Keep only the newest ``most`` events of each client.
 
-    Events without a client count by their kind: a device with a bad certificate has no id yet.
+    Returns the kept events and each client's count of omitted events, keyed by the number of the
+    client's oldest kept event. Events without a client id, such as failed TLS handshakes, are
+    grouped by kind.
     """
     by_source: defaultdict[tuple[str, str], list[Event]] = defaultdict(list)
     for event in found:
@@ -158,7 +160,7 @@ async def retained(
     rows: list[responses.RetainedRow] = []
     for message in broker.retained.match(RetainedQueue(Subscription(name, 0, 0), due)):
         if message is None:
-            await asyncio.sleep(0)  # others have their turn in a long search
+            await asyncio.sleep(0)  # let other tasks run during a long search
             continue
         if len(rows) == limit:
             return {"retained": rows, "next": rows[-1]["topic"]}

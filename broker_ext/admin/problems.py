@@ -1,4 +1,7 @@
-"""The operation that says why clients do not work. ``broker_ext.metrics.problems`` finds out."""
+"""The operation ``problems``, which tells operators why clients do not work.
+
+``broker_ext.metrics.problems`` detects the problems. This module selects and formats them.
+"""
 
 from __future__ import annotations
 
@@ -96,9 +99,9 @@ def _of(broker: Broker, client_id: bytes) -> list[ClientProblem]:
 
 
 def _worst(broker: Broker, limit: int) -> list[ClientProblem]:
-    """Return up to ``limit`` current problems, by kind.
+    """Return up to ``limit`` current problems, sorted by kind.
 
-    The kinds take turns for the places, so that a flood of refusals hides no other problem.
+    The list is filled round-robin by kind, so that a flood of refusals hides no other problem.
     """
     by_kind: dict[ProblemKind, list[tuple[int, str]]] = {kind: [] for kind in ProblemKind}
     current = broker.events.problems.current(broker.clock.now_ms(), broker.registry.owners)

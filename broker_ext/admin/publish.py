@@ -1,7 +1,7 @@
-"""Publishes a message for an operator, with the promise of a PUBACK (P1).
+"""Publishes a message for an operator. Like a PUBACK, the response follows the commit (P1).
 
-The caller has the admin token, so no ACL is asked whether it may publish. The ACL of each
-subscriber applies as always. Topics that begin with ``$`` stay the broker's own.
+The caller has the admin token, so no ACL restricts the publisher. The ACL of each subscriber
+applies as usual. Topics that begin with ``$`` are reserved for the broker.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ async def publish_message(
     name = _string(topic, "topic", check_topic)
     _check_limits(broker, name, len(content), len(properties), qos, retain=retain)
     await _wait_for_capacity(broker)
-    # Nothing is awaited from here to the commit, so the checks still hold when it is routed.
+    # Nothing is awaited until the message is routed, so the checks remain valid.
     audience = broker.router.audience(name)
     assert audience is not None, "the limits of topics were checked"
     if retain and not broker.retained.takes(name, content, properties):
@@ -125,7 +125,10 @@ def _check_limits(
 
 
 async def _wait_for_capacity(broker: Broker) -> None:
-    """Wait as a publishing client is paused. Raises OperationRefused if nothing can be stored."""
+    """Wait while back pressure pauses publishers.
+
+    Raises OperationRefused if the broker is stopping, cannot write, or has a nearly full disk.
+    """
     while True:
         if broker.registry.stopping or not broker.is_writing:
             raise OperationRefused(503, "the store cannot write; nothing was published")

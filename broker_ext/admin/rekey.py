@@ -1,8 +1,8 @@
 """Re-encrypts a store with the current key, with or without a running broker (``rekey``).
 
-The keys are read again from where the configuration has them, so a new first key in the file counts
-without a restart. A variable of the environment stays what it was at the start. Each step is a
-short transaction between the commits of the broker (storage.encryption.rekey).
+The keys are reloaded first, so a new first key in the key file takes effect without a restart. Keys
+in an environment variable cannot change while the broker runs. The work is done in short
+transactions between the broker's commits (``storage.encryption.rekey``).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Progress:
     looked_at: The number of rows read.
     written: The number of rows re-encrypted.
     unreadable: The number of rows that no key decrypts.
-    waits_because: What holds it up, if anything does.
+    waits_because: Why re-encryption is currently blocked, or "" if it is not.
     """
 
     state: str = "idle"
@@ -54,9 +54,9 @@ class Progress:
 class Rekeying:
     """Re-encrypts one store.
 
-    keys: Reads the keys from where the configuration has them.
-    scrub_log: Clears the shared log of older records, and reports what holds that up. None = the
-        store is no running shard's.
+    keys: Reads the keys from the configured file or environment variable.
+    scrub_log: Removes older records from the shared log, and passes the reason for any delay to its
+        callback. None unless the store belongs to a running shard.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Rekeying:
         """
         if self._task is None or self._task.done() or seal_topics:
             key_ids = await self._store.encrypt_with(self._keys(), seal_topics=seal_topics)
-            await self.stop()  # a pass that left topics alone
+            await self.stop()  # a running pass may not have encrypted the topics
             self.progress = Progress("running", key_ids[0], key_ids)
             self._task = spawn(self._run(self.progress))
         return self._task
@@ -87,7 +87,8 @@ class Rekeying:
     async def read_keys(self) -> list[str]:
         """Reload the keys, and encrypt new rows with the first one.
 
-        Returns the ids of the keys that are needed, beginning with that one. Raises as ``start``.
+        Returns the ids of the keys that are needed, beginning with the first key. Raises as
+        ``start``.
         """
         return await self._store.encrypt_with(self._keys())
 

@@ -5,7 +5,7 @@ Keys are public: add, but never rename or remove. A time is milliseconds since t
 does not apply. The ``next`` of a page is the ``after`` of the following request, and empty on the
 last page.
 
-With shards, a result that is made of several shards' is a ``Partial``.
+A result that is merged from several shards inherits from ``Partial``.
 """
 
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
@@ -97,7 +97,7 @@ class Statistics(Partial):
 
 
 class About(TypedDict):
-    """The process that answers. With shards, the shard that has run the longest.
+    """The version and uptime of the broker or, with shards, of the longest-running shard.
 
     version: The release of amqtt-durable.
     """
@@ -202,7 +202,7 @@ class MessageContent(TypedDict):
     """A message with its payload.
 
     payload_bytes: The size of the whole payload.
-    payload: Its first 256 KiB, in base64.
+    payload: The first 256 KiB of the payload, in base64.
     """
 
     topic: str
@@ -222,8 +222,8 @@ class Published(TypedDict):
 
     offset: The offset of the message in the history, or 0 if no persistent subscriber needs it.
     has_subscribers: Whether any subscription matches the topic.
-    shard: The shard that took the message. It knows nothing of the others' subscribers, so offset
-        is 0 and has_subscribers is true.
+    shard: The shard that published the message. A shard does not know the subscribers of other
+        shards, so offset is 0 and has_subscribers is true.
     """
 
     offset: int
@@ -252,7 +252,7 @@ class ProblemRow(TypedDict):
 
 
 class PublisherRow(TypedDict):
-    """What a client has published, at least.
+    """How much a client has published. The numbers are lower bounds.
 
     bytes: The size of the payloads.
     """
@@ -265,7 +265,8 @@ class PublisherRow(TypedDict):
 class FollowerRow(TypedDict):
     """A client that reads the history from a position of its own.
 
-    lag: The offsets after the last message that was sent to the follower, matching or not.
+    lag: The number of offsets after the last message that was sent to the follower, matching or
+        not.
     left_ms: When the follower disconnected, or 0 while the follower is online.
     """
 
@@ -278,9 +279,9 @@ class ProblemReport(Partial):
     """The problems of clients.
 
     counts: The number of clients with each kind of problem, including those beyond the limit.
-    more: Whether the list is cut.
+    more: Whether the list of problems was truncated.
     publishers: The five clients with the largest part of all messages or bytes.
-    publishers_since_ms: Since when these are counted, which is up to 15 minutes ago.
+    publishers_since_ms: When the count of publishers began, which is up to 15 minutes ago.
     followers: Up to 100 followers, those with the largest lag first.
     """
 
@@ -337,7 +338,8 @@ class SubscriptionRow(TypedDict):
 class TopicBacklog(TypedDict):
     """Queued messages of one topic.
 
-    offsets: Those of the oldest 20.
+    waits: The number of queued messages.
+    offsets: The offsets of the oldest 20 messages.
     """
 
     topic: str
@@ -365,7 +367,8 @@ class LossRow(TypedDict):
     kind: One of reset, skipped, expired, forgotten and denied.
     code: 409, 410, or 0 if neither applies.
     messages: The number of lost messages, or 0 if it is unknown.
-    publishers: At a limit of size, who had published most to its topics in the 15 minutes before.
+    publishers: If a size limit caused the loss, the clients that published most to the subscriber's
+        topics in the preceding 15 minutes.
     """
 
     client_id: str
@@ -378,7 +381,7 @@ class LossRow(TypedDict):
 
 
 class SessionRow(RecordKeys):
-    """A session. A clean (transient) one has only the required keys.
+    """A session. A clean (transient) session has only the required keys.
 
     Only the operation `session` returns the lists.
 
@@ -425,7 +428,10 @@ class SessionPage(Partial):
 
 
 class Affected(TypedDict):
-    """The first of some subscribers, empty if there is none, and how many others there are."""
+    """The subscriber with the latest or the next loss, and the number of other subscribers.
+
+    The client id is empty if no subscriber is affected.
+    """
 
     client_id: str
     at_ms: int
@@ -433,7 +439,7 @@ class Affected(TypedDict):
 
 
 class NearLimit(TypedDict):
-    """The session that is closest to a limit, and how many others are above 80 % of one."""
+    """The session that is closest to a limit, and how many others are above 80 % of a limit."""
 
     client_id: str
     limit: str
@@ -465,7 +471,7 @@ class LossReport(Partial):
 
 
 class Assigned(TypedDict):
-    """How many sessions this request handed over. Repeat it until next is null."""
+    """How many sessions were assigned to the user. Repeat the request until next is null."""
 
     assigned: int
     next: str | None
@@ -478,7 +484,7 @@ class Kicked(TypedDict):
 
 
 class Forgotten(TypedDict):
-    """How many sessions this request deleted. Repeat it until next is null."""
+    """How many sessions were deleted. Repeat the request until next is null."""
 
     forgotten: int
     next: str | None
@@ -510,7 +516,8 @@ class UserPage(TypedDict):
 class Credentials(TypedDict):
     """A user has a new password.
 
-    password: The generated password, which only this response has; "" if the request gave one.
+    password: The generated password, which cannot be retrieved again; "" if the request supplied
+        the password.
     """
 
     user: str
@@ -529,7 +536,10 @@ class Reloaded(TypedDict):
 
 
 class UserDeleted(Partial):
-    """Whether the file had the user. Repeat the request if a shard that is missing has clients."""
+    """Whether the user was in the file.
+
+    If a shard is missing, repeat the request to disconnect the user's clients on that shard.
+    """
 
     deleted: bool
 
@@ -574,7 +584,8 @@ class TracedSubscriber(TypedDict):
 
     why: The evidence for the outcome.
     by_ms: The message was delivered no later than this.
-    shard: The subscriber's shard, if there are shards. The outcome is of that shard's message.
+    shard: The subscriber's shard, if there are shards. The outcome refers to the message that this
+        shard traced.
     """
 
     client_id: str
@@ -588,9 +599,9 @@ class Trace(Partial):
     """What became of a message.
 
     counts: The number of subscribers by outcome, including those beyond the limit.
-    more: Whether the list of subscribers is cut.
-    messages: With shards, the message that each has traced. A shard stores only what its own
-        subscribers need, so they may differ; message is the newest of them.
+    more: Whether the list of subscribers was truncated.
+    messages: With shards, the message that each shard has traced. A shard stores only what its own
+        subscribers need, so these messages may differ; message is the newest of them.
     """
 
     message: TracedMessage
@@ -604,15 +615,16 @@ class Trace(Partial):
 
 
 class BridgeRow(TypedDict):
-    """A bridge. Its counters are since the start.
+    """A bridge. The counters begin at 0 when the broker starts.
 
     address: The address of the connection, or of the last attempt.
     client_id: The bridge's client id at the remote broker.
     since_ms: When the bridge connected, or lost its connection.
-    trouble: Why messages do not cross. A bridge that is connected may have trouble, too.
+    trouble: Why the bridge cannot transfer messages. A bridge that is connected may have trouble,
+        too.
     backlog: The number of outbound messages that are queued or in flight.
     dead: Messages that became dead letters, in both directions.
-    unmatched: Inbound messages that no pattern takes.
+    unmatched: Inbound messages that match no topic pattern of the bridge.
     sessions_lost: Resumes at which the remote broker had lost the session, or reported 409 or 410.
     ack_timeouts: Connections that ended because a message was not acknowledged in time.
     """
@@ -637,7 +649,7 @@ class BridgeRow(TypedDict):
 class QueueRow(Partial):
     """A sink, an outbox queue, or the outbound side of a bridge.
 
-    kind: Whether the row is of the outbox, or of the option bridges.
+    kind: Whether the row describes an outbox queue or a two-way bridge.
     backlog: The number of undelivered messages: waiting, claimed, or still in the history.
     trouble: Why the sink cannot deliver.
     oldest_ms: For how long the first message has been due.
@@ -669,7 +681,7 @@ class FailedAttemptRow(TypedDict):
 
 
 class OutboxMessage(TypedDict):
-    """A message of the outbox. The optional keys need has_body.
+    """A message of the outbox. The optional keys are present only if has_body is true.
 
     until_ms: When the lease of the message ends.
     said: The last response of the receiver.
@@ -729,7 +741,7 @@ class Dropped(TypedDict):
 
 
 class Purged(TypedDict):
-    """How many messages this request deleted. Repeat it while more is true."""
+    """How many messages were deleted. Repeat the request while more is true."""
 
     messages: int
     more: bool

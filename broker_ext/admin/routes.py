@@ -1,9 +1,8 @@
 """The HTTP routes of the control socket and of the admin listener.
 
-Rule 1. The server of a request identifies its caller. Health checks and the dashboard's files need
-        no token.
-Rule 2. The dashboard loads nothing from other origins, and no other page may embed it.
-Rule 3. Concurrent operations are limited, and each request has a timeout.
+Each server supplies a function, ``caller_of``, that identifies and authorizes the sender of a
+request. On the admin listener, health checks and the dashboard's files need no token. Connections,
+concurrent operations and the duration of requests are limited, to protect the broker.
 """
 
 from __future__ import annotations
@@ -35,9 +34,9 @@ from broker_ext.listeners.acceptor import Acceptor
 log = logging.getLogger("amqtt_durable.http")
 
 REQUEST_BYTES_MAX: Final = 1 << 19
-"""Enough for the longest client id or topic, with each byte written out."""
+"""Enough for the longest client id or topic, even if JSON escapes every byte."""
 CONNECTIONS_MAX: Final = 100
-"""Further connections are closed at once, so that MQTT clients find file descriptors."""
+"""Further connections are closed at once, to leave file descriptors for MQTT clients."""
 IDLE_S: Final = 30.0
 """How long a connection may be open without a request."""
 HANDSHAKE_S: Final = 10.0
@@ -46,11 +45,12 @@ GRACE_S: Final = 1.0
 OPERATIONS_MAX: Final = 8
 """Operations in flight at the same time; others wait for their turn."""
 ANSWER_S: Final = 30.0
-"""Time that a request may take, its body and its turn included."""
+"""The timeout of a request, including reading its body and waiting for other operations."""
 WATCHERS_MAX: Final = 20
 PAGE: Final = Path(__file__).parent / "page"
 
 HEADERS: Final = {
+    # The dashboard loads nothing from other origins, and no other page may embed the dashboard.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'",
@@ -78,7 +78,7 @@ async def serve(
         shutdown_timeout=GRACE_S,
         handle_signals=False,
         keepalive_timeout=IDLE_S,
-        lingering_time=0,  # it would wait for the rest of a request after its connection ended
+        lingering_time=0,  # aiohttp would wait for the rest of a request on a closed connection
     )
 
     def accept() -> asyncio.Protocol:
@@ -94,7 +94,7 @@ async def serve(
 
     try:
         await runner.setup()
-        # a server of the Proactor loop stops listening for good when one accept fails
+        # Not an asyncio server: on Windows, that stops listening permanently if one accept fails.
         listening = Acceptor([opened], take, backlog=BACKLOG, uses_spare=True)
     except BaseException:
         opened.close()
@@ -135,7 +135,7 @@ class Routes:
         self._turns = asyncio.Semaphore(OPERATIONS_MAX)
 
     def application(self, *, is_private: bool = False) -> web.Application:
-        """Make the application. If it is private, every route identifies its caller."""
+        """Create the aiohttp application. With ``is_private``, every route checks the caller."""
         application = web.Application(client_max_size=REQUEST_BYTES_MAX, middlewares=[_bounded])
         if is_private:
             application.middlewares.append(self._identified)
@@ -180,7 +180,7 @@ class Routes:
             pass  # the dashboard was closed
         except TimeoutError:
             assert request.transport is not None
-            request.transport.abort()  # nobody reads it
+            request.transport.abort()  # the browser has stopped reading
         finally:
             self._watchers -= 1
         return response

@@ -1,7 +1,8 @@
 """An HTTP server on a listening socket, which is set up when the first request arrives.
 
-``broker_ext.admin.routes`` has the routes. It is imported (in a thread) when the first request
-arrives, because aiohttp takes half a second; until then the request waits in the socket's backlog.
+Importing aiohttp takes half a second, which would delay the broker's start. So the first request
+triggers the import of ``broker_ext.admin.routes``, in a thread. Meanwhile the request waits in the
+socket's backlog.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ CallerOf: TypeAlias = Callable[[Mapping[str, str], str], Caller]
 class Server:
     """Serves the admin API on one socket. Call ``start`` and ``stop`` once each.
 
-    name: The log calls the server this.
+    name: The server's name in the log.
     is_private: ``caller_of`` also guards the health checks and the dashboard's files.
     """
 
@@ -56,7 +57,7 @@ class Server:
         self._end: Callable[[], Awaitable[None]] | None = None
 
     def start(self) -> None:
-        """Wait for the first request."""
+        """Begin watching the socket for the first connection."""
         self._socket.setblocking(False)
         self._stop_watching = watch_listener(self._socket, self._first_request)
 

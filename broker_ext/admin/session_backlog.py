@@ -1,6 +1,7 @@
-"""The topics of the messages that are queued for a session, read as the session would read them.
+"""Finds the topics in a session's backlog, for the operation ``session``.
 
-The size of a backlog is not counted here: ``Store.backlog`` does that.
+The history is read from the session's cursor, in the same way as for delivery. ``Store.backlog``
+counts the total size of a backlog.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from storage.api import Snapshot
 from storage.engine.owed import at_cursor
 
 READ_MAX: Final = 10_000
-"""The topics of about so many messages are counted, the oldest first."""
+"""Reading stops after about this many queued messages."""
 
 
 async def queued_topics(broker: Broker, snapshot: Snapshot) -> dict[bytes, list[int]]:
-    """Return topic -> the offsets of its messages that are queued, and not in flight yet."""
+    """Return the offsets of a session's queued messages by topic, without in-flight messages."""
     consumer = snapshot.consumer
     own = at_cursor(snapshot.subscriptions, consumer.cursor)
     reader = Reader(broker.committer, own, client_id=consumer.client_id, router=broker.router)

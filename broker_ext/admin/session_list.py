@@ -1,7 +1,8 @@
-"""Which sessions a page of the operation `sessions` has.
+"""Selects the sessions for one page of the operation ``sessions``.
 
-The list has three parts: the urgent sessions, the stored ones, and the online ones that the second
-part has not listed. A page token is the letter of a part, and the position in that part.
+The list has three parts: urgent sessions, which need an operator's attention; the other stored
+sessions; and the online sessions that are not listed yet. A page token is the letter of a part,
+followed by a position: an index in the first part, and the last client id in the other parts.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ ONLINE: Final = "t"
 
 @dataclass(frozen=True, slots=True)
 class SessionQuery:
-    """What the listed sessions have in common.
+    """The search criteria of a session list.
 
     text: A part of the client id, case-folded.
     user: The user, or None for any.
@@ -38,7 +39,7 @@ class SessionQuery:
     state: Literal["online", "offline"] | None = None
 
     def matches(self, client_id: bytes, user: bytes, *, is_online: bool) -> bool:
-        """Return whether a session is listed."""
+        """Return whether a session meets all criteria."""
         return (
             self.state in {None, "online" if is_online else "offline"}
             and self.user in {None, b"" if user == UNCLAIMED else user}
@@ -49,12 +50,14 @@ class SessionQuery:
 async def list_page(
     broker: Broker, query: SessionQuery, urgent: list[bytes], token: str, limit: int
 ) -> tuple[dict[bytes, str], str]:
-    """Return the client ids of one page, each with the token of what follows it, and the token of
-    the next page or "".
+    """Return the client ids of one page, and the token of the next page ("" after the last page).
+
+    Each client id maps to the token that continues the list after that client.
 
     urgent: The client ids that come first. Some of them may have no session.
     token: Where the page begins; "" is the beginning of the list.
-    Raises OperationRefused for a token that no page has returned.
+
+    Raises OperationRefused for an invalid token.
     """
     page = _Page(broker, query, urgent, limit)
     token = token or URGENT
@@ -70,7 +73,7 @@ async def list_page(
 
 
 class _Page:
-    """A page that is being filled. Each ``add_`` method returns the token for what follows."""
+    """A page that is being filled. Each ``add_`` method returns the token to continue with."""
 
     def __init__(
         self, broker: Broker, query: SessionQuery, urgent: list[bytes], limit: int
@@ -85,7 +88,7 @@ class _Page:
 
     @property
     def missing(self) -> int:
-        """How many more sessions the page takes."""
+        """How many more sessions fit on the page."""
         return self._limit - len(self.listed)
 
     async def add_urgent(self, begin: int) -> str:
@@ -101,11 +104,11 @@ class _Page:
         if (session := self._online.get(client_id)) is not None:
             return query.matches(client_id, session.user, is_online=True)
         if not query.matches(client_id, query.user or b"", is_online=False):
-            return False  # whoever its user is
+            return False  # no need to read the session's user from the store
         try:
             user = await self._broker.store.owner(client_id)
         except RecordDamaged:
-            return False  # `check` reports it, and the scan leaves it out too
+            return False  # the scan also skips damaged records; `check` reports them
         if user is not None and query.matches(client_id, user, is_online=False):
             return True
         self._scan.budget -= SNAPSHOT_COST
@@ -128,7 +131,11 @@ class _Page:
         return ONLINE if scan.is_complete else STORED + (scan.after or b"").decode()
 
     def add_online(self, after: bytes) -> str:
-        """Add the clean sessions. A list of online sessions skips the store, and gets all here."""
+        """Add the online sessions that the scan of the store has not listed.
+
+        Normally these are the clean sessions. A query for online sessions skips that scan, so its
+        persistent sessions are added here too.
+        """
         takes_all = self._query.state == "online"
         client_ids = (
             client_id

@@ -1,7 +1,7 @@
-"""Goes through the stored sessions in bounded steps, to search them and to count them.
+"""Scans the stored sessions in bounded steps, to search them and to count them.
 
 The store has no index of users and no count of sessions. So a request reads RECORDS_MAX records at
-most, and the next request continues behind them. Nothing is read while nobody asks.
+most, and the next request continues after the last record. Nothing is read between requests.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from storage.api.errors import RecordDamaged
 RECORDS_MAX: Final = 5000
 """The most records that one request reads. They cost about as much as a page of sessions."""
 READ_MAX: Final = 250
-"""The most records in one read. Clients that resume have their reads in between."""
+"""The most records in one store read, so that resuming clients can read in between."""
 SNAPSHOT_COST: Final = 10
-"""A read of one whole session counts as so many records."""
+"""Reading a whole session uses as much of a request's budget as this many records."""
 COUNT_REST: Final = 50
-"""A count is reported again for so many times as long as it took."""
+"""A finished count is reused for this multiple of the time that the count took."""
 ABANDONED_MS: Final = 300_000
-"""A count that nobody has continued for so long starts over."""
+"""An unfinished count starts over if no request has continued the count for this long."""
 
 
 @dataclass(slots=True)
 class SessionScan:
-    """One request's way through the stored sessions, in the order of their client ids.
+    """One request's scan of the stored sessions, in the order of their client ids.
 
     after: The client id of the last record that was looked at, or None before the first.
     is_complete: Whether the scan has passed the last record.
@@ -72,7 +72,10 @@ class SessionScan:
 
 
 async def is_session(broker: Broker, record: Consumer) -> bool:
-    """Return whether a record is a session: no group or sink, and no notice of a deletion."""
+    """Return whether a record is a client's session.
+
+    Groups and sinks also have records, and a deleted session leaves an empty record with a notice.
+    """
     if not is_client(record.client_id):
         return False
     if not record.notice.is_reset or record.client_id in broker.registry.owners:
@@ -80,7 +83,7 @@ async def is_session(broker: Broker, record: Consumer) -> bool:
     try:
         snapshot = await broker.store.snapshot(record.client_id)
     except RecordDamaged:
-        return True  # it has rows besides its record
+        return True  # a damaged row exists, so the record is not empty
     return snapshot is not None and not is_blank(snapshot)
 
 
@@ -104,7 +107,7 @@ class _RunningCount:
 
 @dataclass(slots=True)
 class _SessionCounter:
-    """The counts of one broker.
+    """Counts the persistent sessions of one broker, over several requests if necessary.
 
     running: The count that is in progress, if there is one.
     complete: The last count that came to the end, if there is one.
@@ -117,7 +120,7 @@ class _SessionCounter:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def advance(self, broker: Broker) -> None:
-        """Continue the count for one request, or begin one if that is due."""
+        """Count one request's budget of records, unless the last count is still fresh."""
         clock = broker.clock
         now_ms, begun_s = clock.now_ms(), clock.monotonic()
         if begun_s < self.due_s:

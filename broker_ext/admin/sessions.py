@@ -1,6 +1,7 @@
 """Operations on sessions: listing and describing them, and `kick`, `forget` and `assign`.
 
-What a client would get on reconnect is decided by the code that decides it at a CONNECT.
+A session's description predicts whether the session would resume. The prediction uses the same code
+as a real CONNECT (``broker_ext.history.resume``).
 """
 
 from __future__ import annotations
@@ -45,16 +46,16 @@ from storage.engine.owed import began
 from storage.system.clock import Clock
 
 LISTED_MAX: Final = 100
-"""Topics, and deliveries in flight, that are listed for one session."""
+"""The most topics, in-flight messages and events that are listed for one session."""
 OFFSETS_MAX: Final = 20
-"""Offsets that are listed for each of those topics."""
+"""The most offsets that are listed for each topic of a backlog."""
 
 KICKED: Final = CloseReason(CloseKind.KICKED, reason=Reason.ADMINISTRATIVE_ACTION)
 """An operator closed the connection; its will is published, as for every other close by the
 server [MQTT-3.1.2-8]."""
 
 CHANGED_MAX: Final = 100
-"""Sessions that one request deletes or hands over."""
+"""The most sessions that one request deletes or assigns."""
 USER_BYTES_MAX: Final = 65_535
 
 LOST: Final = {
@@ -70,9 +71,9 @@ RESUME_FORECASTS: Final = {
 
 
 class PlacedSession(TypedDict):
-    """A session, and its place in the list.
+    """A session, and its position in one shard's list.
 
-    after: The token of the page that begins behind the session.
+    after: The token of the page that begins after the session.
     urgency: Sorts the urgent sessions, the most urgent first. It is null for the others.
     """
 
@@ -82,7 +83,7 @@ class PlacedSession(TypedDict):
 
 
 class PlacedPage(TypedDict):
-    """Sessions with their places."""
+    """A page of one shard's sessions, with the positions that the supervisor needs for merging."""
 
     sessions: list[PlacedSession]
     next: str
@@ -139,7 +140,7 @@ async def placed_sessions(
     after: str = "",
     limit: int = 100,
 ) -> PlacedPage:
-    """List sessions as `sessions` does, with what it takes to merge the lists of shards."""
+    """List sessions as `sessions` does, with sort keys and tokens for merging shards' lists."""
     limit = min(max(limit, 1), PAGE_MAX)
     query = SessionQuery(search.casefold(), None if user is None else name_of(user), state)
     ahead = await forecast(broker)
@@ -159,7 +160,7 @@ async def placed_sessions(
 
 
 async def _urgent(broker: Broker, ahead: Forecast) -> dict[bytes, tuple[int, float]]:
-    """Return the client ids that are listed first, each with a key that sorts it among others.
+    """Return the client ids that are listed first, each with its sort key.
 
     Their order is: sessions about to lose messages, clients that do not work, sessions whose client
     does not know of its reset yet, and the largest backlogs.
@@ -269,7 +270,7 @@ async def _select(
 
 
 async def _count(changes: Iterable[Awaitable[bool]]) -> int:
-    """Change sessions concurrently, so that they share commits. Returns how many there were."""
+    """Run changes concurrently, so that they share commits, and count the changed sessions."""
     try:
         return sum(await asyncio.gather(*changes))
     except LockTimeoutError:
@@ -288,7 +289,8 @@ async def _stored(
     near = ahead.near_limit.get(consumer.client_id)
     owed = await broker.store.backlog(consumer.client_id, broker.clock.now_ms())
     in_flight = [delivery for claim in snapshot.claims for delivery in claim.deliveries]
-    if owner is not None:  # the store also has those that are claimed ahead, or just acknowledged
+    # The store also lists deliveries that are not sent yet, or were just acknowledged.
+    if owner is not None:
         window = owner.subscriber.window
         sent = {packet_id for packet_id, one in window.inflights.items() if one.may_be_sent}
         in_flight = [delivery for delivery in in_flight if delivery.packet_id in sent]
@@ -351,7 +353,7 @@ def _transient(broker: Broker, session: Session) -> responses.SessionRow:
 
 
 def _address(broker: Broker, client_id: bytes) -> str:
-    """Return the address of a client's connection, or of its last one; "" if it is unknown."""
+    """Return the address of a client's current or last connection, or "" if it is unknown."""
     owner = broker.registry.owners.get(client_id)
     if owner is not None and isinstance(owner.peer, Connection):
         return owner.peer.peername
@@ -390,7 +392,7 @@ async def _forecast(broker: Broker, snapshot: Snapshot) -> responses.Outlook:
 
 
 def _forecast_of(notice: Notice, reported: Verdict) -> responses.Outlook:
-    """Return the outlook of a client that has not read the report of an earlier verdict."""
+    """Return the forecast for a session whose next CONNACK will report a pending notice."""
     why = DELETION_TEXTS.get(notice.reason, f"{LOST[notice.code]} ({notice.reason})")
     return {
         "code": notice.code,

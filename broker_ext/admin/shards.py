@@ -1,4 +1,4 @@
-"""Operations on the shards of a broker, as one of them knows them from their heartbeats."""
+"""Operations on shards. One shard answers, and knows the other shards from their heartbeats."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ CATCH_UP_S: Final = 10.0
 class ShardRow(TypedDict):
     """A shard.
 
-    state: A shard is "starting" until it serves clients, and "stalled" while its store takes no
+    state: A shard is "starting" until it serves clients, and "stalled" while its store accepts no
         messages.
     load: The share of one core that its process has used lately.
-    lag: The number of records of the shared log that it has not read.
-    lag_s: The age of the oldest of these.
+    lag: The number of records of the shared log that the shard has not read.
+    lag_s: The age of the oldest unread record.
     pins_log: Whether the shared log cannot be trimmed because of this shard.
     node: The node of the cluster that owns the shard, or "" if that is not known.
-    trouble: Why the shard does not answer operators. Other results lack its part meanwhile.
+    trouble: Why the shard does not answer admin requests. Meanwhile, merged results omit this
+        shard.
     """
 
     number: int
@@ -113,7 +114,7 @@ async def shard_catch_up(broker: Broker) -> None:
 
 
 def check_shard(shard: int, count: int) -> None:
-    """Raise OperationRefused unless a shard is one of so many."""
+    """Raise OperationRefused unless ``shard`` is the number of one of ``count`` shards."""
     if shard >= count:
         raise OperationRefused(404, f"there is no shard {shard}; there are 0 to {count - 1}")
 

@@ -1,14 +1,17 @@
-"""What became of a message, and the evidence.
+"""The operation ``trace``, which reports what happened to a message for each subscriber.
 
-A recorded loss decides first, unless it shows that the message had ended before.
-Otherwise the position does: what matches at or below it was delivered, unless it is in flight or a
-dead letter. The newest single drops are known with their subscribers (``events.outcomes``), others
-are only counted. The outcome is in doubt if there is a sign of one for this very message; otherwise
-the evidence names the reasons that were counted. Clean sessions and QoS 0 subscriptions leave no
-trace.
+The broker keeps no log of deliveries, so the outcome is inferred from other evidence:
 
-Only the current subscription is known. So a delivered message is reported as "not subscribed then"
-if its client has since unsubscribed and subscribed again.
+- A recorded loss of a backlog takes precedence, unless the message had already left that backlog.
+- Otherwise the subscriber's position decides. A matching message at or below the position was
+  delivered, unless the message is in flight, is a dead letter, or was dropped.
+- The broker remembers the subscriber only for the newest drops (``events.outcomes``), and merely
+  counts other drops. If something suggests that this message was dropped, the outcome is "delivered
+  or given up". Otherwise the explanation lists the drop reasons that were counted.
+
+Clean sessions and QoS 0 subscriptions leave no evidence. Only current subscriptions are known, so a
+delivered message is reported as "not subscribed then" if its client has since unsubscribed and
+subscribed again.
 """
 
 from __future__ import annotations
@@ -68,16 +71,17 @@ class _TracedEntry(NamedTuple):
     message: This is None if the history no longer has the message.
     given_up: Why consumers that are behind will not get the message, or None if they will.
     counted: The reasons of drops that were counted without a client, and may apply to the message.
-    forgotten: Those of them whose drops of this message would not be known any more.
-    is_counted: Whether the message was stored since the start, so that its drops are in the
-        counters.
+    forgotten: The reasons in ``counted`` for which the broker no longer remembers drops as old as
+        this message.
+    is_counted: Whether the message was stored since the broker started, so that its drops are in
+        the counters.
     letters: The consumers that have the message as a dead letter.
     gaps: The consumers that skipped the message.
     denied: The online clients whose ACL denies the topic.
-    dropped: The consumers for which the message is known to be dropped, and why. b"" stands for
-        all who had it queued when it was deleted.
+    dropped: The consumers for which the message is known to be dropped, and why. The key b"" stands
+        for every consumer that had the message queued when the message was deleted.
     is_unreported: Whether the store may have dropped the message for consumers that are not known,
-        because their receipts wait or were given up.
+        because their receipts are still unpublished or were discarded.
     """
 
     offset: int
@@ -115,7 +119,7 @@ class _TracedEntry(NamedTuple):
         return _TracedOutcome("delivered", why)
 
     def _doubt(self, client_id: bytes) -> str:
-        """Return why a consumer that is past the message may not have got it, if at all."""
+        """Return why a consumer that is past the message may have missed the message, or ""."""
         if (reason := self.dropped.get(b"")) is not None:
             return f"those who were behind it have dropped it: {reason}"
         if client_id in self.denied:
@@ -150,7 +154,11 @@ async def trace(
 async def _trace_with_copies(
     broker: Broker, topic: bytes, at_ms: int, limit: int
 ) -> responses.Trace:
-    """Trace the newest message of a topic on a shard, and each group's newest private copy."""
+    """Trace the newest message of a topic on a shard.
+
+    A shard stores a private copy of each message that is assigned to one of its groups, so the
+    newest copy of each matching group is traced too.
+    """
     filters = {name: name.split(b"/", 2)[2] for name in broker.groups.groups}
     prefixes = [private_prefix(name) for name in filters if matches(filters[name], topic)]
     traces: list[responses.Trace] = []
@@ -172,7 +180,7 @@ async def _trace_with_copies(
 def joined(
     traces: Sequence[responses.Trace], message: responses.TracedMessage, limit: int
 ) -> responses.Trace:
-    """Return several traces as one of this message, with the worst outcomes first."""
+    """Merge several traces into one trace of ``message``, with the worst outcomes first."""
     outcomes = get_args(responses.Outcome)
     counts: Counter[str] = Counter()
     for one in traces:
@@ -250,12 +258,12 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
         if found:
             break
         end, distance = start, distance * 8
-    if not at_ms:  # a newer one may have been deleted
+    if not at_ms:  # a newer message of the topic may have been deleted
         history_range = await store.read(
             found, topic.__eq__, filters=[topic], entries_max=1, bytes_max=1
         )
         if history_range.loss is not None and history_range.loss.topic == topic:
-            return history_range.loss.pruned_through  # the last one that was deleted
+            return history_range.loss.pruned_through  # the offset of the last deleted message
     if found:
         return found
     then = " from then or before" if at_ms else ""
@@ -263,7 +271,7 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
 
 
 async def _last_at(store: Store, low: int, high: int, at_ms: int) -> int:
-    """The last message that was stored at or before a time."""
+    """Return the offset of the last message that was stored at or before ``at_ms``."""
     while low < high:
         middle = (low + high + 1) // 2
         if await store.stored_ms(middle) <= at_ms:
@@ -292,9 +300,10 @@ async def _given_up(broker: Broker, message: Entry) -> responses.Outcome | None:
     await rules.look_up(broker.store, [message])
     if rules.newest is not None and rules.newest.supersedes(message):
         return "superseded"
-    with suppress(EntryDamaged):  # a later one, if this one was deleted meanwhile
+    # If the message was deleted meanwhile, the read may reach a later, damaged message.
+    with suppress(EntryDamaged):
         found = await broker.store.read(message.offset - 1, lambda _: 1, entries_max=1, bytes_max=1)
-        if message.offset in found.ended:  # under a rule that is gone
+        if message.offset in found.ended:  # superseded under a rule that is no longer configured
             return "superseded"
     return None
 
@@ -302,7 +311,7 @@ async def _given_up(broker: Broker, message: Entry) -> responses.Outcome | None:
 def _counted(
     broker: Broker, topic: bytes, message: Entry | None, given_up: responses.Outcome | None
 ) -> tuple[str, ...]:
-    """The reasons of drops that were counted without their client, and may apply to a message."""
+    """Return the drop reasons that have a nonzero counter and could apply to a message."""
     is_deleted = message is None
     applies = {
         DropReason.EXPIRED: is_deleted or given_up == "expired",
@@ -320,7 +329,7 @@ def _counted(
 
 
 async def _denied(broker: Broker, topic: bytes) -> frozenset[bytes]:
-    """The connected clients whose ACL denies a topic. Topic plugins are not asked."""
+    """Return the connected clients whose ACL denies a topic. Topic plugins are not asked."""
     found: set[bytes] = set()
     if broker.router.checks_acl:
         for number, (client_id, session) in enumerate(list(broker.registry.owners.items())):
@@ -348,8 +357,11 @@ async def _described(store: Store, traced: _TracedEntry) -> responses.TracedMess
 
 
 def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
-    """The skipped gaps that have an offset, by client id. The oldest one that covers it knows
-    whether it had ended before."""
+    """Return the skipped gap in which each consumer lost an offset, by client id.
+
+    If several gaps cover the offset, the oldest gap tells whether the message had already left the
+    backlog.
+    """
     groups = {name: client_id for client_id, name in group_names(broker).items()}
     oldest: dict[bytes, LostBacklog] = {}
     for loss in broker.losses.recent:
@@ -359,14 +371,14 @@ def _gaps(broker: Broker, offset: int) -> dict[bytes, LostBacklog]:
 
 
 def _dropped(broker: Broker, offset: int) -> dict[bytes, str]:
-    """The known drops of a message, by client id."""
+    """Return the reason of each remembered drop of a message, by client id."""
     groups = {name: client_id for client_id, name in group_names(broker).items()}
     drops = broker.event_service.outcomes.drops.items()
     return {groups.get(name, name): reason for (name, at), reason in drops if at == offset}
 
 
 async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
-    """Client ids of the sessions and sinks that have a message as a dead letter."""
+    """Return the ids of the sessions and sinks for which a message became a dead letter."""
     found: set[bytes] = set()
     outbox = broker.store.outbox
     for backlog in await outbox.backlog():
@@ -434,7 +446,8 @@ async def _recorded(
     for number, loss in enumerate(list(broker.losses.recent)):
         if not number % PAGE:
             await asyncio.sleep(0)
-        if loss.kind == "skipped":  # what is left of a gap is still delivered: see _gaps
+        # Messages that survive within a gap are still delivered, so _gaps handles this kind.
+        if loss.kind == "skipped":
             continue
         if traced.offset > loss.through or not any(
             since < traced.offset and matches(name, traced.topic) for name, since in loss.filters
@@ -458,7 +471,7 @@ def _row(
 
 
 def _current(broker: Broker, traced: _TracedEntry, backlog_owner: BacklogOwner) -> BacklogOwner:
-    """Correct the position of a connected session: a live QoS 0 delivery does not store it."""
+    """Use an online session's cursor in memory, which QoS 0 deliveries move ahead of the store."""
     owner = broker.registry.owners.get(backlog_owner.client_id)
     may_be_qos0 = traced.message is None or not traced.message.qos
     if may_be_qos0 and owner is not None and backlog_owner.client_id not in broker.losses.denied:

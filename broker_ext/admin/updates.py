@@ -89,9 +89,10 @@ class Updates:
         }
 
     def _follow_shards(self) -> None:
-        """Keep the table of shards current, and ask everything again when a shard comes or goes.
+        """Refresh the shard states at every poll, and all queries when a shard comes or goes.
 
-        A query that has waited for a silent shard would not be due for minutes.
+        Slow queries are cached longer, so a query that waited for an unresponsive shard would
+        otherwise not be repeated for minutes.
         """
         shards = self._parts["shards"]
         if shards.value is None:

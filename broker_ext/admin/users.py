@@ -1,8 +1,7 @@
 """Operations on the users of the password files.
 
-Rule 1. The file is the only record. A change is in it, and in force, before the response.
-Rule 2. A file that the broker could not reload is not changed: the change would have no effect.
-Rule 3. A cluster refuses. Each node has its own file, so a failover would undo a change.
+Users are stored only in these files. Each change is written to the file and reloaded before the
+response is sent.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ IN_A_CLUSTER: Final = (
 class UserFiles:
     """The password files of one broker.
 
-    disconnect: Ends the connections of a user, if a file has deleted it.
+    disconnect: Closes the connections of a user who was deleted from a password file.
     """
 
     def __init__(
@@ -52,18 +51,22 @@ class UserFiles:
         self.disconnect = disconnect
         self._is_cluster = is_cluster
         self.hashing = asyncio.Lock()
-        """A slow hash takes 64 MiB and several cores."""
+        """Allows only one slow hash at a time, because each takes 64 MiB and several cores."""
 
     def names(self) -> list[str]:
         """Return the paths of the files, as the configuration has them. Raises OperationRefused."""
         if self._is_cluster:
+            # Each node has its own file, so a failover would undo a change.
             raise OperationRefused(409, IN_A_CLUSTER)
         if not self._files:
             raise OperationRefused(409, "the broker has no password_file")
         return list(dict.fromkeys(str(file.path) for file in self._files))
 
     def named(self, name: str) -> list[PasswordFile]:
-        """Return all that read one path; "" names the only path. Raises OperationRefused."""
+        """Return every ``PasswordFile`` with the path ``name``. Raises OperationRefused.
+
+        The name may be "" if the broker has only one path.
+        """
         names = self.names()
         if not name and len(names) == 1:
             name = names[0]
@@ -72,7 +75,7 @@ class UserFiles:
         return [file for file in self._files if str(file.path) == name]
 
     async def edit(self, name: str, change: Callable[[PasswordLines], T]) -> T:
-        """Change a file, and bring it into force. Raises OperationRefused."""
+        """Change a password file, and reload the file. Raises OperationRefused."""
         files = self.named(name)
         async with _reloaded(files):
             return await asyncio.to_thread(_edit, files[0].path, change)
@@ -80,7 +83,11 @@ class UserFiles:
 
 @asynccontextmanager
 async def _reloaded(files: Sequence[PasswordFile]) -> AsyncIterator[None]:
-    """Reload files before (rule 2) and after a change. Their errors quote no line."""
+    """Reload password files before and after a change.
+
+    The first reload prevents a change to a file that cannot be loaded, where the change would have
+    no effect. The errors are safe to return, because they never quote a line of the file.
+    """
     try:
         for file in files:
             await file.reload()
@@ -106,7 +113,7 @@ async def users(
 ) -> responses.UserPage:
     """List the users of a password file. It needs the token.
 
-    search: Only names that contain this text are listed, in any case.
+    search: Only names that contain this text are listed, ignoring case.
     file: One of `files`; by default the first.
     """
     limit = min(max(limit, 1), PAGE_MAX)
@@ -127,9 +134,9 @@ async def users(
 async def user_add(
     files: UserFiles, *, user: str, password: str | None = None, file: str = ""
 ) -> responses.Credentials:
-    """Add a user to a password file. The status is 409 if it is there already.
+    """Add a user to a password file. The status is 409 if the user already exists.
 
-    password: Without one, a password is generated, which is quick to verify.
+    password: If omitted, the broker generates a password that is quick to verify.
     file: The password file, if there are several.
     """
     return await _set_password(files, file, user, password, is_new=True)
@@ -140,7 +147,7 @@ async def user_change(
 ) -> responses.Credentials:
     """Replace the password of a user. Its clients stay connected.
 
-    password: Without one, a password is generated, which is quick to verify.
+    password: If omitted, the broker generates a password that is quick to verify.
     file: The password file, if there are several.
     """
     return await _set_password(files, file, user, password, is_new=False)
@@ -152,14 +159,14 @@ async def user_delete(files: UserFiles, *, user: str, file: str = "") -> respons
     file: The password file, if there are several.
     """
     was_there = await files.edit(file, lambda lines: lines.delete(user))
-    files.disconnect(user)  # also if another process has taken it out
+    files.disconnect(user)  # even if another shard or process deleted the user first
     return {"deleted": was_there}
 
 
 async def _set_password(
     files: UserFiles, file: str, user: str, password: str | None, *, is_new: bool
 ) -> responses.Credentials:
-    files.named(file)  # refuse before the hash
+    files.named(file)  # refuse a wrong file name before the slow hash
     try:
         check_name(user)
     except ValueError as error:

@@ -1,9 +1,11 @@
-"""One view of all shards, on the control socket and the admin listener of the supervisor.
+"""Presents all shards as one broker, on the supervisor's control socket and admin listener.
 
-They have the routes and results of one broker. The supervisor has no store, so it asks the shards
-on their own control sockets (``link``, ``shard_set``), and merges the answers (``operations``).
+The routes and results are the same as for a single broker. The supervisor has no store, so it
+queries each shard's control socket (``link``, ``shard_set``) and merges the results
+(``operations``). Most other modules contain the merge functions, which receive the shards and the
+validated arguments of the request (``given``).
 
-Rule 1. A shard that does not answer delays a request by seconds at most.
-Rule 2. A result that lacks a shard's part says so in ``missing_shards``. A change that cannot reach
-        its shard fails with 503, and names the shard.
+An unresponsive shard delays a request by seconds at most, and the result lists that shard in
+``missing_shards``. A change that cannot reach its shard fails with 503, and the error names the
+shard.
 """

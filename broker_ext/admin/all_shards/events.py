@@ -1,4 +1,4 @@
-"""The events of all shards, in the order of their times."""
+"""Merges the events of all shards into one list, ordered by time."""
 
 from __future__ import annotations
 
@@ -12,14 +12,20 @@ from broker_ext.admin.arguments import NUMBER_MAX
 from broker_ext.admin.overview import WAIT_S_MAX
 
 LOOK_S: Final = 0.25
-"""The pause between two looks for a new event. A request that waited on each shard would keep its
-turn there, also after another shard has answered."""
+"""The pause between two polls for new events. Long polling would occupy a request slot on every
+shard, even after another shard has returned an event.
+"""
 OLDEST: Final = NUMBER_MAX
-"""A shard takes this ``after`` for one of an earlier process, and begins at its oldest event."""
+"""The ``after`` that makes a shard begin at its oldest event. The shard has not reached this
+number, and therefore assumes that the number is from before a restart.
+"""
 
 
 async def events(shards: ShardSet, given: Result) -> Result:
-    """Merge the events. The ``next`` of a page is a bookmark."""
+    """Return a page of events, waiting up to ``wait_s`` if there are none.
+
+    The ``next`` of the page is a bookmark, which stands for the last listed event of each shard.
+    """
     page = await _look(shards, given)
     for _ in range(math.ceil(min(given.get("wait_s", 0), WAIT_S_MAX) / LOOK_S)):
         if page["events"]:
@@ -30,7 +36,7 @@ async def events(shards: ShardSet, given: Result) -> Result:
 
 
 def event_among_all(shard: int, event: Result) -> Result:
-    """Return a shard's event as operators see it."""
+    """Return an event with its shard, and with a number that is unique among all shards."""
     return event | {"number": number_among_all(shard, event["number"]), "shard": shard}
 
 

@@ -1,4 +1,8 @@
-"""The health of all shards: the checks of each, and those that only the whole has."""
+"""The health checks of a sharded broker.
+
+The result has each shard's own checks, a check that all shards are up, and a check of the shared
+log.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ NO_CHECKS: Final = Check("process", "failing", "its checks do not answer")._asdi
 
 
 class HealthOfShards:
-    """The ``Readiness`` of all shards. They are ready if the clients of every shard are served.
+    """The ``Readiness`` of a sharded broker, which is ready if every shard serves its clients.
 
-    links: Those of ``shards``.
+    links: The link to each shard in ``shards``.
     """
 
     def __init__(self, shards: ShardSet, links: Sequence[SocketLink]) -> None:
@@ -33,7 +37,8 @@ class HealthOfShards:
         )
         checks = [_shards(report["shards"])._asdict(), _shared_log(report)._asdict()]
         for row, found in zip(report["shards"], own, strict=True):
-            if found is not None or not row["trouble"]:  # else the first check has said it
+            # The check "shards" already reports an unreachable shard.
+            if found is not None or not row["trouble"]:
                 checks += [check | {"shard": row["number"]} for check in found or [NO_CHECKS]]
         is_ready = all(check["state"] != "failing" for check in checks)
         return is_ready, {"ready": is_ready, "checks": checks}
@@ -50,7 +55,10 @@ async def _checks_of(link: SocketLink) -> list[dict[str, Any]] | None:
 
 
 def _shards(rows: Sequence[ShardRow]) -> Check:
-    """Fail for a shard that serves nobody, unless an operator has given it up."""
+    """Check that all shards are up.
+
+    A given-up shard, or a stalled shard that still answers, only causes a warning.
+    """
     unwell = [row for row in rows if row["state"] != "up" or row["trouble"]]
     if not unwell:
         return Check("shards", "ok", f"all {len(rows)} are up")

@@ -1,8 +1,8 @@
-"""The way to one shard: HTTP over its control socket, a connection for each request.
+"""Sends HTTP requests to the control socket of one shard, with a connection per request.
 
-A slow operation and a frozen process look alike. So while an answer is late, the shard is asked
-whether it is alive. One that does not answer that is *silent*: requests fail at once, until
-it answers again.
+A slow operation and a frozen process look alike to the caller. While a response is late, the link
+therefore probes ``/health/live``. If the probe times out, the shard counts as *silent*, and
+requests fail immediately until the shard answers a probe again.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from storage.system.tasks import spawn
 from storage.system.unix_sockets import address
 
 LATE_S: Final = 1.0
-"""An answer is late after this time."""
+"""How long a request waits for its response before the shard is probed."""
 SILENT_S: Final = 4.0
-"""How long a shard may take to say that it is alive. Its first answer waits for an import."""
+"""The timeout of a probe. A shard has to import aiohttp before its first response."""
 ANSWER_S: Final = 20.0
-"""How long a shard that is alive may take. It is less than the timeout of the caller's request."""
+"""The timeout of a request to a shard. Shorter than the timeout of the operator's request."""
 REQUESTS_MAX: Final = 8
-"""Requests in flight to one shard. The backlog of its socket has room for them."""
+"""The most concurrent requests to one shard. They fit into its socket's listen backlog."""
 
 SILENT: Final = "its process does not answer"
 _LIVE: Final = b"GET /health/live HTTP/1.0\r\n\r\n"
@@ -37,7 +37,7 @@ class Unreachable(CannotOperate):
 
 
 class ShardLink(Protocol):
-    """A shard that can be asked."""
+    """Calls admin operations on one shard."""
 
     async def call(self, name: str, arguments: Mapping[str, Any]) -> Any:
         """Carry out one operation, and return its result. Raises Unreachable, OperationRefused."""
@@ -54,7 +54,8 @@ class SocketLink:
         self._is_silent = False
 
     async def call(self, name: str, arguments: Mapping[str, Any]) -> Any:
-        # Escapes could make the body longer than the caller's. Only a lone surrogate needs one.
+        # ASCII escapes could make the body longer than the operator's request, so only lone
+        # surrogates are escaped.
         body = json.dumps(arguments, ensure_ascii=False).encode(errors="backslashreplace")
         head = f"POST /api/{name} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n"
         status, content = await self._request(head.encode() + body)
@@ -74,7 +75,7 @@ class SocketLink:
         return await self._request(f"GET {route} HTTP/1.0\r\n\r\n".encode())
 
     async def close(self) -> None:
-        """Stop asking whether the shard is alive."""
+        """Cancel the running probe, if any."""
         if self._probing is not None:
             self._probing.cancel()
             await asyncio.gather(self._probing, return_exceptions=True)
@@ -99,7 +100,7 @@ class SocketLink:
         return exchange.result()
 
     def _probe(self) -> asyncio.Task[None]:
-        """Ask whether the shard is alive, unless that is being asked."""
+        """Return the task that probes whether the shard is alive, starting the task if needed."""
         if self._probing is None or self._probing.done():
             self._probing = spawn(self._ask_if_alive())
         return self._probing
@@ -110,7 +111,7 @@ class SocketLink:
                 await self._exchange(_LIVE)
         except TimeoutError:
             self._is_silent = True
-        except Unreachable:  # each request finds that out without a delay
+        except Unreachable:  # requests will fail quickly with the precise reason
             self._is_silent = False
         else:
             self._is_silent = False

@@ -1,4 +1,8 @@
-"""Operations on messages. Every shard reads all of them, and has all retained ones."""
+"""Publishes, shows and traces messages on a sharded broker.
+
+Every shard reads all messages from the shared log and keeps all retained messages, so any shard can
+handle most of these operations. But an offset is valid only in one shard's history.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +32,14 @@ async def publish(shards: ShardSet, given: Result) -> Result:
 
 
 async def message_show(shards: ShardSet, given: Result) -> Any:
-    """Ask the shard that has the offset."""
+    """Get a message from the history of the shard that the request names."""
     if (shard := given.get("shard")) is None:
         raise OperationRefused(400, _NAME_THE_SHARD)
     return await shards.ask(shard, "message_show", {"offset": given["offset"]})
 
 
 async def trace(shards: ShardSet, given: Result) -> Result:
-    """Trace the newest message of a topic on each shard, or an offset on the shard that has it."""
+    """Trace the newest message of a topic on each shard, or an offset on the named shard."""
     asked = range(shards.count)
     if (only := given.get("shard")) is not None:
         check_shard(only, shards.count)

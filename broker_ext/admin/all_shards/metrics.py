@@ -1,4 +1,8 @@
-"""The metrics of all shards: those of each with the label ``shard``, and the state of each."""
+"""The Prometheus metrics of a sharded broker.
+
+The supervisor scrapes every shard, and adds the label ``shard`` to each sample. Further metrics
+describe the states of the shards and the shared log.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +34,14 @@ GAUGES: Final[dict[str, tuple[str, Callable[[ShardRow], float]]]] = {
         lambda row: row["pins_log"],
     ),
 }
-"""The help text and the value of each metric that every shard has, also while it is down."""
+"""The help text and value function of each gauge that is reported even while a shard is down."""
 
 
 class ShardScrapes:
-    """The ``Scrapes`` of all shards.
+    """Answers Prometheus scrapes with the metrics of all shards.
 
-    links: Those of ``shards``.
-    restarts: See ``AllShards``.
+    links: The link to each shard in ``shards``.
+    restarts: Returns how often the supervisor has restarted each of its processes.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""The admin API of all shards: calls the merge of each operation."""
+"""The supervisor's admin API.
+
+Each request is validated as on a single broker. The operation's merge function, which
+``broker_ext.admin.catalog`` declares, then queries the shards and combines their results.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ log = logging.getLogger("amqtt_durable.control")
 
 
 def _with_shard(operation: Operation, description: str) -> Operation:
-    """Return the signature of an operation with the argument ``shard``."""
+    """Wrap an operation so that its signature and docstring include the argument ``shard``."""
 
     @wraps(operation)
     def extended(*args: Any, **kwargs: Any) -> Awaitable[Any]:
@@ -52,9 +56,9 @@ async def merged(name: str, shards: ShardSet, given: Result) -> Any:
 class MergedOperations:
     """The ``AdminApi`` of all shards.
 
-    links: Those of ``shards``.
-    restarts: See ``AllShards``.
-    timeline: The shards have turned their times into dates, so this one changes nothing.
+    links: The link to each shard in ``shards``.
+    restarts: Returns how often the supervisor has restarted each of its processes.
+    timeline: Converts nothing, because the shards already report wall-clock times.
     """
 
     def __init__(

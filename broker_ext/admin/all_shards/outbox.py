@@ -1,5 +1,7 @@
-"""The outboxes of all shards. Sinks and bridges run on shard 0; every shard has the dead letters of
-its own sessions, and the queues of its plugins. The id of a message tells its shard.
+"""Presents the outboxes of all shards as one outbox.
+
+Sinks and bridges run on shard 0, but every shard stores the dead letters of its own sessions and
+the queues of its plugins. The message ids that operators see encode the shard (see ``paging``).
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from broker_ext.admin.errors import OperationRefused
 from storage.api.outbox import SESSIONS
 
 NUMBERED: Final = frozenset({"id", "message_id", "new_id", "reissue_of", "reissued_as", "number"})
-"""The keys whose numbers each shard counts for itself."""
+"""The result keys whose values are unique only within one shard."""
 
 NO_LETTERS: Final[responses.QueueRow] = {
     "queue": SESSIONS.decode(),
@@ -48,14 +50,15 @@ def _among_all(shard: int, row: Result) -> Result:
 
 
 async def bridges(shards: ShardSet, given: Result) -> Any:
-    """Ask shard 0."""
+    """Get the bridges from shard 0, which runs all bridges."""
     return await shards.ask(0, "bridges", given)
 
 
 async def outbox_backlog(shards: ShardSet, given: Result) -> list[Result]:
     """Merge the queues by name.
 
-    The result is a list, so its rows name the missing shards. Then it has at least one.
+    The result is a list, so each row carries ``missing_shards``. If a shard is missing and there
+    are no queues, a row for an empty queue is returned to carry that key.
     """
     found = await shards.ask_all("outbox_backlog", given)
     by_name: defaultdict[tuple[bool, str], list[Result]] = defaultdict(list)
@@ -75,7 +78,8 @@ async def outbox_dead_letters(shards: ShardSet, given: Result) -> Result:
     letters = {shard: page["dead_letters"] for shard, page in pages.results.items()}
     following = ""
     if sum(map(len, letters.values())) >= limit:
-        # Only the end of a full page has a token, so each shard is asked for just its share.
+        # A shard returns a token only for the end of a full page. So ask each shard again, for
+        # exactly the number of rows that it contributes to the merged page.
         shares = Counter(shard for shard, _ in oldest_first(letters, "ended_ms", limit))
         again = await shards.ask_each(
             "outbox_dead_letters",
@@ -84,7 +88,9 @@ async def outbox_dead_letters(shards: ShardSet, given: Result) -> Result:
         pages.missing.update(again.missing)
         letters = {}
         for shard, page in again.results.items():
-            if page["next"]:  # else some were deleted meanwhile, and the next page has the others
+            # Without a token, some dead letters were deleted meanwhile. The next page then lists
+            # this shard's remaining dead letters.
+            if page["next"]:
                 letters[shard], tokens[shard] = page["dead_letters"], page["next"]
         following = ",".join(tokens)
     rows = [_among_all(shard, row) for shard, row in oldest_first(letters, "ended_ms")]
@@ -114,7 +120,7 @@ async def outbox_purge(shards: ShardSet, given: Result) -> Result:
 
 
 async def outbox_audit(shards: ShardSet, given: Result) -> Result:
-    """Merge the audit records. The ``next`` of a page is a bookmark."""
+    """Merge the audit records by time. The page's ``next`` is a bookmark (see ``paging``)."""
     after, limit = given.get("after", 0), page_size(given)
     known = shards.bookmarks.places_of(after) if after else (0,) * shards.count
     if known is None:

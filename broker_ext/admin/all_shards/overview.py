@@ -1,4 +1,4 @@
-"""The counters, histories, losses and groups of all shards, as those of one broker."""
+"""Merges the counters, history sizes, losses and shared subscriptions of all shards."""
 
 from __future__ import annotations
 
@@ -30,11 +30,15 @@ NOT_SUMMED: Final[dict[str, Callable[[Sequence[Any]], Any]]] = {
     "last_done_ms": max,
     "lag": max,
 }
-"""How the values of the shards become one, by their key. Other numbers are summed."""
+"""The function that combines the shards' values, for each key that must not be summed."""
 
 
 def total(results: Sequence[Mapping[str, Any]]) -> Result:
-    """Merge mappings key by key. Of several texts, the first counts."""
+    """Merge mappings key by key.
+
+    Numbers are summed unless NOT_SUMMED lists their key. Among strings, the first non-empty string
+    wins.
+    """
     by_key: defaultdict[str, list[Any]] = defaultdict(list)
     for result in results:
         for key, value in result.items():
@@ -65,13 +69,13 @@ async def figures(shards: ShardSet, given: Result) -> Result:
 
 
 async def history(shards: ShardSet, given: Result) -> Result:
-    """Sum the sizes and the limits. The history is full when that of any shard is."""
+    """Sum the sizes and limits of the histories. ``full_ms`` is the earliest of any shard."""
     found = await shards.ask_all("history", given)
     return found.marked(total(list(found.results.values())) | _position(found.results.get(0)))
 
 
 async def hour(shards: ShardSet, given: Result) -> Result:
-    """Sum the samples, from the newest back: a shard that has restarted has fewer."""
+    """Sum the samples, aligned at the newest, because a restarted shard has fewer samples."""
     found = await shards.ask_all("hour", given)
     longest = max(found.results.values(), key=lambda columns: len(columns["at_ms"]))
     merged = {
@@ -99,7 +103,7 @@ async def groups(shards: ShardSet, given: Result) -> Result:
 
 
 async def losses(shards: ShardSet, given: Result) -> Result:
-    """Name the worst of all shards, and count the others."""
+    """Merge the loss reports. Each category names its top subscriber, and counts the rest."""
     reports = await shards.ask_all("losses", given)
     largest = max(reports.results.values(), key=itemgetter("largest_bytes"))
     recent = [row for rows in reports.each("recent") for row in rows]
@@ -118,7 +122,10 @@ async def losses(shards: ShardSet, given: Result) -> Result:
 
 
 def _first(reports: Gathered, key: str, rank: Callable[[Result], float]) -> Any:
-    """Return the first of the subscribers that the shards name under a key."""
+    """Return the subscriber with the lowest ``rank`` that any shard reports under ``key``.
+
+    The remaining subscribers of all shards are counted in ``others``.
+    """
     named = [one for one in reports.each(key) if one and one["client_id"]]
     if not named:
         return reports.each(key)[0]

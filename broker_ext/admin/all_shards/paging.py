@@ -1,7 +1,9 @@
-"""Numbers and page tokens that hold for all shards.
+"""Ids and page tokens that are valid across all shards.
 
-Each shard counts its events, outbox messages and audit records from 1, and has its own place in a
-list that is read in pages.
+Each shard numbers its events, outbox messages and audit records from 1, so the supervisor adds a
+base per shard to make the numbers unique. To continue a merged list, the supervisor needs a
+position in each shard's list. A text token joins the shards' tokens with commas. A numeric token is
+a *bookmark*, for which the supervisor remembers the positions.
 """
 
 from __future__ import annotations
@@ -16,23 +18,25 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.config.shards import SHARDS_MAX
 
 NUMBERS_PER_SHARD: Final = 10**13
-"""Enough for 10,000 a second over 30 years, and all shards' numbers are exact in JavaScript."""
+"""Enough for 10,000 ids a second over 30 years, while every id stays exact in JavaScript."""
 BOOKMARKS_MAX: Final = 10_000
 FIRST_BOOKMARK: Final = SHARDS_MAX * NUMBERS_PER_SHARD
-"""Bookmarks are above all other numbers, so that a number is never taken for one."""
+"""Bookmarks are larger than all ids, so that an id is never mistaken for a bookmark."""
 
 Places: TypeAlias = tuple[int, ...]
 """For each shard, the number of its last row that was listed, or 0."""
 
 
 def number_among_all(shard: int, number: int) -> int:
-    """Return a shard's number as operators see it. 0 stays "none", and shard 0 keeps its numbers,
-    which the receivers of webhooks know."""
+    """Convert a shard's own number to a number that is unique among all shards.
+
+    0 means "none" and stays 0. Shard 0 keeps its numbers, because webhook receivers know them.
+    """
     return number and shard * NUMBERS_PER_SHARD + number
 
 
 def shard_and_number(number: int) -> tuple[int, int]:
-    """Undo ``number_among_all``."""
+    """Split a result of ``number_among_all`` into the shard and the shard's own number."""
     return divmod(number, NUMBERS_PER_SHARD)
 
 
@@ -42,12 +46,12 @@ def page_size(arguments: Mapping[str, Any]) -> int:
 
 
 def bad_token() -> OperationRefused:
-    """Return the refusal of an ``after`` that no page has returned."""
+    """Return the error for an ``after`` that is not a valid page token."""
     return OperationRefused(400, "'after' must be the 'next' of the previous page")
 
 
 def tokens_of(after: str, count: int, first: str = "") -> list[str]:
-    """Return the page token of each shard, which ``after`` lists. Raises OperationRefused.
+    """Split ``after`` into one page token per shard. Raises OperationRefused.
 
     first: The token of a shard's first page.
     """
@@ -60,7 +64,7 @@ def tokens_of(after: str, count: int, first: str = "") -> list[str]:
 def oldest_first(
     rows: Mapping[int, Sequence[dict[str, Any]]], time: str, limit: int | None = None
 ) -> list[tuple[int, dict[str, Any]]]:
-    """Merge the rows of shards, and keep the order of each. Returns each row with its shard.
+    """Merge the shards' rows by time into (shard, row) pairs, keeping each shard's order.
 
     time: The key of a row's time.
     """
@@ -69,11 +73,12 @@ def oldest_first(
 
 
 class Bookmarks:
-    """Names the places of all shards with one number, for lists whose ``next`` is a number.
+    """Maps the list positions of all shards to one number, for lists whose ``next`` is a number.
 
-    The least recently used are forgotten.
+    Beyond BOOKMARKS_MAX, the least recently issued bookmark is forgotten.
 
-    now_ms: The time of the start. It keeps the bookmarks of an earlier process unknown.
+    now_ms: The start time. Numbering begins there, so that a bookmark from before a restart is not
+        mistaken for a new bookmark.
     """
 
     def __init__(self, now_ms: int) -> None:
@@ -82,7 +87,7 @@ class Bookmarks:
         self._numbers: dict[Places, int] = {}
 
     def number_of(self, places: Places) -> int:
-        """Return the bookmark of some places."""
+        """Return the bookmark for these positions, creating the bookmark if needed."""
         number = self._numbers.pop(places, None)
         if number is None:
             number = self._last = self._last + 1
@@ -92,7 +97,10 @@ class Bookmarks:
         return number
 
     def places_of(self, number: int) -> Places | None:
-        """Return the places of a bookmark, None = it is forgotten. Raises OperationRefused."""
+        """Return the positions of a bookmark, or None if the bookmark is unknown.
+
+        Raises OperationRefused if the number cannot be a bookmark.
+        """
         if number < FIRST_BOOKMARK:
             raise bad_token()
         return self._places.get(number)

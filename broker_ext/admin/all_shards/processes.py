@@ -11,11 +11,14 @@ from broker_ext.admin.shards import ShardReport, ShardRow, SharedLogRow
 
 NO_LOG: Final[SharedLogRow] = {"bytes": 0, "bytes_max": 0, "trouble": "no shard answers"}
 REKEY_STATES: Final = ("running", "failed", "idle", "done")
-"""Re-encryption is in the first of these states that any shard is in."""
+"""The overall state of re-encryption is the first of these states that any shard reports."""
 
 
 async def shard_report(shards: ShardSet) -> ShardReport:
-    """Describe each shard by its own answer, or else by what the others have heard of it."""
+    """Report the state of each shard and of the shared log.
+
+    An unreachable shard is described by another shard, which knows its heartbeats.
+    """
     found = await shards.gather("shards", {shard: {} for shard in range(shards.count)})
     reports: dict[int, ShardReport] = {}
     for shard, result in found.results.items():
@@ -50,18 +53,18 @@ def _unknown(shard: int) -> ShardRow:
 
 
 async def shard_states(shards: ShardSet, _: Result) -> ShardReport:
-    """The operation ``shards``. It answers even if no shard does."""
+    """Implement the operation ``shards``, which succeeds even if no shard answers."""
     return await shard_report(shards)
 
 
 async def about(shards: ShardSet, given: Result) -> Any:
-    """Ask all shards, since one that has restarted says little of the broker."""
+    """Return the version and uptime of the oldest shard, since others may have restarted."""
     found = await shards.ask_all("about", given)
     return max(found.results.values(), key=lambda one: one["uptime_s"])
 
 
 async def cluster(shards: ShardSet, given: Result) -> Any:
-    """List the nodes of each shard's cluster, or of one shard's."""
+    """List the cluster nodes of all shards, or of the shard that the request names."""
     if (only := given.get("shard")) is not None:
         return await shards.ask(only, "cluster", {})
     found = await shards.ask_all("cluster", {})
@@ -91,7 +94,7 @@ def _worst_servers(lists: Sequence[list[Result]]) -> list[Result]:
 
 
 async def cluster_move(shards: ShardSet, given: Result) -> Any:
-    """Move the sessions of one shard."""
+    """Move the sessions of one shard to another node."""
     if (shard := given.get("shard")) is None:
         raise OperationRefused(400, "each shard has its own owner: name the shard, too")
     arguments = {key: value for key, value in given.items() if key != "shard"}
@@ -101,7 +104,8 @@ async def cluster_move(shards: ShardSet, given: Result) -> Any:
 async def rekey(name: str, shards: ShardSet, given: Result) -> Result:
     """Carry out ``rekey`` or ``rekey_progress`` on every shard.
 
-    It fails if one is missing, because "done" lets the operator delete the old keys.
+    The operation fails if any shard is unreachable, because "done" lets the operator delete the old
+    keys.
     """
     found = await shards.ask_all(name, given)
     found.require_all()
@@ -109,7 +113,7 @@ async def rekey(name: str, shards: ShardSet, given: Result) -> Result:
 
 
 def rekey_total(progress: Sequence[Result]) -> Result:
-    """Return the progress of all shards: that of the slowest, with the rows of all."""
+    """Return the progress of the slowest shard, with the row counts and keys of all shards."""
     slowest = min(progress, key=lambda one: (REKEY_STATES.index(one["state"]), one["through"]))
     return {
         **slowest,

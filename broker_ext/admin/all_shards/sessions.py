@@ -1,4 +1,8 @@
-"""Operations on the sessions of all shards."""
+"""Operations on sessions in a sharded broker.
+
+A request for one client goes to that client's shard. Lists and counts are merged from all shards.
+``broker_ext.admin.session_list`` explains the order and the page tokens of the session list.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +27,12 @@ _KINDS: Final = tuple(ProblemKind)
 
 
 class _Place(NamedTuple):
-    """A place in the list of a shard's sessions.
+    """A position in one shard's session list.
 
-    key: Sorts the places of all shards.
-    after: The shard's token for what follows.
-    row: The session. None = the shard's page ends here, and nobody knows yet what follows.
+    key: The sort key for merging the lists of all shards.
+    after: The page token with which the shard continues after this position.
+    row: The session, or None at the end of the shard's page. The merge must stop there, because the
+        shard's next session is unknown.
     """
 
     key: tuple[Any, ...]
@@ -37,10 +42,10 @@ class _Place(NamedTuple):
 
 
 async def sessions(shards: ShardSet, given: Result) -> Result:
-    """Merge the lists of the shards into the order that one broker has.
+    """Merge the shards' session lists into the order that a single broker uses.
 
-    Among the urgent sessions, a page token lists the token of each shard. Behind them the order is
-    that of client ids, so one token holds for all shards.
+    Within the urgent sessions, a page token contains a token for each shard. The remaining sessions
+    are sorted by client id, so the same token is valid for all shards.
     """
     after, limit = given.get("after", ""), page_size(given)
     is_urgent = after[:1] in {"", URGENT}
@@ -78,7 +83,7 @@ def _key(token: str, urgency: list[float]) -> tuple[Any, ...]:
 
 
 async def session(shards: ShardSet, given: Result) -> Result:
-    """Ask the client's shard."""
+    """Get one session from the client's shard."""
     shard = shards.home(given["client_id"])
     row: Result = await shards.ask(shard, "session", given)
     events = [event_among_all(shard, event) for event in row["events"]]
@@ -86,12 +91,15 @@ async def session(shards: ShardSet, given: Result) -> Result:
 
 
 async def kick(shards: ShardSet, given: Result) -> Any:
-    """Ask the client's shard."""
+    """Have the client's shard disconnect the client."""
     return await shards.ask(shards.home(given["client_id"]), "kick", given)
 
 
 async def _change(name: str, shards: ShardSet, given: Result) -> Any:
-    """Change one session, or a page of one shard's. A page token is SHARD:TOKEN."""
+    """Apply ``forget`` or ``assign`` to one session, or to one page of a shard's sessions.
+
+    The shards are processed one after another, so a page token has the form SHARD:TOKEN.
+    """
     if given.get("client_id") is not None:
         return await shards.ask(shards.home(given["client_id"]), name, given)
     number, colon, after = (given.get("after") or "0:").partition(":")
@@ -109,7 +117,7 @@ assign: Final = partial(_change, "assign")
 
 
 async def session_counts(shards: ShardSet, given: Result) -> Result:
-    """Sum the counts. They are as old as the oldest."""
+    """Sum the session counts, and report the time of the oldest count."""
     counts = await shards.ask_all("session_counts", given)
     return counts.marked(
         {
@@ -121,8 +129,12 @@ async def session_counts(shards: ShardSet, given: Result) -> Result:
 
 
 async def problems(shards: ShardSet, given: Result) -> Any:
-    """Merge the problems. As on one broker, the kinds take turns for the places."""
-    if given.get("client_id"):  # a client without an id is at home on every shard
+    """Merge the client problems of all shards.
+
+    As on a single broker, the page is filled round-robin by kind, so that a frequent kind of
+    problem hides no other kind.
+    """
+    if given.get("client_id"):  # clients with an empty id can be on any shard
         return await shards.ask(shards.home(given["client_id"]), "problems", given)
     reports, limit = await shards.ask_all("problems", given), page_size(given)
     rows = [row for own in reports.each("problems") for row in own]

@@ -1,4 +1,4 @@
-"""The shards of a broker, and the ways to ask them: one, any, or all."""
+"""Calls an admin operation on one shard or on several, and records which shards fail."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ Result: TypeAlias = dict[str, Any]
 class Gathered(NamedTuple):
     """The answers of several shards to one operation.
 
-    results: The result of each shard that has one, by its number.
-    missing: Why each other shard has none.
+    results: The result of each shard that answered, by shard number.
+    missing: The error text for each shard that was unreachable or failed.
     """
 
     results: dict[int, Any]
     missing: dict[int, str]
 
     def each(self, key: str) -> list[Any]:
-        """Return one value of each result."""
+        """Return the value of ``key`` from each shard's result."""
         return [result[key] for result in self.results.values()]
 
     def marked(self, merged: Mapping[str, Any]) -> Result:
-        """Return a merged result, which names the missing shards if there are any."""
+        """Return a copy of ``merged``, with ``missing_shards`` added if any shard is missing."""
         return {**merged, "missing_shards": sorted(self.missing)} if self.missing else {**merged}
 
     def require_all(self) -> None:
@@ -46,7 +46,7 @@ class Gathered(NamedTuple):
 class ShardSet:
     """The shards of one broker.
 
-    bookmarks: The places in lists whose page token is a number.
+    bookmarks: The shards' positions in merged lists whose page token is a number.
     """
 
     def __init__(self, links: Sequence[ShardLink], clock: Clock) -> None:
@@ -71,10 +71,10 @@ class ShardSet:
             raise OperationRefused(refusal.code, f"shard {shard}: {refusal}") from None
 
     async def any_up(self) -> int:
-        """Return the first shard that is up, or else the one with the least lag that answers.
+        """Return the first shard that is up, or else the responsive shard with the least lag.
 
-        A change goes to a shard that has just answered, because it cannot be sent to another one
-        after a timeout: the first may still carry it out. Raises OperationRefused.
+        The shard is probed first because a change cannot be retried on another shard after a
+        timeout: the first shard might still apply the change. Raises OperationRefused.
         """
         lags: dict[int, int] = {}
         missing: dict[int, str] = {}
@@ -109,7 +109,11 @@ class ShardSet:
         return gathered
 
     async def gather(self, name: str, arguments: Mapping[int, Mapping[str, Any]]) -> Gathered:
-        """Like ``ask_each``, but a shard's refusal is its result, and there may be no result."""
+        """Call the shards concurrently, without raising OperationRefused.
+
+        A refusal with a 4xx status becomes the shard's result. A shard that is unreachable or
+        returns a 5xx status is recorded as missing.
+        """
         calls = (self._links[shard].call(name, given) for shard, given in arguments.items())
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         gathered = Gathered({}, {})

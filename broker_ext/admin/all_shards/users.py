@@ -1,4 +1,7 @@
-"""Operations on users. All shards read the same password files, each again at its next login."""
+"""Operations on users in a sharded broker.
+
+All shards use the same password files, and each shard notices a change at its next login.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,6 @@ from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 
 
 async def user_delete(shards: ShardSet, given: Result) -> Result:
-    """Ask every shard: the first edits the file, and each disconnects its clients of the user."""
+    """Delete a user. One shard edits the file, and every shard disconnects the user's clients."""
     found = await shards.ask_all("user_delete", given)
     return found.marked({"deleted": any(found.each("deleted"))})

@@ -17,11 +17,11 @@ from storage.system.clock import SystemClock
 
 
 class AllShards:
-    """Answers operators for the shards in a data directory, whether they run or not.
+    """Serves the admin API for the shards of a data directory, even while shards are down.
 
-    count: How many shards there are.
-    reserved: The ports of MQTT listeners, which may not be bound yet.
-    restarts: Returns how often the supervisor has replaced each of its processes.
+    count: The number of shards.
+    reserved: Ports that the admin listener must leave free for MQTT listeners.
+    restarts: Returns how often the supervisor has restarted each of its processes.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class AllShards:
         return "" if self._listener is None else self._listener.url
 
     def start(self) -> None:
-        """Open the sockets. One that cannot be opened is logged, and left out."""
+        """Open the control socket and the admin listener. A failure is only logged."""
         self._control.start()
         if self._listener is not None:
             self._listener.start()
