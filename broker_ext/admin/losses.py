@@ -226,9 +226,7 @@ def group_names(broker: Broker) -> dict[bytes, bytes]:
 
 
 def display_name(broker: Broker, client_id: bytes) -> str:
-    """Return a consumer's name for operators: a client id, or a sink's, bridge's or group's
-    name.
-    """
+    """Return the client id, or the name of the sink, bridge or group, for a stored id."""
     if client_id.startswith(GROUP):
         return text_of(group_names(broker).get(client_id, DELETED_GROUP))
     return text_of(client_id.removeprefix(SINK_PREFIX).removeprefix(BRIDGE_PREFIX))

@@ -1,17 +1,20 @@
 """The command line `amqtt-durable`.
 
-`serve` runs a durable broker, `demo` shows what it is for, and `docs` prints the manual.
+This module declares `serve`, `demo`, `docs`, and the commands that work on files or on a data
+directory. Each command imports its implementation only when it runs, so that `serve` and `--help`
+start quickly, without loading paho or rich.
 
-`backup`, `restore`, `migrate`, `check` and `rekey` are what an operator does to a data directory.
-They are declared here and import what they need when they run: `serve` must listen soon, so it
-never pays for paho or rich, and `--help` pays for neither.
+Commands that query a running broker are declared in other modules of this package, which are named
+like the corresponding modules of `broker_ext.admin`.
 
-Commands that ask a running broker are declared beside this file, in the module that has the name of
-the one with their operations in `broker_ext.admin`.
+Exit codes:
 
-Exit codes: 0 done; 1 it could not be done, a check found damage (and did not repair it), or the
-demo counted a broken promise; 2 wrong arguments; 3 the demo could not be carried out; 130
-interrupted.
+- 0: success.
+- 1: the command failed, a check found damage and did not repair it, or the demo found a broken
+  promise.
+- 2: wrong arguments.
+- 3: the demo could not run.
+- 130: the command was interrupted.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ app = typer.Typer(
     add_completion=False,
     context_settings={"help_option_names": ["-h", "--help"]},
     no_args_is_help=True,
-    rich_markup_mode=None,  # which cuts words off on a narrow terminal, and eats "[default: ...]"
+    rich_markup_mode=None,  # rich truncates words on a narrow terminal, and drops "[default: ...]"
     pretty_exceptions_enable=False,  # a traceback with local variables could show a payload (P13)
 )
 
@@ -180,7 +183,7 @@ def serve(  # noqa: PLR0913 - each is an option
 
     Without --config, the broker accepts every client, and therefore listens only on loopback.
     """
-    gc.disable()  # modules are never garbage, and searching them takes a tenth of the start
+    gc.disable()  # imports create no garbage, yet collections take a tenth of the start time
     from broker_ext.cli import configuration, running  # noqa: PLC0415 - not for `--help`
     from broker_ext.config.validation import parse_bind  # noqa: PLC0415
 
@@ -447,7 +450,7 @@ for part in (overview, health, reload, trace, sessions, publish, cluster, upgrad
     app.add_typer(part.app)
 app.add_typer(outbox.app, name="outbox")
 locate_data(app)
-locate_data(mosquitto.app, takes_config=False)  # it writes the file
+locate_data(mosquitto.app, takes_config=False)  # this command creates the configuration file
 app.add_typer(mosquitto.app)
 
 
@@ -458,4 +461,4 @@ def main() -> None:
     except ImportError as error:
         sys.exit(f"amqtt-durable: {error}")
     use_utf8_in_pipes()
-    app(windows_expand_args=False)  # a topic or payload with * or $ is no file name or variable
+    app(windows_expand_args=False)  # do not expand * or $ in topics and payloads

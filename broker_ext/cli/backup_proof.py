@@ -5,7 +5,7 @@ Shards and cluster nodes acknowledge a message when a log in NATS has it, and th
 that log. Before such a store is copied, its process is therefore asked to catch up:
 
 1. The owner of a shard stores the shared log up to its end.
-2. This host's node applies the cluster's log up to its end, and names that record.
+2. This host's node applies the cluster's log up to its end, and returns the last record's number.
 
 The copy of a replica is complete if it contains that record. Only a running node can reach NATS, so
 the copy of a stopped replica never counts as complete.
@@ -63,7 +63,8 @@ def catch_up_shard(shard: Path) -> str:
     try:
         call(shard, "shard_catch_up", timeout_s=CATCH_UP_S)
     except NoBroker:
-        # without a local log the shard has never run, or is a replica, which ``LogEnd`` judges
+        # Without a local shared log, the shard has either never run or is a replica. ``LogEnd``
+        # checks replicas.
         return "the shard is not running" if has_log(shard.absolute().parent) else ""
     except CannotOperate as error:
         if _is_unknown_operation(error):

@@ -16,8 +16,10 @@ P = ParamSpec("P")
 
 
 class BrokerOrStore:
-    """The target of a command. Without a broker, the first operation opens the store, or
-    those of all shards."""
+    """Runs admin operations on the running broker, or else directly on its store.
+
+    If no broker runs, the first operation opens the store, or the stores of all shards.
+    """
 
     def __init__(self, store: StoreOptions) -> None:
         self._store = store
@@ -42,13 +44,13 @@ class BrokerOrStore:
             try:
                 return self._checked(call(self._store.data, name, **arguments))
             except NoBroker:
-                from broker_ext.cli.stopped_shards import open_stopped  # noqa: PLC0415 - most of the broker
+                from broker_ext.cli.stopped_shards import open_stopped  # noqa: PLC0415 - slow
 
                 self._offline = open_stopped(self._store)
         return self._offline.ask(name, arguments)
 
     def _checked(self, result: Any) -> Any:
-        """Warn once of each shard that is missing."""
+        """Return a result, after warning about missing shards that were not reported before."""
         if missing := missing_shards(result) - self._missing:
             self._missing |= missing
             warn_if_incomplete(result)
@@ -58,7 +60,7 @@ class BrokerOrStore:
 def at_broker_or_store(
     command: Callable[Concatenate[BrokerOrStore, P], None],
 ) -> Callable[..., None]:
-    """Give a command the options of a store, and hand it a BrokerOrStore."""
+    """Decorate a command like ``at_store``, but pass a BrokerOrStore as its first argument."""
 
     @wraps(command)
     def run(store: StoreOptions, /, *args: P.args, **kwargs: P.kwargs) -> None:

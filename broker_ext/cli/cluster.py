@@ -1,4 +1,8 @@
-"""`cluster` shows the nodes and moves the sessions; `cluster-init` writes their files."""
+"""The commands for clusters.
+
+`cluster` lists the nodes, or moves the sessions to another node. `cluster-init` generates the
+configuration files and certificates for each host.
+"""
 
 from __future__ import annotations
 
@@ -79,14 +83,14 @@ def show_cluster(
 
 
 def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> dict[str, Any]:
-    """Wait until another node owns the sessions. Raises CannotOperate.
+    """Request a move, and wait until ``node`` owns the sessions. Raises CannotOperate.
 
     where: The argument that names a shard, if there is one.
     """
     call(data, "cluster_move", node=node, apply_limits=apply_limits, **where)
     end_s = time.monotonic() + MOVE_S
     while time.monotonic() < end_s:
-        # The node that is asked may be the one that restarts. A supervisor then refuses with 503.
+        # The queried node may be the old owner, which restarts. Its supervisor then returns 503.
         with suppress(NoBroker, NoAnswer, OperationRefused):
             found: dict[str, Any] = call(data, "cluster", **where)
             if found["owner"] == node:

@@ -8,14 +8,14 @@ from typing import Annotated
 import typer
 
 UnmaskOption = Annotated[bool, typer.Option("--unmask", hidden=True)]
-"""Asks for names in full, which is how they are always printed."""
+"""Has no effect, because names are always printed in full."""
 
 DaysOption = Annotated[float | None, typer.Option(min=0, hidden=True)]
-"""`--done-days 30` is `--done 30d`."""
+"""A duration in days: `--done-days 30` means the same as `--done 30d`."""
 
 
 def kept_ms(flag: str, ms: int | None, days: float | None, default_days: int) -> int:
-    """The duration given by `FLAG` or by `FLAG-days`."""
+    """Return the milliseconds given by `FLAG` or by the older `FLAG-days`, or else the default."""
     if ms is not None:
         if days is not None:
             raise typer.BadParameter(f"give {flag} or {flag}-days, not both")

@@ -1,13 +1,11 @@
-"""Merges a configuration file and the options of `serve`.
+"""Builds amqtt's configuration from a configuration file and the options of `serve`.
 
-Rule 1  A file is amqtt's own YAML. Options override it, and what is missing is inserted: our
-        plugin, a default listener on loopback, authentication on loopback, the admin listener.
-Rule 2  Any user is accepted on loopback only. Elsewhere the file must have `access` options,
-        an authentication plugin or `auth: {allow-anonymous: true}`, or `serve` refuses.
-Rule 3  Every `bind` is checked and rewritten as amqtt can use it.
-Rule 4  What amqtt would refuse with an unhelpful message is refused here first.
-Rule 5  amqtt takes no text for a plugin's option that is an enum, and YAML has nothing else. So the
-        text is converted here.
+The file is in amqtt's own YAML format, and command-line options override the file. Missing parts
+are added: our plugin, a default listener on loopback, anonymous access on loopback, and the admin
+listener. Mistakes that amqtt would report with an unhelpful message are refused here first.
+
+By default, unauthenticated clients are admitted only on loopback. For any other address, the file
+must have `access` options, an authentication plugin or `auth: {allow-anonymous: true}`.
 """
 
 from __future__ import annotations
@@ -64,14 +62,14 @@ def root_cause(exc: BaseException) -> str:
     else:
         text = str(exc)
     text = " ".join(text.split())
-    if not text or isinstance(exc, (KeyError, TypeError)):  # "'default'" says too little
+    if not text or isinstance(exc, (KeyError, TypeError)):  # a bare key explains nothing
         return f"{type(exc).__name__} {text}".strip()
     return text
 
 
 @dataclasses.dataclass
 class _Times:
-    """Options of amqtt that may have a unit here."""
+    """The durations in amqtt's configuration that `serve` also accepts with a unit, such as 2h."""
 
     session_expiry_interval: WholeSeconds | None
     timeout_disconnect_delay: WholeSeconds | None
@@ -107,8 +105,8 @@ def serving_config(
     resolved, a free port is looked for, and the file's plugins are imported to see whether they
     authenticate.
 
-    loaded: The content of the file, or {} without one. It is not changed.
-    Raises CannotServe if a rule of this module is broken.
+    loaded: The content of the file, or {} without one. It is not changed. Raises CannotServe if the
+        configuration is invalid, or exposes a listener without authentication.
     """
     plugins = _plugins(loaded)
     name = our_plugin(plugins)
@@ -152,7 +150,7 @@ def serving_config(
 
 
 def needs_supervisor(config: Mapping[str, Any]) -> bool:
-    """Whether a serving_config is that of all shards, and not of one broker process."""
+    """Return whether a result of ``serving_config`` asks for shards without naming one shard."""
     shards = config["plugins"][our_plugin(config["plugins"])].get("shards")
     return shards.get("index") is None if isinstance(shards, dict) else shards is not None
 
@@ -163,7 +161,7 @@ def our_plugin(plugins: Mapping[str, Any]) -> str:
 
 
 def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the plugins of a file, which has a mapping, or a list of names and mappings."""
+    """Return the `plugins` section as a dict. The file may use a mapping or a list."""
     plugins: dict[str, Any] = {}
     section = config.get("plugins") or {}
     parts = section if isinstance(section, list) else [section]
@@ -184,7 +182,7 @@ def _plugins(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _listeners(config: Mapping[str, Any], bind: BindAddress | None) -> dict[str, dict[str, Any]]:
-    """Return the listeners with every `bind` as amqtt can use it, and the default one bound."""
+    """Return the listeners, including `default`, with each `bind` checked and in amqtt's format."""
     section = config.get("listeners") or {}
     if not isinstance(section, dict) or not all(isinstance(one, dict) for one in section.values()):
         raise CannotServe("'listeners' must map the name of each listener to its settings")
@@ -195,7 +193,7 @@ def _listeners(config: Mapping[str, Any], bind: BindAddress | None) -> dict[str,
     inherited = default.get("bind", DEFAULT_BIND)  # amqtt's own default is every interface
     for listener in listeners.values():
         if "type" in default:
-            listener.setdefault("type", default["type"])  # as amqtt inherits
+            listener.setdefault("type", default["type"])  # amqtt inherits from `default`, too
         if listener.get("type") != "external":
             listener.setdefault("bind", inherited)
         if listener.get("bind") is not None:
@@ -204,7 +202,7 @@ def _listeners(config: Mapping[str, Any], bind: BindAddress | None) -> dict[str,
 
 
 def _check_amqtt(loaded: Mapping[str, Any], listeners: Mapping[str, Mapping[str, Any]]) -> None:
-    """Raise ValueError for an option that amqtt does not have, and for what a listener lacks."""
+    """Raise ValueError for an unknown amqtt option, or an invalid or incomplete listener."""
     known = [one.name for one in dataclasses.fields(BrokerConfig)]
     check_names(loaded, [*known, "topic-check"], "amqtt's configuration")
     kinds = [str(kind) for kind in ListenerType]
@@ -217,15 +215,16 @@ def _check_amqtt(loaded: Mapping[str, Any], listeners: Mapping[str, Mapping[str,
         if kind not in kinds:
             msg = f"{whose}: type is {shown(kind)}; it must be one of {', '.join(kinds)}"
             raise ValueError(msg)
-        given = {**listeners["default"], **listener}  # as amqtt inherits
+        given = {**listeners["default"], **listener}  # amqtt inherits from `default`, too
         if listener.get("ssl") and not (given.get("certfile") and given.get("keyfile")):
             raise ValueError(f"{whose}: ssl needs a certfile and a keyfile")
 
 
 def _with_a_port(bind: BindAddress) -> BindAddress:
-    """Choose the free port that port 0 asks for, so that it can be printed.
+    """Replace port 0 with a free port, so that `serve` can print the port.
 
-    It may be taken again before amqtt binds it; then `serve` says so, and can be asked again.
+    Another process may take the port before amqtt binds it. `serve` then fails with that error, and
+    can be run again.
     """
     if bind.port:
         return bind
@@ -283,7 +282,11 @@ def _is_authentication(plugin: str) -> bool:
 
 
 def _with_enums(plugin: str, options: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Return the options of a plugin, with text converted by rule 5. Raises ValueError."""
+    """Return a plugin's options, with strings converted where an enum is expected.
+
+    amqtt does not accept a string for such an option, and YAML cannot express an enum. Raises
+    ValueError.
+    """
     if plugin in PLUGIN_NAMES or not options:
         return options
     try:

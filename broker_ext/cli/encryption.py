@@ -27,7 +27,10 @@ POLL_S: Final = 0.5
 
 
 def keygen(file: Path, key_id: str | None) -> str:
-    """Make a key and put it first in a key file. Its id is the day and random digits."""
+    """Generate a key, add it at the top of a key file, and return the key's id.
+
+    The default id is today's date, followed by random digits.
+    """
     key_id = key_id or f"{time.strftime('%Y-%m-%d', time.gmtime())}-{secrets.token_hex(4)}"
     with as_one_line():
         add_key(file, key_id)
@@ -37,7 +40,7 @@ def keygen(file: Path, key_id: str | None) -> str:
 def rekey(store: StoreOptions, *, as_json: bool, seal_topics: bool = False) -> None:
     """Re-encrypt the store with the first key, and print the result.
 
-    A running broker does the work. Without one, this process does.
+    If a broker is running, the broker does the work. Otherwise this process opens the store.
 
     seal_topics: Whether topic names are encrypted too, from now on.
     """

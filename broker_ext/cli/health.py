@@ -1,4 +1,4 @@
-"""The command `health`: the checks of `/health/ready`, without a port."""
+"""The command `health`, which fetches `/health/ready` through the control socket."""
 
 from __future__ import annotations
 

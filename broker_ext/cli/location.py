@@ -1,13 +1,9 @@
 """Finds the data directory of a command, and the keys of its store.
 
-Rule 1. The first of these names the directory, as for `serve`: `--data`, the option `data` in the
-        file of `--config`, the variable AMQTT_DURABLE_DATA, the default.
-Rule 2. The file's keys count unless `--key-file` or `--key-env` is given.
-Rule 3. Nothing else in the file is expanded or checked. An operator's shell need not have the
-        secrets of the broker's environment.
-Rule 4. A relative path in the file begins in the working directory, as for `serve`. If the data
-        directory is not there, and a broker runs on that path beside the file, the command uses
-        that broker. A stopped store beside the file is never chosen, because that would be a guess.
+The order of precedence is the same as for `serve`: `--data`, the option `data` in the file of
+`--config`, the variable AMQTT_DURABLE_DATA, and the default. The file's key options apply unless
+`--key-file` or `--key-env` is given. Relative paths start in the working directory, unless a
+running broker is found beside the file.
 """
 
 from __future__ import annotations
@@ -36,7 +32,10 @@ ConfigOption = Annotated[
 
 
 def locate_data(app: typer.Typer, *, takes_config: bool = True) -> None:
-    """Apply the rules to each command of an application that has `--data`, but no `--config`."""
+    """Make each command that has `--data`, but no `--config`, look up its directory and keys.
+
+    takes_config: Whether the option `--config` is added to these commands.
+    """
     for command in _commands(app):
         assert command.callback is not None
         parameters = inspect.signature(command.callback).parameters
@@ -58,12 +57,13 @@ def _located(command: Callable[..., Any], *, takes_config: bool) -> Callable[...
         source = context.get_parameter_source("data")
         is_unnamed = source is not None and source.name == "DEFAULT"
         if is_unnamed:
-            if context.info_name != "restore":  # which creates its directory
+            if context.info_name != "restore":  # `restore` creates a missing directory
                 file.find_running_broker()
             given["data"] = file.data()
         if "key_env" in given and not (given["key_file"] or given["key_env"]):
             given["key_file"] = file.path("seal_key_file")
-            if (variable := file.text("seal_key_env")) in os.environ:  # `backup` needs no keys
+            # The variable may be unset, because some commands, such as `backup`, need no keys.
+            if (variable := file.text("seal_key_env")) in os.environ:
                 given["key_env"] = variable
         try:
             return command(**given)
@@ -100,7 +100,11 @@ def _hint(error: CannotOperate, data: Path, config: Path | None) -> str:
 
 
 class _ConfigFile:
-    """This plugin's options in a file; none without a file. Raises CannotOperate."""
+    """This plugin's options in an optional configuration file. Raises CannotOperate.
+
+    Only the requested options are expanded and checked, because an operator's shell may lack the
+    secrets of the broker's environment.
+    """
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -119,7 +123,11 @@ class _ConfigFile:
         return self.path("data") or self._base / default_data()
 
     def find_running_broker(self) -> None:
-        """Let relative paths begin beside the file, if only that leads to a running broker."""
+        """Resolve relative paths from the file's folder, if a broker is running there.
+
+        This applies only if the data directory is missing from the working directory. A stopped
+        store beside the file is never chosen, because that would be a guess.
+        """
         if self._file is None or self.data().is_absolute() or self.data().exists():
             return
         folder = self._file.absolute().parent

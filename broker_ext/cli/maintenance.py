@@ -1,8 +1,8 @@
 """The commands `backup`, `restore`, `upgrade`, `new-generation`, `migrate` and `check`.
 
-storage.maintenance does the work, for each shard if there are some. Results go to stdout. On a
-terminal, stderr shows the steps. If something cannot be done, CannotOperate has one line that says
-what to do.
+These functions call ``storage.maintenance`` for the store, or for each shard. Results go to stdout.
+On a terminal, stderr shows the steps. A failure raises CannotOperate, with a one-line message that
+says what to do.
 """
 
 from __future__ import annotations
@@ -79,13 +79,13 @@ SHOWN = {
     "will": "wills",
     "outbox": "messages of sinks, dead letters",
 }
-"""Kinds of rows that are printed; --json has all of them."""
+"""The label of each kind of row whose count `check` prints. --json reports all kinds."""
 FORMER_ROWS = dict.fromkeys(("topic", "topic_name", "topic_index", "mark_order"), (0, 0))
-"""Kinds of rows that stores have no longer. --json keeps their keys."""
+"""Kinds of rows that no longer exist. --json still reports their keys, for compatibility."""
 
 
 def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
-    """Copy the store, or all shards, to ``target``. Returns whether it is sound and complete."""
+    """Back up the store or all shards. Returns whether the backup is undamaged and complete."""
     behind: dict[Path, str] = {}  # shards that have not stored the shared log, and why
     lagging: dict[Path, str] = {}  # replicas that have not applied the cluster's log, and why
 
@@ -96,7 +96,8 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
         end = catch_up_replica(data)
 
         def compare(summary: Summary) -> None:
-            is_stand_in = data not in (shards or [store.data])  # for the store of a dead disk
+            # A shard with a dead disk is represented by an empty store, which needs no comparison.
+            is_stand_in = data not in (shards or [store.data])
             if not is_stand_in and (reason := end.why_incomplete(summary)):
                 lagging[data] = reason
 
@@ -136,7 +137,7 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
     is_damaged = any(violations for _, violations in copies)
     if is_damaged:
         typer.echo("the damage in the backup is also in the store: see `check --repair`")
-    # one shard alone never has the shared log
+    # A backup of a single shard never includes the shared log, so its lag is not a failure.
     advice = _advice(has_lagging_replica=bool(lagging), has_lagging_shard=bool(shards and behind))
     if advice:
         typer.echo(advice)
@@ -156,7 +157,7 @@ def _advice(*, has_lagging_replica: bool, has_lagging_shard: bool) -> str:
 
 
 def restore(source: Path, data: Path, *, is_forced: bool) -> None:
-    """Put a backup in place: that of a store, of all shards, or of one shard."""
+    """Restore the backup of a store, of all shards, or of one shard."""
     with as_one_line(STOP_IT):
         restored, kept = _restore(source, data, _aside(data, "replaced") if is_forced else None)
     for directory, manifest in restored.items():
@@ -174,7 +175,7 @@ def restore(source: Path, data: Path, *, is_forced: bool) -> None:
 def _restore(
     source: Path, data: Path, keep_in: Path | None
 ) -> tuple[dict[Path, Manifest], list[Path]]:
-    """Returns the manifest of each directory that is restored, and where the old files are."""
+    """Restore a backup. Returns each directory's manifest, and where the old files are kept."""
     if (label := shard_at(data)) is not None:
         manifest, kept = restore_shard(
             source, data, label, keep_in=keep_in, step=show_step, renew_old=renew
@@ -199,7 +200,10 @@ def _restore(
 
 @contextlib.contextmanager
 def _stopped_shards(store: StoreOptions, if_locked: str) -> Iterator[list[StoreOptions]]:
-    """Return the stores of the shards, none without shards, and keep their broker from starting."""
+    """Yield the stores of the shards, and lock their directory so that no broker starts.
+
+    Yields an empty list if the directory has no shards.
+    """
     with contextlib.ExitStack() as held:
         with as_one_line(if_locked):
             if shards := shards_in(store.data):
@@ -208,7 +212,7 @@ def _stopped_shards(store: StoreOptions, if_locked: str) -> Iterator[list[StoreO
 
 
 def upgrade(store: StoreOptions) -> bool:
-    """Upgrade a store of an earlier release, or all shards. Returns whether there was one."""
+    """Upgrade a store or all shards. Returns whether any store had an older format."""
     with _stopped_shards(store, STOP_IT) as shards:
         upgraded = [_upgrade(one) for one in shards or [store]]
     return any(upgraded)
@@ -246,13 +250,13 @@ def new_generation(store: StoreOptions) -> None:
 
 
 def migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | None) -> None:
-    """Move a store, or all shards, to the other kind of database."""
+    """Convert a store, or all shards, to the other database backend."""
     if to_data is not None:
         with as_one_line():
             must_not_be_sharded(store.data, "shards are migrated in place, without --to-data")
             must_not_be_sharded(to_data, "name another directory with --to-data")
     with _stopped_shards(store, STOP_IT) as shards:
-        # an interrupted migration has left shards of both kinds
+        # Skip the shards that an interrupted migration has already converted.
         left = [one for one in shards if database_file(one.data, source).exists()]
         for one in left or shards or [store]:
             _migrate(one, source, target, to_data)
@@ -298,7 +302,7 @@ def check(store: StoreOptions, *, is_repaired: bool, as_json: bool) -> bool:
 def _check_shards(
     data: Path, shards: list[StoreOptions], check_one: Callable[[StoreOptions], dict[str, Any]]
 ) -> dict[str, Any]:
-    """Check each shard. One that cannot be checked does not keep the others from it."""
+    """Check each shard, and continue if a shard cannot be checked."""
     found = []
     for shard in shards:
         try:
@@ -310,7 +314,11 @@ def _check_shards(
 
 
 def _check(store: StoreOptions, *, advice: str, is_repaired: bool, as_json: bool) -> dict[str, Any]:
-    """Check one store. Returns the fields of --json; without it, prints and has only is_sound."""
+    """Check one store, and repair the store if requested.
+
+    With ``as_json``, returns all findings. Otherwise prints the findings, and returns only the key
+    ``is_sound``.
+    """
     done: Repaired | None = None
     kept: Path | None = None
     with as_one_line(advice):
@@ -341,7 +349,7 @@ def _check(store: StoreOptions, *, advice: str, is_repaired: bool, as_json: bool
 def _inspect(
     store: StoreOptions, *, counts: bool
 ) -> tuple[Inspection, dict[str, int | str] | None]:
-    """Inspect a store. One of an earlier release stays as it is: its upgraded copy is inspected."""
+    """Inspect a store. If its format is too old, inspect an upgraded temporary copy instead."""
     data, keyring = store.data, store.keys.read()
     with contextlib.ExitStack() as cleanup:
         try:
@@ -436,7 +444,7 @@ def _size(count: int) -> str:
 
 
 def _aside(data: Path, why: str) -> Path:
-    """A directory for files that are replaced: DATA/replaced-20250131T235959.000000Z."""
+    """Return a directory for replaced files, such as DATA/replaced-20250131T235959.000000Z."""
     return data / f"{why}-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}"
 
 
@@ -448,7 +456,10 @@ def show_step(step: str) -> None:
 
 @contextlib.contextmanager
 def as_one_line(if_locked: str = "") -> Iterator[None]:
-    """Turn errors of the store and the system into one line. Raises CannotOperate."""
+    """Convert store errors and OS errors to CannotOperate with a one-line message.
+
+    if_locked: The advice to add if another process has locked the store.
+    """
     try:
         yield
     except StoreLocked as error:

@@ -1,4 +1,4 @@
-"""`docs`: the pages of the manual, and the example files that they link."""
+"""The command `docs`, which prints the pages of the manual and their example files."""
 
 from __future__ import annotations
 
@@ -132,12 +132,15 @@ def _read(page: str) -> str:
 
 
 def _examples() -> dict[str, Path]:
-    """A wheel has the examples beside the pages, a checkout in ``interop``."""
+    """Return the example files by name.
+
+    They are beside the pages in a wheel, and in ``interop`` in a checkout.
+    """
     root = _DOCS if (_DOCS / "examples").is_dir() else _DOCS.parents[1] / "interop"
     found = sorted([*root.glob("examples/*"), *root.glob("deploy/*")])
     return {path.name: path for path in found if path.is_file()}
 
 
 def _summary(text: str) -> str:
-    """The first line behind the title."""
+    """Return the first paragraph after a page's title, as one line."""
     return text.split("\n\n")[1].replace("\n", " ")

@@ -1,4 +1,4 @@
-"""`import-mosquitto`: its arguments. ``mosquitto_import`` carries it out."""
+"""Declares the command `import-mosquitto`. ``mosquitto_import`` has the implementation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The steps of `import-mosquitto`, and what it prints. Each raises CannotOperate."""
+"""Runs the command `import-mosquitto`, and prints its report.
+
+``broker_ext.mosquitto`` translates the configuration and reads the database. This module checks the
+translated configuration, and then writes the store and the YAML file. Failures raise CannotOperate.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ def _label(dropped: DroppedDirective) -> str:
 
 
 def _replaced(config: Any, paths: dict[str, str]) -> Any:
-    """Return a configuration with other paths in the place of some."""
+    """Return a copy of a configuration, with each path in ``paths`` replaced by its value."""
     if isinstance(config, dict):
         return {name: _replaced(value, paths) for name, value in config.items()}
     return paths.get(config, config) if isinstance(config, str) else config
@@ -109,7 +113,10 @@ class Import:
         self.translation.options = options | self.translation.options
 
     def check_config(self, accepted: list[str]) -> None:
-        """List what is dropped, and read the files that the configuration names."""
+        """Print the unsupported directives, and validate the translated configuration.
+
+        accepted: The directives that may be dropped even if that widens access or loses messages.
+        """
         dropped = self.translation.dropped
         for one in dropped:
             typer.echo(f"{_label(one)}: {one.directive}: {one.reason}")
@@ -168,7 +175,7 @@ class Import:
             with closing(plan):
                 plan.make(show_step)
                 self._summarize(plan)
-                self._yaml()  # refuses other files before the long part
+                self._yaml()  # fail before the slow import if an output file would be overwritten
                 if not self._is_dry:
                     write_store(
                         plan,
@@ -180,7 +187,7 @@ class Import:
                     )
 
     def _why_stale(self, source: MosquittoDatabase) -> str:
-        """Return why the file may lack the latest messages, "" = the file has them."""
+        """Return why the database may lack the latest messages, or "" if it is up to date."""
         if not source.is_final:
             return "the database is an autosave, so Mosquitto still runs or has crashed"
         for listener in self.translation.listeners.values():
@@ -240,7 +247,7 @@ class Import:
         make_directory(self._output.parent, 0o755)
         for path, content in self.translation.files.items():
             write_file(path, content)
-            if self._store.data.exists():  # only the broker may read it
+            if self._store.data.exists():  # the file is private, so the broker must own it
                 native.give_to_owner_of(self._store.data, path)
         write_file(self._output, text)
         self._output.chmod(0o644)  # it has no secret, and the broker may run as another user

@@ -1,4 +1,4 @@
-"""A store that no broker serves, opened by the command line."""
+"""Lets commands such as `forget` and `outbox` work on a store while its broker is stopped."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ async def open_offline(data: Path, keys: Keys) -> tuple[DurableStore, SystemCloc
 
 
 async def _upgrade(store: DurableStore) -> None:
-    """Upgrade with the steps on stderr: a command has no log."""
+    """Upgrade a store, and print the steps on stderr, because a command has no log."""
     upgrade(store.directory, keyring=store.keyring, step=partial(typer.echo, err=True))
 
 
 class OfflineStore:
-    """Answers in the place of a broker: an ``OutboxSource`` and a ``SessionSource``."""
+    """Stands in for a broker in admin operations, as ``OutboxSource`` and ``SessionSource``."""
 
     def __init__(self, store: StoreOptions) -> None:
         self._runner = asyncio.Runner()
@@ -76,7 +76,7 @@ class OfflineStore:
             return self._runner.run(answer())
 
     def close(self) -> None:
-        """Write everything, and let go of the directory."""
+        """Commit pending writes, close the store, and unlock the directory."""
         with self._runner, as_one_line():
             self._runner.run(self._close())
 

@@ -1,4 +1,4 @@
-"""Options that several commands have, and how their values are read."""
+"""The options that several commands share, and the parsers of their values."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ KeyEnvOption = Annotated[
 
 
 def default_data() -> Path:
-    """Return the data directory that counts if neither a flag nor a file names one."""
+    """Return the data directory to use if neither `--data` nor a file names a directory."""
     return Path(os.environ.get(DATA_VARIABLE) or DEFAULT_DATA).expanduser()
 
 
@@ -101,14 +101,17 @@ class Keys(NamedTuple):
 
 
 class StoreOptions(NamedTuple):
-    """A data directory, and the keys of what is in it."""
+    """A data directory, and the encryption keys of its store."""
 
     data: Path
     keys: Keys
 
 
 def at_store(command: Callable[Concatenate[StoreOptions, P], None]) -> Callable[..., None]:
-    """Give a command the three options, and hand it the StoreOptions that they name."""
+    """Decorate a command with the options `--data`, `--key-file` and `--key-env`.
+
+    The command receives their values as a StoreOptions in its first argument.
+    """
 
     @wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:

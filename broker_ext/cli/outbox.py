@@ -25,7 +25,8 @@ Columns: TypeAlias = Mapping[str, Callable[[dict[str, Any]], str]]
 
 
 def _client(client_id: str) -> str:
-    # not at the top: the commands must start, to say that another `storage` hides ours
+    # Imported late, so that the command line can start and report the error if another package
+    # named `storage` shadows ours.
     from storage.api.reports import BRIDGE  # noqa: PLC0415
 
     name = client_id.removeprefix(BRIDGE.decode())
@@ -147,7 +148,7 @@ def reissue(
     if bool(ids) == (all_of is not None):
         raise typer.BadParameter("give the ids of the messages, or --all with the name of a sink")
     requests = [{"message_id": one} for one in ids or ()]
-    if all_of is not None:  # list all letters first, because a reissued letter may die again
+    if all_of is not None:  # list the dead letters first, because a reissue may fail again
         requests = [_unless_outdated(one) for one in _letters(target, all_of)]
     actor = _actor()
     done: list[dict[str, Any]] = []

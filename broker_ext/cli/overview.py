@@ -1,4 +1,7 @@
-"""`top`, `history`, `retained`, `events`, `groups` and `figures`."""
+"""The commands `top`, `history`, `retained`, `events`, `groups` and `figures`.
+
+Each command queries the running broker through its control socket, and prints the result.
+"""
 
 from __future__ import annotations
 

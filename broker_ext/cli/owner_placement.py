@@ -1,5 +1,9 @@
-"""The supervisor's task that asks for shards of busier hosts
-(``broker_ext.shards.hosting.owner_placement``)."""
+"""Balances the ownership of shards among the hosts of a cluster.
+
+After a failover, one host may own too many shards. Each supervisor therefore polls the cluster
+state of its shards, and takes over a shard from a busier host when
+``broker_ext.shards.hosting.owner_placement`` says so.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +20,16 @@ from broker_ext.metrics.nodes import NodeState
 from broker_ext.shards.hosting.owner_placement import OwnerPlacement
 
 LOOK_S: Final = 2.0
-"""Longer than a move takes, so two looks that agree are not in the middle of one."""
+"""The poll interval. It is longer than a move, so two equal results rule out a move in progress."""
 ANSWER_S: Final = 2.0
 
 log = logging.getLogger("amqtt_durable.supervisor")
 
 
 async def spread_owners(cluster: ClusterSettings, directories: Sequence[Path]) -> None:
-    """Run until it is cancelled.
+    """Poll the shards' owners and request moves to this host, until the task is cancelled.
 
-    directories: those of this host's shards.
+    directories: The data directories of this host's shards.
     """
     placement = OwnerPlacement(cluster.name, cluster.spread_after)
     while True:

@@ -18,7 +18,7 @@ from broker_ext.admin.errors import CannotOperate
 
 
 def set_password(file: Path, user: str) -> None:
-    """Ask for a password and add the user, or change what the file has. Raises CannotOperate."""
+    """Read a password, and add the user or replace the user's password. Raises CannotOperate."""
     with _as_one_line():
         check_name(user)
         hashed = slow_hash(_password(user))
@@ -39,7 +39,7 @@ def generate_passwords(file: Path, users: Sequence[str]) -> None:
 
 
 def delete_user(file: Path, user: str) -> None:
-    """Take a user out. Raises CannotOperate if there is none."""
+    """Delete a user from a password file. Raises CannotOperate if the user does not exist."""
     with _as_one_line(), editing(file) as lines:
         if not lines.delete(user):
             raise CannotOperate(f"{file} has no user {user!r}")

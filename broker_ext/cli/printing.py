@@ -14,35 +14,35 @@ from broker_ext.admin.client import pages
 from broker_ext.cli.tables import print_table
 
 STALE_MS: Final = 30_000
-"""Older numbers are printed with their age."""
+"""A count that is older than this is printed together with its age."""
 TIMES: Final = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 SIZES: Final = (("GB", 10**9), ("MB", 10**6), ("kB", 10**3), ("B", 1))
 
 
 def _in_units(amount: float, units: Sequence[tuple[str, int]]) -> str:
-    """A number in the largest unit of which there is one, with two digits."""
+    """Format an amount in the largest unit that fits, with at most one decimal."""
     unit, one = next((pair for pair in units if amount >= pair[1]), units[-1])
     count = amount / one
     return f"{count:.1f} {unit}" if count < 10 and count % 1 >= 0.05 else f"{count:.0f} {unit}"
 
 
 def lasting(ms: float) -> str:
-    """A duration."""
+    """Format a duration, such as "1.5 h"."""
     return _in_units(ms / 1000, TIMES)
 
 
 def ago(ms: int) -> str:
-    """How long ago a time was; "-" if it is not known."""
+    """Format the time that has passed since a timestamp. Returns "-" for the timestamp 0."""
     return lasting(max(time.time() * 1000 - ms, 0)) if ms else "-"
 
 
 def size(count: int) -> str:
-    """An amount of bytes."""
+    """Format a number of bytes, such as "12 MB"."""
     return _in_units(count, SIZES)
 
 
 def date(ms: int) -> str:
-    """A time, for people."""
+    """Format a timestamp as a date and time in UTC."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(ms / 1000))
 
 
@@ -61,7 +61,7 @@ def history_line(found: dict[str, Any], losses: dict[str, Any]) -> str:
 
 
 def loss_lines(found: dict[str, Any], queues: list[dict[str, Any]]) -> list[str]:
-    """Who lost messages within a day, who is about to, and which sinks cannot deliver."""
+    """Describe the last day's losses, imminent losses, failing sinks and dropped messages."""
     last, following = found["last"], found["next"]
     lines = []
     if last["client_id"]:
@@ -84,7 +84,7 @@ def loss_lines(found: dict[str, Any], queues: list[dict[str, Any]]) -> list[str]
 
 
 def publishers_text(publishers: Sequence[dict[str, Any]]) -> str:
-    """Name some publishers, with what each has published."""
+    """List publishers with their numbers of messages and bytes."""
     return ", ".join(
         f"{readable(one['client_id'])} ({one['messages']:,} messages, {size(one['bytes'])})"
         for one in publishers
@@ -92,13 +92,13 @@ def publishers_text(publishers: Sequence[dict[str, Any]]) -> str:
 
 
 def queue_line(queue: dict[str, Any]) -> str:
-    """The backlog and the state of a sink or a bridge."""
+    """Describe the backlog and the state of a sink or a bridge."""
     kind = "bridge" if queue.get("kind") == "bridge" else "sink"
     return f"{kind} {readable(queue['queue'])} has {queue['backlog']:,} queued: {sink_state(queue)}"
 
 
 def sink_state(queue: dict[str, Any]) -> str:
-    """Whether a sink delivers; "-" for a queue without a running sink."""
+    """Describe whether a sink is delivering. Returns "-" for a queue without a running sink."""
     if queue["trouble"]:
         return f"failing for {ago(queue['trouble_since_ms'])}, {readable(queue['trouble'])}"
     return "ok" if queue["destination"] else "-"
@@ -121,25 +121,25 @@ def escaped(sentence: str) -> str:
 
 
 def missing_shards(result: Any) -> set[int]:
-    """Return the shards whose part a result lacks. A list has them in its rows."""
+    """Return the shards that are missing from a result, or from any row of a list result."""
     parts = result if isinstance(result, list) else [result]
     return {shard for part in parts for shard in part.get("missing_shards", ())}
 
 
 def missing_line(shards: Collection[int]) -> str:
-    """Say that a result lacks the part of some shards."""
+    """Return the warning that these shards did not answer."""
     numbers = ", ".join(map(str, sorted(shards)))
     return f"incomplete: no answer from shard{'' if len(shards) == 1 else 's'} {numbers}"
 
 
 def warn_if_incomplete(*results: Any) -> None:
-    """Print a line on stderr if any of some results lacks the part of a shard."""
+    """Print a warning on stderr if a shard is missing from any of the results."""
     if missing := {shard for result in results for shard in missing_shards(result)}:
         typer.echo(f"amqtt-durable: {missing_line(missing)}; see `amqtt-durable shards`", err=True)
 
 
 def print_json(found: object) -> None:
-    """Print for a program."""
+    """Print a result as indented JSON."""
     typer.echo(json.dumps(found, indent=1))
 
 

@@ -1,4 +1,4 @@
-"""`publish`: a message from the command line, through the control socket."""
+"""The command `publish`, which publishes a message through the control socket."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def publish(  # noqa: PLR0913 - each is an option
     )
     if as_json:
         print_json(result)
-    elif "shard" in result:  # which does not know what the others have stored
+    elif "shard" in result:  # a shard does not know what the other shards have stored
         typer.echo("published")
     elif result["offset"]:
         typer.echo(f"published, and stored at offset {result['offset']}")

@@ -32,18 +32,19 @@ logger = logging.getLogger("amqtt_durable")
 
 
 class LogWriter(logging.StreamHandler[TextIO], LineWriter):
-    """Writes the log lines of one turn of the event loop together, and other lines at once.
+    """A log handler that writes the lines of one event loop iteration together.
 
-    Each write lets another thread run, which costs the loop 0.1 ms for each client that connects.
+    Each write lets another thread run, which would cost the loop 0.1 ms for each client that
+    connects. Lines from outside the event loop are written immediately.
 
-    is_shared: other processes write to the same stream.
+    is_shared: Whether other processes write to the same stream.
     """
 
     def __init__(self, *, is_shared: bool = False) -> None:
         super().__init__()
         self._is_shared = is_shared
         self._lines: list[str | tuple[str, int, Event, int]] = []
-        """An event is formatted when it is written: in one loop that takes half the time."""
+        """Unwritten lines and events. Formatting all events in ``flush`` takes half the time."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -61,7 +62,7 @@ class LogWriter(logging.StreamHandler[TextIO], LineWriter):
             loop.call_soon(self.flush)
 
     def write_event(self, logger: str, level: int, event: Event, wall_ms: int) -> bool:
-        """Called in the event loop."""
+        """Queue an event, unless the log format needs a LogRecord. Call from the event loop."""
         if type(self.formatter) is not _TextLines or self.lock is None:
             return False
         with self.lock:
@@ -86,7 +87,7 @@ class LogWriter(logging.StreamHandler[TextIO], LineWriter):
 
 
 def _atomic_writes(lines: list[str]) -> Iterator[str]:
-    """Join lines into texts that a pipe does not mix with those of another process."""
+    """Group lines into writes of up to PIPE_BUF bytes, which a pipe never interleaves."""
     text = ""
     for line in lines:
         if text and len(f"{text}{line}".encode(errors="replace")) > select.PIPE_BUF:
@@ -97,7 +98,10 @@ def _atomic_writes(lines: list[str]) -> Iterator[str]:
 
 
 class _TextLines(logging.Formatter):
-    """Formats the time only once a second: every connect and disconnect is a line."""
+    """Formats log lines as text.
+
+    The timestamp is formatted only once a second, because every connect and disconnect is logged.
+    """
 
     def __init__(self, shard: int | None = None) -> None:
         self._shard = "" if shard is None else f" [shard {shard}]"
@@ -120,7 +124,7 @@ class _TextLines(logging.Formatter):
 
 
 class _JsonLines(logging.Formatter):
-    """A log record as one JSON object; that of an event has the event's fields, too."""
+    """Formats each log record as one JSON object, including the fields of its event, if any."""
 
     def __init__(self, shard: int | None = None) -> None:
         super().__init__()
@@ -147,9 +151,9 @@ def set_up_logging(level: str | None, *, as_json: bool = False, shard: int | Non
     """Log to stderr.
 
     level: The level of every logger. With None, ours log at info and all others at warning.
-    shard: The shard that this process is, which every line then names.
+    shard: The number of this process's shard, which is added to every line.
     """
-    # no line names them, and each client that connects is a line
+    # Save time on every log record: no format uses the thread or the process.
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
     writer = LogWriter(is_shared=shard is not None)
     writer.setFormatter(_JsonLines(shard) if as_json else _TextLines(shard))
@@ -164,12 +168,15 @@ def set_up_logging(level: str | None, *, as_json: bool = False, shard: int | Non
 
 
 def _drop_unwritable_output() -> None:
-    """Python ends with code 120 if it cannot flush, but a log on a full disk is no failure."""
+    """Close stdout and stderr at exit if they cannot be flushed.
+
+    Python would otherwise exit with code 120, only because the log's disk is full.
+    """
     for stream in filter(None, (sys.stdout, sys.stderr)):
         try:
             stream.flush()
         except (OSError, ValueError):
-            with contextlib.suppress(OSError):  # it tries to flush once more, and then closes
+            with contextlib.suppress(OSError):  # close() fails to flush again, but still closes
                 stream.close()
 
 
@@ -181,9 +188,11 @@ def run(config: dict[str, Any]) -> None:
 
 
 def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None) -> None:
-    """Make the broker, read all its files, and say what it would do. Raises CannotServe.
+    """Create the broker without starting it, read its files, and print a summary.
 
-    described: the configuration of all shards, if ``config`` is that of one.
+    described: The configuration of the whole sharded broker, if ``config`` is for one shard.
+
+    Raises CannotServe.
     """
 
     async def make() -> list[str]:
@@ -202,7 +211,7 @@ def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None)
 
 
 def raise_open_files_limit() -> None:
-    """Take as many open files as we may: each client is one, and 1,024 is a common soft limit."""
+    """Raise the soft limit on open files, often 1,024, because each client needs a descriptor."""
     try:
         native.raise_open_files_limit()
     except (OSError, ValueError) as exc:
@@ -215,7 +224,7 @@ def stop_on_signals() -> asyncio.Event:
 
     def on_signal() -> None:
         if stop.is_set():
-            os._exit(1)  # as safe as a crash, and that is safe (P1)
+            os._exit(1)  # like a crash, this loses nothing that was acknowledged (P1)
         stop.set()
 
     handle_signals(on_signal, *STOP_SIGNALS)
@@ -225,7 +234,7 @@ def stop_on_signals() -> asyncio.Event:
 async def _serve(config: dict[str, Any]) -> None:
     """Run until a signal, then shut down."""
     stop = stop_on_signals()
-    handle_signals(lambda: None, *RELOAD_SIGNALS)  # until the plugin takes it over
+    handle_signals(lambda: None, *RELOAD_SIGNALS)  # until the plugin's handler is installed
     alive = spawn(stay_alive())
     if config["plugins"][our_plugin(config["plugins"])].get("cluster"):
         notify("READY=1", "STATUS=follows the node that owns the sessions")
@@ -244,7 +253,10 @@ async def _serve(config: dict[str, Any]) -> None:
 
 
 async def start_unless(stop: asyncio.Event, config: dict[str, Any]) -> Broker | None:
-    """Start a broker that may wait for others; None = it was stopped first. Raises CannotServe."""
+    """Start a broker, or return None if ``stop`` is set first.
+
+    A cluster node or shard may have to wait for its peers during the start. Raises CannotServe.
+    """
     starting = asyncio.ensure_future(_start(config))
     stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait([starting, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -262,21 +274,21 @@ def _make(config: dict[str, Any]) -> Broker:
         try:
             broker = Broker(config)
         except Exception as exc:
-            # plugins and the reading of settings raise what they like; there is no broker
+            # Plugins and the parsing of settings can raise any exception.
             raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
     honour_listeners(broker, config["listeners"])
     return broker
 
 
 async def _start(config: dict[str, Any]) -> Broker:
-    """Start the broker, or raise CannotServe with the root cause after undoing what began."""
+    """Start the broker. On failure, close its plugins and raise CannotServe with the cause."""
     broker = _make(config)
     handle_signals(DurableSessionPlugin.of(broker).reload, *RELOAD_SIGNALS)
     with _without_startup_errors():
         try:
             await broker.start()
         except Exception as exc:
-            with contextlib.suppress(Exception):  # the reason not to start is the one to tell
+            with contextlib.suppress(Exception):  # do not hide the error of the start
                 await broker.plugins_manager.close()
             raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
     return broker
@@ -309,7 +321,7 @@ def announce(config: Mapping[str, Any], page: str) -> None:
     page: The URL of the dashboard, or "" if there is none.
     """
     summary = _summary(config, page)
-    with contextlib.suppress(OSError):  # as for the log: its disk is full, or nobody reads it
+    with contextlib.suppress(OSError):  # a full disk or closed pipe must not stop the broker
         typer.echo(summary)
     notify("READY=1", f"STATUS={summary}")
 
@@ -341,7 +353,7 @@ def notify(*assignments: str) -> None:
 
 
 def watchdog_s() -> float:
-    """Return the interval of systemd's watchdog, 0 = there is none."""
+    """Return the interval of systemd's watchdog, or 0 if there is no watchdog."""
     return int(os.environ.get("WATCHDOG_USEC", "0")) / 1_000_000
 
 

@@ -23,7 +23,7 @@ from broker_ext.cli.tables import GAP, print_table, print_wrapped
 
 COLUMNS: Final = ("client id", "state", "for", "backlog", "oldest", "size", "status")
 OUTLOOKS: Final = {200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap"}
-"""What a session that is present would get on reconnect, by the code of its outlook."""
+"""The status of a session that would get Session Present 1, by the code of its resume forecast."""
 IN_FLIGHT_MAX: Final = 10
 """The oldest in-flight messages of a session that are printed. --json has more."""
 EVENTS_MAX: Final = 20
@@ -31,7 +31,7 @@ EVENTS_MAX: Final = 20
 
 
 class ProblemNames(NamedTuple):
-    """How one kind of problem is called.
+    """The display names of one kind of problem.
 
     label: The name in a table.
     headline: The words before the clients that have the problem.
@@ -77,7 +77,7 @@ def _status(session: dict[str, Any]) -> str:
 
 
 def notes(session: dict[str, Any]) -> list[str]:
-    """Return what a session's row has no room for: its problems and its risks."""
+    """Return the lines to print below a session's row: its problems and its risks."""
     found = [escaped(problem["text"]) for problem in session["problems"]]
     if session["kind"] == "transient":
         return found
@@ -109,7 +109,7 @@ def counts_line(counts: dict[str, Any]) -> str:
 
 
 def problem_lines(report: dict[str, Any]) -> Iterator[str]:
-    """Yield a line for each kind of problem, with the client that has it worst."""
+    """Yield a line for each kind of problem, which names the most affected client."""
     for kind, names in PROBLEMS.items():
         worst = next((one for one in report["problems"] if one["kind"] == kind), None)
         if worst is not None:

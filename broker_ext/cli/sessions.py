@@ -1,4 +1,4 @@
-"""`sessions`, `session`, `problems`, `kick`, `forget` and `assign`."""
+"""The commands `sessions`, `session`, `problems`, `kick`, `forget` and `assign`."""
 
 from __future__ import annotations
 

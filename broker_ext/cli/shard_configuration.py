@@ -1,4 +1,4 @@
-"""The configuration of one shard, made from that of `serve --shards`."""
+"""Derives the configuration of one shard from the configuration of `serve --shards`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from broker_ext.shards.directory import shard_directory
 def shard_config(
     config: Mapping[str, Any], index: int, servers: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Return the serving_config of a shard. Raises ValueError.
+    """Return amqtt's configuration for the shard ``index``. Raises ValueError.
 
-    servers: the URLs of the supervisor's own NATS; none in a cluster.
+    servers: The URLs of the NATS server that the supervisor runs. Empty in a cluster.
     """
     name = our_plugin(config["plugins"])
     ours = dict(config["plugins"][name])
@@ -36,7 +36,7 @@ def shard_config(
 
 
 def _node_of_shard(cluster: ClusterSettings, index: int) -> dict[str, str]:
-    """Return the options that differ between the nodes of one host: the log, and the peer port."""
+    """Return the cluster options that differ for each shard: the log name and the peer port."""
     host, port = host_and_port(cluster.address)
     options = {"log_name": shard_log_name(cluster.log_name, index)}
     if port:

@@ -1,9 +1,12 @@
-"""The process of one shard, and what the supervisor and it tell each other.
+"""The entry point of a shard's process, and the protocol between shard and supervisor.
 
-Its stdin is a socket. The supervisor sends a ``ShardSetup`` through it, so that no secret of the
-configuration is in a file or a command line. The shard answers with lines: SERVES once it listens
-as an owner or a standby, FAILS or IS_UNFIT and a reason before it exits, and an empty one for each
-heartbeat of its event loop.
+The shard's stdin is a socket. The supervisor sends a pickled ``ShardSetup`` through that socket, so
+that no secret appears in a file or on a command line. The shard answers with lines:
+
+- SERVES, once the shard listens as an owner or a standby.
+- IS_UNFIT and a reason, before exiting because of its directory, its store or the log.
+- FAILS and a reason, before exiting because of any other error at start.
+- An empty line, as a heartbeat of the event loop.
 """
 
 from __future__ import annotations
@@ -43,14 +46,14 @@ IS_UNFIT: Final = "is unfit: "
 
 @dataclass(frozen=True, slots=True)
 class ShardSetup:
-    """What a shard is to do.
+    """Everything that a shard's process needs in order to start.
 
-    config: the configuration of amqtt's Broker.
-    prepare: checks its directory, whose disk may have changed since the supervisor started. The
-        shard calls it, so that a disk that hangs holds up no other process.
-    ports: the sockets of the listeners.
-    log_level: as the option of `serve`.
-    logs_json: one JSON object for each line of the log.
+    config: The configuration of amqtt's Broker.
+    prepare: Checks the shard's directory, whose disk may have changed since the supervisor started.
+        The check runs in the shard, so that a hanging disk blocks no other process.
+    ports: The sockets of the listeners.
+    log_level: The value of `serve --log-level`.
+    logs_json: Whether each log line is a JSON object.
     """
 
     index: int
@@ -62,7 +65,7 @@ class ShardSetup:
 
 
 def launch(setup: ShardSetup, *, is_dispensable: bool) -> LaunchOptions:
-    """Return how the process of a shard is started. It imports from where this process does.
+    """Return the options for starting a shard's process, with this process's import path.
 
     is_dispensable: see ``LaunchOptions``.
     """
@@ -90,7 +93,7 @@ def _read(line: str) -> tuple[ChildStatus, str]:
 
 
 def main() -> None:
-    """Be a shard, until SIGTERM."""
+    """Read the setup from the supervisor, and run the shard until SIGTERM."""
     channel = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - not a file
         os.dup2(nothing.fileno(), 0)
@@ -118,7 +121,7 @@ def _is_of_data(error: BaseException | None) -> bool:
 
 
 def _tell(channel: socket.socket, line: str) -> None:
-    with suppress(OSError):  # a supervisor that does not read must not stop the clients
+    with suppress(OSError):  # a supervisor that does not read must not block the shard
         channel.send(f"{line}\n".encode(errors="replace"), socket.MSG_DONTWAIT)
 
 

@@ -59,7 +59,7 @@ def shards(
 
 
 def columns(report: dict[str, Any]) -> tuple[str, ...]:
-    """Return the headings of the table. Only a cluster has the last one."""
+    """Return the headings of the table. The column "node" appears only in a cluster."""
     return COLUMNS if any(row["node"] for row in report["shards"]) else COLUMNS[:-1]
 
 

@@ -1,4 +1,4 @@
-"""The command `split`: one store becomes shards, or shards become more."""
+"""The command `split`, which divides a store into shards, or increases the number of shards."""
 
 from __future__ import annotations
 

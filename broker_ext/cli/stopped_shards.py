@@ -1,4 +1,7 @@
-"""The stores of shards that no broker serves, opened by the command line."""
+"""Lets commands such as `forget` and `outbox` work on shards while their broker is stopped.
+
+The command opens every shard's store, and merges the results in the same way as the supervisor.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def stores_of_shards(store: StoreOptions) -> list[StoreOptions]:
 class _StoreLink:
     """The ``ShardLink`` to an open store.
 
-    thread: The store has an event loop of its own, which cannot run within the caller's.
+    thread: Runs the store's event loop, which cannot be nested in the caller's event loop.
     """
 
     def __init__(self, store: OfflineStore, thread: ThreadPoolExecutor) -> None:
@@ -43,10 +46,10 @@ class _StoreLink:
 
 
 class StoppedShards:
-    """Answers in the place of a supervisor. All stores are opened before any is changed."""
+    """Runs admin operations on the stores of stopped shards, in place of a supervisor."""
 
     def __init__(self, stores: list[StoreOptions]) -> None:
-        """Raises CannotOperate."""
+        """Open all stores before any store can be changed. Raises CannotOperate."""
         links: list[_StoreLink] = []
         with ExitStack() as opened:
             thread = opened.enter_context(ThreadPoolExecutor(1))
@@ -62,7 +65,7 @@ class StoppedShards:
         return asyncio.run(merged(name, self._shards, arguments))
 
     def close(self) -> None:
-        """Write everything, and let go of the directories."""
+        """Commit pending writes, close the stores, and unlock their directories."""
         self._opened.close()
 
 

@@ -1,11 +1,15 @@
-"""`serve --shards`: the process that runs the shards, and their nats-server on one machine.
+"""The supervisor of `serve --shards`, which runs each shard as a child process.
 
-A start goes: check the directory, lock it, wait for the children of a killed predecessor, claim the
-ports, label new directories, start NATS, start the shards. A stop ends the shards before NATS,
-which is even started again for them if the terminal's SIGINT has reached it first.
+Without a cluster, the supervisor also runs the nats-server that stores the shared log.
 
-A shard whose data keeps it from starting is tried again and again while the others serve, so that
-an operator can restore it or give it up. On a new log the others would only wait for it.
+At start, the supervisor checks and locks the data directory, waits for the children of a killed
+supervisor to exit, reserves the ports, and labels new shard directories. Then NATS starts, and then
+the shards. The shards stop before NATS. If the terminal's SIGINT has already ended NATS, NATS is
+restarted so that the shards can finish.
+
+A shard that cannot start because of its data is retried while the other shards serve, so that an
+operator can restore the shard or give it up. But if the shared log is new, the whole start fails,
+because the other shards would only wait for that shard.
 """
 
 from __future__ import annotations
@@ -51,9 +55,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DYING_S: Final = 10.0
-"""How long a start waits for the locks of a killed supervisor's children: an fsync ends first."""
+"""How long a start waits for the locks of a killed supervisor's children. A killed process first
+completes a running fsync.
+"""
 CLOSING_S: Final = 0.5
-"""How long it waits for their ports, which a dying process may release after its lock."""
+"""How long a start waits for the ports, which a dying process may release after its lock."""
 LOOK_S: Final = 0.05
 EXTRA: Final = "pip install 'amqtt-durable[cluster]'"
 
@@ -61,11 +67,11 @@ log = logging.getLogger("amqtt_durable.supervisor")
 
 
 class Supervisor:
-    """One run of a sharded broker. The constructor changes nothing, and raises CannotServe.
+    """Runs a sharded broker. The constructor only validates, and raises CannotServe.
 
-    config: a serving_config with the option ``shards``.
-    log_level: as the option of `serve`.
-    logs_json: one JSON object for each line of the log.
+    config: A result of ``serving_config`` that has the option ``shards``.
+    log_level: The value of `serve --log-level`.
+    logs_json: Whether each log line is a JSON object.
     """
 
     def __init__(
@@ -90,13 +96,14 @@ class Supervisor:
                 raise CannotServe("shards: `serve` sets servers; other NATS servers need `cluster`")
             self._listeners = [bind for _, bind in bound(config["listeners"])]
             self._addresses = addresses_of(self._listeners, shards)
-            shard_config(config, shards.count - 1)  # it has the longest name and the highest port
+            # Validate the last shard, which has the longest name and the highest port.
+            shard_config(config, shards.count - 1)
             check_layout(self._data, shards.count, is_replica=self._is_replica)
         except (StoreError, ValueError) as error:
             raise _cannot_start(error) from error
 
     def check(self) -> None:
-        """Read all files as shard 0 would, and say what would be served. Raises CannotServe."""
+        """Read all configured files as shard 0 would, and print a summary. Raises CannotServe."""
         config = shard_config(self._config, 0, () if self._is_replica else ["nats://127.0.0.1"])
         name = our_plugin(config["plugins"])
         config["plugins"][name]["admin"] = self._config["plugins"][name]["admin"]
@@ -119,7 +126,7 @@ class Supervisor:
             asyncio.run(self._supervise())
 
     def _claim(self, held: ExitStack) -> ShardsManifest:
-        """Take the data directory and the ports. Raises StoreError, OSError."""
+        """Lock the data directory, and reserve the ports. Raises StoreError, OSError."""
         make_directory(self._data)
         lock = DirectoryLock(self._data)
         lock.acquire()
@@ -133,7 +140,7 @@ class Supervisor:
         return prepare_layout(self._data, self._count, is_replica=self._is_replica)
 
     def _prepare_nats(self, held: ExitStack) -> str:
-        """Return the URL of the server. Raises StoreError, OSError."""
+        """Prepare the local NATS server, and return its URL. Raises StoreError, OSError."""
         from broker_ext.shards.hosting.local_nats import LocalNats  # noqa: PLC0415 - needs the extra
 
         server = _retry(lambda: LocalNats(self._data / NATS), StoreLocked, DYING_S)
@@ -184,7 +191,8 @@ class Supervisor:
 
         page: the URL of the dashboard, or "" if there is none.
         """
-        if self._is_replica:  # as a node without shards: it may wait for the other hosts for ever
+        # Tell systemd now, because a cluster node may wait indefinitely for the other hosts.
+        if self._is_replica:
             running.notify("READY=1", "STATUS=the shards join their clusters")
         for children in ([self._nats] if self._nats else [], self._shards):
             self._keeping += [asyncio.ensure_future(child.keep()) for child in children]
@@ -200,7 +208,7 @@ class Supervisor:
             await self._wait(stop.wait(), stop)
 
     async def _wait(self, awaited: Awaitable[object], stop: asyncio.Event) -> None:
-        """Wait for something, or for a signal. Raises ChildFailed."""
+        """Wait for ``awaited`` or ``stop``. Raises ChildFailed if a child fails meanwhile."""
         waits: list[asyncio.Future[Any]] = [
             asyncio.ensure_future(one) for one in (awaited, stop.wait())
         ]
@@ -223,12 +231,13 @@ class Supervisor:
         have_stopped = await asyncio.gather(*(shard.stop() for shard in self._shards))
         if self._nats is not None:
             await self._nats.stop()
-        await asyncio.gather(*self._keeping, return_exceptions=True)  # `_wait` raised the first
+        # Errors are ignored here, because `_wait` has already raised the first error.
+        await asyncio.gather(*self._keeping, return_exceptions=True)
         return all(have_stopped)
 
 
 async def _until_served(children: Sequence[ChildProcess]) -> None:
-    """Raises ChildFailed if no child can start."""
+    """Wait until every child has begun to serve. Raises ChildFailed if no child can start."""
     for child in children:
         await child.has_tried.wait()
     unfit = [child for child in children if not child.has_served.is_set()]
@@ -237,13 +246,17 @@ async def _until_served(children: Sequence[ChildProcess]) -> None:
     if unfit:
         status = f"the broker serves without {', '.join(child.name for child in unfit)}"
         log.warning("%s", status)
-        running.notify("READY=1", f"STATUS={status}")  # else systemd would end the others
+        # Without READY, systemd's start timeout would also stop the working shards.
+        running.notify("READY=1", f"STATUS={status}")
     for child in unfit:
         await child.has_served.wait()
 
 
 def _required_programs(*, needs_server: bool) -> str:
-    """Return the path of nats-server, "" if it is not needed. Raises CannotServe."""
+    """Check the platform and the dependencies of shards, and find nats-server.
+
+    Returns the server's path, or "" if no server is needed. Raises CannotServe.
+    """
     if sys.platform != "linux":
         raise CannotServe(
             "shards run only on Linux, where the kernel stops them if their supervisor dies"
@@ -261,7 +274,7 @@ def _required_programs(*, needs_server: bool) -> str:
 
 
 def _retry(attempt: Callable[[], T], failure: type[Exception], timeout_s: float) -> T:
-    """Repeat an attempt while it raises ``failure``, and let the last one raise."""
+    """Retry ``attempt`` while it raises ``failure``. After the timeout, the error propagates."""
     end_s = time.monotonic() + timeout_s
     while True:
         try:

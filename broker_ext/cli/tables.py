@@ -1,10 +1,9 @@
-"""Lays out tables so that they fit the terminal, or 80 columns without one.
+"""Lays out tables so that they fit the terminal, or 80 columns if there is no terminal.
 
-Rule 1. Nothing is cut off, and no name is split: a client id or topic can always be copied.
-Rule 2. If the table is too wide, the first column is narrowed. A name that is too long for it has
-        a line of its own, as in `df`.
-Rule 3. The last column wraps.
-Rule 4. Columns that still do not fit follow on an indented line, each with its heading.
+Nothing is truncated and no name is split, so a client id or topic can always be copied. In a table
+that is too wide, the last column wraps and the first column is narrowed. A name that no longer fits
+the first column gets a line of its own, as in `df`. Columns that still do not fit follow on an
+indented line, each with its heading.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ def print_wrapped(text: str, indent: str = "", more: str = GAP) -> None:
 
 
 class Table:
-    """The layout of some rows.
+    """Chooses the column widths of a table, and formats its rows.
 
     heads: The heading of each column.
     rows: All rows, whose cells decide the widths.
@@ -104,7 +103,7 @@ class Table:
 
 
 def _fit(natural: Sequence[int], width: int, last_min: int) -> list[int] | None:
-    """Return the widths with which some columns fit, or None if they do not.
+    """Narrow the first and last column to fit ``width``. Returns None if that is impossible.
 
     last_min: The last of the columns may be narrowed to this.
     """

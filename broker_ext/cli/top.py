@@ -30,7 +30,7 @@ ROWS_MAX: Final = 100
 
 
 def run(data: Path, *, is_once: bool, pause_s: float) -> None:
-    """Show frames until q or Ctrl-C, or one."""
+    """Refresh the screen until q or Ctrl-C is pressed. With ``is_once``, print a single frame."""
     console = Console()
     before = None
     if is_once:
@@ -66,8 +66,10 @@ class _MetricsSample:
         self.missing = missing_shards(found)
 
     def flow(self, name: str, before: _MetricsSample | None) -> str:
-        """Describe a counter: its rate since an earlier sample, or its total without one
-        of the same shards."""
+        """Format a counter as a rate since the sample ``before``.
+
+        The total is shown instead if there is no earlier sample, or if different shards answered.
+        """
         if before is None or before.missing != self.missing:
             return f"{self.counts[name]:,} {name}"
         seconds = self.at_s - before.at_s
@@ -131,7 +133,7 @@ def _summary(
     yield ", ".join(flow), ""
     yield views.counts_line(call(data, "session_counts")), ""
     for bridge in bridges:
-        if not bridge["trouble"]:  # else it is among the next lines
+        if not bridge["trouble"]:  # `loss_lines` reports failing bridges
             yield queue_line(bridge), ""
     for line in loss_lines(losses, queues):
         yield line, ""

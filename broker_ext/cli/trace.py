@@ -1,4 +1,4 @@
-"""`trace`: where a message went."""
+"""The command `trace`, which shows what happened to a message for each subscriber."""
 
 from __future__ import annotations
 

@@ -11,12 +11,13 @@ class BridgeMetrics:
 
     sent: messages that the remote broker has acknowledged, and those with QoS 0 that were written.
     received: messages from the remote broker that were routed.
-    dead: messages that became dead letters because the other broker cannot take them.
-    unmatched: inbound messages that were dropped because no pattern takes their topic.
+    dead: messages that became dead letters because the other broker cannot accept them.
+    unmatched: inbound messages that were dropped because no pattern matches their topic.
     connects: connections that the remote broker has accepted.
     sessions_lost: resumes at which the remote broker had lost the session, or reported 409 or 410.
     ack_timeouts: connections that ended because a message was not acknowledged in time.
-    rejections_in_a_row: messages that the remote broker has rejected since it last took one.
+    rejections_in_a_row: messages that the remote broker has rejected since it last accepted a
+        message.
     """
 
     sent: int = 0

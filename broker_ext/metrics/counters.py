@@ -1,4 +1,7 @@
-"""Counters, which are updated as work is done and never by a scan."""
+"""The broker's counters, the reasons for dropping a message, and samples of the last hour.
+
+Counters are updated as the work is done, so reading them never needs a scan.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from typing import Final, NamedTuple
 
 SAMPLE_S: Final = 10
 TREND_S: Final = 300
-"""The growth of the history is measured over this time at least."""
+"""The samples must span at least this time before the history's growth is reported."""
 
 
 class DropReason(StrEnum):
@@ -38,7 +41,7 @@ class DropReason(StrEnum):
     EXPIRED = "expired_messages"
     """The message's expiry passed while it was queued, retained or in the outbox."""
     FORBIDDEN = "forbidden"
-    """The ACL denies the subscriber this topic, or its subscription beyond the grace period."""
+    """The ACL denies the topic, or has denied the subscription for longer than the grace period."""
     SUPERSEDED = "superseded"
     """The topic has ``keep: latest`` and a newer message, or a recovered will is outdated."""
     TOO_LARGE = "too_large"
@@ -68,7 +71,7 @@ class SinkFigures:
     """The counters of one sink since the start.
 
     fed: Messages that moved from the history into the outbox.
-    released: Messages that were given back unsent.
+    released: Messages that were returned to the outbox without being sent.
     lost: Claims whose lease was gone when they were settled or extended.
     bytes: The size of the delivered payloads.
     last_done_ms: When the sink last delivered a message, or 0 if it never did.
@@ -161,7 +164,7 @@ class Metrics:
 
 
 class Sample(NamedTuple):
-    """Some counters at one time.
+    """The values of the main counters at one time.
 
     unchecked: Sessions that resumed in another generation.
     reset: Sessions that were reset.
@@ -178,7 +181,7 @@ class Sample(NamedTuple):
 
 
 class HourOfSamples:
-    """The last hour, a sample each SAMPLE_S seconds."""
+    """The samples of the last hour, which are taken every SAMPLE_S seconds."""
 
     def __init__(self) -> None:
         self.samples: deque[Sample] = deque(maxlen=3600 // SAMPLE_S + 1)
@@ -199,7 +202,7 @@ class HourOfSamples:
         return (last.bytes - first.bytes) / seconds if seconds >= TREND_S else 0.0
 
     def changes(self) -> list[Sample]:
-        """Return what each sample adds to the one before it; ``bytes`` is the size itself."""
+        """Return the counters' increase in each interval. ``bytes`` stays an absolute size."""
         return [
             Sample(
                 now.at_ms,

@@ -1,10 +1,11 @@
-"""Events of clients and of the store. Each is logged, and kept in memory for the admin API.
+"""Logs events such as connects and resets, and keeps the newest in memory for the admin API.
 
-A message is not an event.
+Individual messages cause no events.
 
-Neither one client nor unauthenticated connections can evict the events of all others: the newest
-    OF_ONE_MAX are kept of each client, and of all refusals together. Nor can a client fill the log:
-    beyond LINES_MAX events in a minute, one in LINES_MAX is logged.
+A misbehaving client must neither evict the events of other clients nor fill the log. So each
+*source* has limits. A source is a client id or, for events without an authenticated client, the
+kind of event. At most OF_ONE_MAX events are kept per source. Once a source exceeds LINES_MAX events
+a minute, only about one event in LINES_MAX is logged.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ OF_ONE_MAX: Final = 500
 LINES_MAX: Final = 100
 MINUTE_MS: Final = 60_000
 UNAUTHENTICATED_TEXT_MAX: Final = 200
-"""Characters that are kept of the names that a refused client gave: they may have 65,535 each."""
+"""A refused client's id and user name are cut to this length. MQTT allows 65,535 bytes each."""
 
 LEVELS: Final = {
     "connected": logging.INFO,
@@ -103,11 +104,14 @@ class Event(NamedTuple):
 
 
 class LineWriter(logging.Handler):
-    """A handler that can write a line without a log record, which costs more than the rest of an
-    event. It is asked to only while no other handler or filter would see the record."""
+    """A log handler that can write an event without a LogRecord.
+
+    Creating a LogRecord costs more than all other work for an event. The shortcut is used only if
+    no other handler or filter would see the record.
+    """
 
     def write_event(self, logger: str, level: int, event: Event, wall_ms: int) -> bool:
-        """Write what the record would become. Returns False if that takes a record."""
+        """Write an event's log line. Returns False if the handler needs a LogRecord instead."""
         raise NotImplementedError
 
 
@@ -128,7 +132,7 @@ def _only_writer(logger: logging.Logger) -> LineWriter | None:
 class Events:
     """The newest events of one broker.
 
-    problems: What the events say about clients that do not work.
+    problems: Detects client problems, such as repeated takeovers, from the events.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -161,7 +165,10 @@ class Events:
         version: int,
         about: dict[str, object],
     ) -> None:
-        """As ``add``, without the cost of keywords. names: the client id and the user."""
+        """Record and log an event like ``add``, without the cost of keyword arguments.
+
+        names: The client id and the user name.
+        """
         number = self._last = self._last + 1
         client, name, logger = text_of(names[0]), text_of(names[1]) if names[1] else "", log
         if kind in UNAUTHENTICATED:
@@ -171,7 +178,7 @@ class Events:
                 unauthenticated_log,
             )
         fields = number, self._clock.now_ms(), kind, client, name, address, version, about
-        event = tuple.__new__(Event, fields)  # a named tuple's own __new__ is a Python function
+        event = tuple.__new__(Event, fields)  # faster than the named tuple's own __new__
         numbers = self._keep(event)
         floods = len(numbers) > LINES_MAX and self._floods(event, numbers)
         level = logging.DEBUG if floods else LEVELS[kind]
@@ -210,7 +217,7 @@ class Events:
         return numbers
 
     def _floods(self, event: Event, numbers: list[int]) -> bool:
-        """Return whether an event is one too many for the log.
+        """Return whether an event exceeds its source's rate limit for the log.
 
         numbers: The numbers of the kept events of the same source, more than LINES_MAX.
         """
@@ -224,7 +231,7 @@ class Events:
         client_id: Only this client's events are returned; "" means those of all.
         kind: Only events of this kind are returned; "" means every kind.
         """
-        if number > self._last:  # it is of an earlier process
+        if number > self._last:  # the caller's number is from before a restart
             number = 0
         newest = takewhile(lambda event: event.number > number, reversed(self._kept.values()))
         found = [

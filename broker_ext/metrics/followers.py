@@ -1,7 +1,7 @@
-"""The positions of followers, for operators.
+"""Tracks the positions of followers, so that operators can see their lag.
 
-A follower stores its own position, so the broker knows only what it has sent to the follower since
-the broker started.
+A follower is a client that reads the history from a position that the client stores itself. The
+broker therefore knows only what it has sent to the follower since the broker started.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ OFFLINE_MAX: Final = 100
 """Offline followers that are remembered. The follower that left first is forgotten first."""
 
 _GENERATED_ID: Final = re.compile(rb"follower[0-9a-f]{14}|auto-[0-9a-f]{24}")
-"""The random ids from ``broker_ext.client`` and from the broker, which a restart does not reuse."""
+"""Matches the random client ids that ``broker_ext.client`` and the broker generate. A restarted
+follower gets a new random id, so the old id is not worth remembering.
+"""
 
 
 class LastPosition(NamedTuple):

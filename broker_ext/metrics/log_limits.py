@@ -1,11 +1,8 @@
-"""Limits for log lines that clients cause.
+"""Prevents clients from forging log lines or flooding the log.
 
-Rule 1. A line break or another control character in a client id or topic is escaped, so that it
-        cannot begin a line of its own; a traceback is indented.
-Rule 2. Each place in the code logs at most LINES_MAX lines a minute. Debug lines and those of
-        amqtt's plugins have no limit.
-Rule 3. The filters are removed when the broker stops. asyncio's logger has the errors of a host
-        program too, so it is filtered only where there is none.
+A filter escapes line breaks and other control characters, and indents tracebacks, so that a client
+id or topic cannot begin a line of its own. The filter also limits each logging call in the code to
+LINES_MAX lines a minute. Debug lines and the lines of amqtt's plugins have no limit.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ from contextlib import contextmanager
 from typing import Final
 
 LINES_MAX: Final = 100
-"""Enough to see which clients cause them, and 20 MB a day at most."""
+"""Lines per minute and logging call: enough to identify the clients, and at most 20 MB a day."""
 PERIOD_S: Final = 60.0
 LIMITED: Final = (
     "amqtt.broker",
@@ -65,7 +62,7 @@ class LogLines(logging.Filter):
 
 
 def _escaped(text: str) -> str:
-    """Return text on one line."""
+    """Escape line breaks and other unprintable characters."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
@@ -73,9 +70,10 @@ def _escaped(text: str) -> str:
 
 @contextmanager
 def limited_logs(plugins: Iterable[logging.Logger], *, owns_process: bool) -> Iterator[None]:
-    """Filter our logs, amqtt's, and those of its plugins.
+    """Filter the logs of this plugin, of amqtt and of its other plugins, until the block ends.
 
-    owns_process: This is False if the broker is embedded in another program.
+    owns_process: False if the broker is embedded in another program. asyncio's logger is then left
+        alone, because that logger also reports the host program's errors.
     """
     limited = (*LIMITED, "asyncio") if owns_process else LIMITED
     filters = {logging.getLogger(name): LogLines() for name in limited}

@@ -1,4 +1,4 @@
-"""The nodes of a cluster, as an operator sees them, and what changes among them."""
+"""The cluster's interface for the admin API, and the events that changes of nodes cause."""
 
 from __future__ import annotations
 
@@ -6,16 +6,18 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 BEHIND_MAX: Final = 10_000
-"""How many records a standby may be behind. A busy owner writes so many in some ten seconds."""
+"""The most log records that a standby may lag and still count as ready to take over. A busy owner
+writes this many records in about ten seconds.
+"""
 
 Answerer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
-"""Answers the question of another node. Raises ConnectionError if it cannot be read."""
+"""Handles another node's request on the owner. Raises ConnectionError for a malformed request."""
 
 
 class OwnerUnreachable(Exception):
-    """The owner has not answered a question.
+    """The owner has not answered a request.
 
-    was_asked: The question may have reached the owner.
+    was_asked: Whether the request may have reached the owner.
     """
 
     def __init__(self, *, was_asked: bool) -> None:
@@ -62,7 +64,8 @@ class Cluster(Protocol):
     """What a broker knows of its cluster.
 
     name: The name of this node.
-    answerer: Answers other nodes while this one is the owner. Set it before the node takes over.
+    answerer: Handles the requests of other nodes while this node is the owner. Set it before the
+        node takes over.
     """
 
     name: str
@@ -74,11 +77,11 @@ class Cluster(Protocol):
         ...
 
     def nodes(self) -> list[NodeState]:
-        """This node and the others, by name."""
+        """Return the states of all nodes, including this node, sorted by name."""
         ...
 
     async def servers(self) -> list[ServerState]:
-        """The servers of the log. Raises StoreUnavailable."""
+        """Return the states of the NATS servers that store the log. Raises StoreUnavailable."""
         ...
 
     async def move(self, node: str, *, apply_limits: bool = False) -> None:
@@ -97,7 +100,7 @@ class Cluster(Protocol):
         ...
 
     async def ask_owner(self, question: bytes) -> bytes:
-        """Return what the owner's ``answerer`` says. Raises OwnerUnreachable."""
+        """Send a request to the owner, and return the response. Raises OwnerUnreachable."""
         ...
 
 

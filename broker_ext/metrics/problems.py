@@ -1,12 +1,14 @@
-"""Why a client does not work: patterns in its events, deliveries that it does not acknowledge, and
-messages that it is denied.
+"""Detects why a client does not work, for the command `problems` and the dashboard.
 
-Rule 1. Problems are in memory, and a restart forgets them.
-Rule 2. Each kind has its own table of CLIENTS_MAX clients, which forgets the least recent one. So
-        unauthenticated connections, which cause only refusals, evict no other kind.
-Rule 3. A problem is *current* for RECENT_MS after it last occurred. A refusal and a missing session
-        expiry also describe their client after that, until it connects without them. A follower's
-        gap is a loss, so that problem is current for GAP_MS.
+Some problems are patterns in a client's events, such as repeated takeovers. Other problems, such as
+ACL denials and missing acknowledgements, are reported by the code that notices them. Problems are
+kept only in memory.
+
+Each kind has its own table of up to CLIENTS_MAX clients, which evicts the least recent client.
+Unauthenticated connections can cause only refusals, so they cannot evict other kinds of problems.
+
+A problem is *current* for RECENT_MS after it last occurred. A follower's gap means lost messages,
+and therefore stays current for the longer GAP_MS.
 """
 
 from __future__ import annotations
@@ -33,16 +35,17 @@ CLIENTS_MAX: Final = 10_000
 RECENT_MS: Final = 15 * 60_000
 GAP_MS: Final = 86_400_000
 SHORT_CONNECTION_S: Final = 60.0
-"""A takeover counts if the connection was younger. A device that lost its network takes over its
-own connection too, but seldom so soon."""
+"""A takeover counts only if the old connection was younger than this. A device that lost its
+network also takes over its own connection, but seldom so soon.
+"""
 TAKEOVERS_MIN: Final = 5
-"""So many takeovers in a row are a problem."""
+"""The number of consecutive takeovers that counts as a problem."""
 UNACKNOWLEDGED_MS: Final = 60_000
-"""A delivery that is in flight for so long is a problem."""
+"""How long a delivery must stay unacknowledged to count as a problem."""
 HANG_UPS_MIN: Final = 3
-"""So many connections in a row that end at the same message are a problem."""
+"""How many consecutive connections must end at the same message to count as a problem."""
 TOPIC_BYTES_MAX: Final = 200
-"""So much of a topic is kept."""
+"""Topics and user names in problems are truncated to this length."""
 JOIN: Final = "join"
 """The denied action of a client whose shared subscription is refused or paused."""
 
@@ -83,7 +86,7 @@ RANKS: Final = {kind: rank for rank, kind in enumerate(ProblemKind)}
 
 @dataclass(slots=True)
 class Streak:
-    """Events of one client in a row.
+    """A series of similar events of one client, such as consecutive refusals.
 
     since_ms: When the first event occurred.
     last: The newest event.
@@ -123,14 +126,15 @@ class FirstMessage(NamedTuple):
     packet_id: int
 
     def is_same_as(self, other: FirstMessage) -> bool:
-        """Whether both are one message. A shared subscription resends under another packet id."""
+        """Compare without the packet id, which changes when a shared subscription resends."""
         return self._replace(packet_id=other.packet_id) == other
 
 
 class IgnoredName(NamedTuple):
     """A user name that a client has sent, and that the broker does not use.
 
-    has_certified_id: The client id is the user instead. Otherwise the client is anonymous.
+    has_certified_id: Whether a certificate has verified the client id, which then serves as the
+        user name. Otherwise the client is anonymous.
     """
 
     name: bytes
@@ -138,7 +142,7 @@ class IgnoredName(NamedTuple):
 
 
 class _Denial(NamedTuple):
-    """What a client may not do."""
+    """An action and a topic that the ACL has denied."""
 
     action: str
     topic: bytes
@@ -146,9 +150,9 @@ class _Denial(NamedTuple):
 
 @dataclass(slots=True)
 class _Recurrence(Generic[T]):
-    """Something that keeps happening to one client, and is no event.
+    """The repeated occurrences of one client's problem that is not derived from events.
 
-    last: The details of the last time.
+    last: The details of the latest occurrence.
     """
 
     since_ms: int
@@ -179,7 +183,7 @@ class _Streaks(OrderedDict[str, Streak]):
     """The streaks of one kind by client id, the least recent first."""
 
     def extend(self, event: Event) -> None:
-        """Add an event to its client's streak, or begin one."""
+        """Add an event to its client's streak, or begin a new streak."""
         streak = self.get(event.client_id)
         if streak is None:
             self[event.client_id] = Streak(event.at_ms, event)
@@ -194,7 +198,7 @@ class _Streaks(OrderedDict[str, Streak]):
 class _Recurrences(OrderedDict[bytes, _Recurrence[T]]):
     """The recurrences of one kind by client id, the least recent first.
 
-    times_min: So many times are a problem.
+    times_min: The number of occurrences that counts as a problem.
     describe: Returns the text of the problem.
     lasts_ms: How long the problem is current after it last occurred.
     """
@@ -208,7 +212,7 @@ class _Recurrences(OrderedDict[bytes, _Recurrence[T]]):
         self._describe = describe
 
     def add(self, client_id: bytes, details: T, now_ms: int) -> None:
-        """Count one more time."""
+        """Record an occurrence, and evict the least recent client if the table is full."""
         known = self.get(client_id)
         if known is None:
             self[client_id] = _Recurrence(now_ms, now_ms, details)
@@ -243,7 +247,7 @@ class _Recurrences(OrderedDict[bytes, _Recurrence[T]]):
 class ClientProblems:
     """The problems of all clients of a broker.
 
-    refused_id_max: The event of a refusal has only so many characters of the client id.
+    refused_id_max: The length to which the event ``refused`` truncates a client id.
     """
 
     def __init__(self, refused_id_max: int) -> None:
@@ -275,7 +279,7 @@ class ClientProblems:
         self._is_no_expiry_logged = False
 
     def observe(self, event: Event) -> None:
-        """Take note of an event."""
+        """Update a client's problems from an event."""
         if event.kind == "connected":
             self._connected(event)
         elif event.kind == "disconnected":
@@ -305,7 +309,7 @@ class ClientProblems:
             )
 
     def _disconnected(self, event: Event) -> None:
-        # Refusals while the client was online were of another client with its id.
+        # Refusals during this connection concerned another client that uses the same id.
         self._refusals.pop(event.client_id[: self._refused_id_max], None)
         if (no_expiry := self._no_expiry.get(event.client_id)) is not None:
             no_expiry.last = event
@@ -314,7 +318,7 @@ class ClientProblems:
             return
         streak = self._takeovers.get(event.client_id)
         if streak is not None:
-            # A streak that is a problem already outlasts a pause in the clients' reconnects.
+            # Once a streak counts as a problem, only a longer pause ends the streak.
             pause_ms = RECENT_MS if streak.times >= TAKEOVERS_MIN else SHORT_CONNECTION_S * 1000
             if event.at_ms - streak.last.at_ms >= pause_ms:
                 del self._takeovers[event.client_id]
@@ -329,7 +333,7 @@ class ClientProblems:
         self._hang_ups.add(client_id, first, now_ms)
 
     def acknowledged(self, client_id: bytes) -> None:
-        """Take note of a connection that got past its first message."""
+        """Clear HANGS_UP, because the client has acknowledged its connection's first message."""
         self._hang_ups.pop(client_id, None)
 
     def denied(self, client_id: bytes, action: str, topic: bytes, now_ms: int) -> None:
@@ -339,7 +343,7 @@ class ClientProblems:
         """
         self._denials.add(client_id, _Denial(action, topic[:TOPIC_BYTES_MAX]), now_ms)
         if (ignored := self._ignored_names.get(client_id)) is not None:
-            ignored.last_ms = now_ms  # the likely cause stays listed as long as its effect
+            ignored.last_ms = now_ms  # keep listing the likely cause of the denials
 
     def name_ignored(self, client_id: bytes, ignored: IgnoredName, now_ms: int) -> None:
         """Take note of a login whose user name is ignored."""
@@ -347,7 +351,7 @@ class ClientProblems:
         self._ignored_names.add(client_id, shortened, now_ms)
 
     def name_accepted(self, client_id: bytes) -> None:
-        """Take note of a login without an ignored user name."""
+        """Clear NAME_IGNORED after a login in which no user name was ignored."""
         self._ignored_names.pop(client_id, None)
 
     def queue_full(self, client_id: bytes, now_ms: int) -> None:
@@ -380,7 +384,7 @@ class ClientProblems:
         before, self._unacknowledged = self._unacknowledged, {}
         for message in oldest:
             if self._throttled.has(message.client_id.encode(), now_ms):
-                continue  # its acknowledgement may wait unread behind its messages
+                continue  # the acknowledgement may be unread, behind throttled PUBLISH packets
             seen, since_ms = before.get(message.client_id, (message, now_ms))
             is_same = seen.delivery == message.delivery
             self._unacknowledged[message.client_id] = message, since_ms if is_same else now_ms
@@ -390,7 +394,11 @@ class ClientProblems:
                 self.acknowledged(client_id)
 
     def of(self, client_id: str, now_ms: int, *, is_online: bool) -> list[ClientProblem]:
-        """Return the problems of one client, current or not (rule 3)."""
+        """Return the problems of one client.
+
+        A refusal or a missing session expiry is included even when no longer current, until the
+        client connects without that problem.
+        """
         found = []
         if (streak := self._refusals.get(client_id[: self._refused_id_max])) is not None:
             found.append(_refused(streak, is_online=is_online))
@@ -559,5 +567,5 @@ def _waiting_upload_text(_waits: _Recurrence[None]) -> str:
 
 
 def _quoted(topic: bytes) -> str:
-    """Return a topic with its odd characters escaped. It may be cut within a character."""
+    """Quote and escape a topic, which may have been truncated within a UTF-8 character."""
     return repr(topic.decode(errors="ignore"))

@@ -1,8 +1,8 @@
-"""Who has published most in the last quarter of an hour, in bounded memory.
+"""Finds the clients that have published most in the last 15 minutes, in bounded memory.
 
-Messages are counted in periods. The present period has up to COUNTED_MAX clients. When it is full,
-and when it ends, only the heaviest are kept. So a count may be too low, but is never too high, and
-only a client that is light among thousands is forgotten.
+Messages are counted in periods of PERIOD_MS. The current period tracks up to COUNTED_MAX clients.
+When that table is full, and when the period ends, only the heaviest publishers are kept. So a count
+may be too low, but is never too high, and only the smaller publishers are forgotten.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PERIOD_MS: Final = 5 * 60_000
 PERIODS: Final = 3
 COUNTED_MAX: Final = 4096
 KEPT_MAX: Final = 64
-"""Clients that are kept for their messages, and as many for their bytes."""
+"""A trimmed period keeps this many top clients by messages, and this many by bytes."""
 NAMED_IN_LOSS: Final = 3
 
 
@@ -52,7 +52,7 @@ class Publishers:
         return self._begins_ms[0]
 
     def count(self, client_id: bytes, topic: bytes, size: int, messages: int = 1) -> None:
-        """Count messages, whose payloads have this size together."""
+        """Count a client's messages. ``size`` is the total size of their payloads."""
         published = self._present.get(client_id)
         if published is None:
             if len(self._present) >= COUNTED_MAX:
@@ -63,7 +63,7 @@ class Publishers:
         published.bytes += size
 
     def turn(self, now_ms: int) -> None:
-        """Begin a new period if it is time."""
+        """Begin a new period if the current period has lasted PERIOD_MS."""
         if now_ms - self._begins_ms[-1] >= PERIOD_MS:
             self._past.append(_heavy(self._present))
             self._present = {}
@@ -83,9 +83,10 @@ class Publishers:
     def behind(
         self, filters: Collection[bytes], measure: Literal["messages", "bytes"]
     ) -> tuple[tuple[bytes, int, int], ...]:
-        """Return ``LostBacklog.publishers`` for the backlog of some topic filters.
+        """Return the publishers that probably filled a backlog, as (client id, messages, bytes).
 
-        Only clients whose last topic matches are named, because others may have no part in it.
+        The result is for ``LostBacklog.publishers``. A client is named only if its last topic
+        matches the backlog's ``filters``, because other clients may not have contributed.
         """
         subscribed: Filters[bytes] = Filters()
         for name in filters:

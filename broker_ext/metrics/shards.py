@@ -1,4 +1,7 @@
-"""What operators see of the shards. The shards tell each other this twice a second."""
+"""The interface through which the admin API sees the shards and their shared log.
+
+Each shard knows the states of the other shards from their heartbeats, which come twice a second.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +9,16 @@ from typing import Literal, NamedTuple, Protocol
 
 
 class ShardState(NamedTuple):
-    """One shard, as another one knows it.
+    """The last known state of one shard.
 
-    state: "starting" until it serves clients. "stalled" while its store takes no messages, so that
-        it does not read the log. "down" if it is silent. "given-up" if the log is not kept for it.
-    connections: its connected clients.
-    load: the share of one core that its process has used lately, from 0 to 1 and a little more.
-    lag: the records of the log that it has not read.
-    lag_s: the age of the oldest of these.
-    pins_log: the log cannot be trimmed because of this shard.
+    state: "starting" until the shard serves clients. "stalled" while its store accepts no messages,
+        so that the shard does not read the log. "down" if the shard sends no heartbeats. "given-up"
+        if the log is no longer kept for the shard.
+    connections: The number of connected clients.
+    load: The recent CPU use, as a share of one core. It can be slightly above 1.
+    lag: The number of log records that the shard has not read.
+    lag_s: The age of the oldest unread record.
+    pins_log: Whether this shard prevents the log from being trimmed.
     """
 
     number: int
@@ -29,7 +33,7 @@ class ShardState(NamedTuple):
 class SharedLogState(NamedTuple):
     """The shared log.
 
-    trouble: why no message is acknowledged now, "" = messages are.
+    trouble: Why messages currently cannot be acknowledged, or "" if the log works.
     """
 
     bytes: int
@@ -38,7 +42,7 @@ class SharedLogState(NamedTuple):
 
 
 class ShardView(Protocol):
-    """The shard that a broker is (``broker_ext.shards.shard``).
+    """What the admin API needs from this process's shard (``broker_ext.shards.shard``).
 
     index: the number of this shard.
     count: how many shards there are.
@@ -56,13 +60,13 @@ class ShardView(Protocol):
         ...
 
     async def store_all(self) -> None:
-        """Wait until the store has all that the log has now. Raises StoreUnavailable."""
+        """Wait until the store has caught up with the shared log. Raises StoreUnavailable."""
         ...
 
     async def give_up(self, number: int) -> None:
-        """Stop keeping the log for a shard that is down, or is stalled and pins the log. If it
-        returns and misses a record, its sessions are reset (410).
+        """Stop keeping the log for a shard that is down, or is stalled and pins the log.
 
-        Raises ValueError for a shard in another state, StoreUnavailable.
+        If the shard returns and has missed a record, its sessions are reset (410). Raises
+        ValueError for a shard in any other state, and StoreUnavailable.
         """
         ...

@@ -17,20 +17,24 @@ from broker_ext.system.sockets import is_proactor
 
 
 def adapted(protocol: asyncio.Protocol, loop: asyncio.AbstractEventLoop) -> asyncio.Protocol:
-    """Return the protocol to give to an event loop for a new socket without the loop's own TLS.
+    """Wrap a protocol in a ProactorStream if the loop is a Proactor loop.
 
-    The protocol must use the transport that its ``connection_made`` gets.
+    Use this function for new sockets on which the loop itself does not run TLS. The protocol must
+    use the transport that is passed to its ``connection_made``.
     """
     return ProactorStream(protocol) if is_proactor(loop) else protocol
 
 
 class ProactorStream(asyncio.Protocol):
-    """The protocol of the loop's transport, and the transport of our protocol."""
+    """An adapter between the loop's transport and our protocol.
+
+    The adapter acts as a protocol towards the transport, and as a transport towards our protocol.
+    """
 
     def __init__(self, protocol: asyncio.Protocol) -> None:
         self._protocol: asyncio.Protocol | asyncio.BufferedProtocol = protocol
         self._unread = b""
-        """The rest of a read during which the protocol has paused."""
+        """Received bytes that are held back because the protocol has paused reading."""
         self._is_paused = False
         self._is_resuming = False
 
@@ -104,6 +108,7 @@ class ProactorStream(asyncio.Protocol):
 
     def _resume(self) -> None:
         self._deliver()
-        self._is_resuming = False  # no sooner: the next call must come after the read has started
+        # Clear the flag only now, so that the next _resume runs after the read has started.
+        self._is_resuming = False
         if not self._is_paused and not self._socket.is_closing():
             self._socket.resume_reading()

@@ -31,7 +31,7 @@ def memory_limit_bytes() -> int | None:
 
 
 def _groups(controller: str) -> list[Path]:
-    """Return the directories of this process's control group and its parents, in version 1 or 2."""
+    """Return the directories of this process's cgroup (v1 or v2) and of its ancestors."""
     groups = []
     for line in _text(MEMBERSHIP).splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")

@@ -1,4 +1,4 @@
-"""The event loop and the signals of a process that is nothing but a broker."""
+"""Sets up the event loop and signal handlers of a standalone broker, on POSIX and Windows."""
 
 from __future__ import annotations
 
@@ -44,5 +44,5 @@ def handle_signals(call: Callable[[], None], *numbers: int) -> None:
     for number in numbers:
         try:
             loop.add_signal_handler(number, call)
-        except NotImplementedError:  # the loops of Windows
+        except NotImplementedError:  # event loops on Windows have no signal handlers
             signal.signal(number, call_in_loop)

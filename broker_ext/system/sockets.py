@@ -40,7 +40,7 @@ class ListenerThread:
         self._loop = asyncio.get_running_loop()
         self._call = call
         self._to_thread, from_loop = socket.socketpair()
-        """A byte lets the thread wait for the next client. Closing the socket ends the thread."""
+        """Send a byte to make the thread wait for the next client, or close to end the thread."""
         self._thread = Thread(
             target=self._watch, args=(listening, from_loop), name="listener", daemon=True
         )

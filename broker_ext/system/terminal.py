@@ -1,4 +1,4 @@
-"""The keyboard and the standard streams of a command."""
+"""Reads single key presses, and sets the encoding of standard streams, on POSIX and Windows."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def keyboard() -> Iterator[Callable[[float], bytes]]:
 
 
 def _no_keys(timeout_s: float) -> bytes:
-    Event().wait(min(timeout_s, KEY_POLL_S))  # on Windows, Ctrl+C does not interrupt this wait
+    # Wait only briefly, because Ctrl+C does not interrupt this wait on Windows.
+    Event().wait(min(timeout_s, KEY_POLL_S))
     return b""
 
 

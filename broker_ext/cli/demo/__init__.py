@@ -1,10 +1,12 @@
-"""`amqtt-durable demo`: a real broker is killed in mid-traffic, and what was lost is counted.
+"""`amqtt-durable demo`, which kills a real broker under traffic and counts the lost messages.
 
-``broker`` is the process, ``clients`` are the sensors and their gateway, ``facts`` judges what they
-saw. A single broker with the plugin then sends alerts to a ``receiver`` that fails.
+``broker`` runs the broker process, ``clients`` has the sensors and their gateway, and ``facts``
+compares what was published with what was received. With a single durable broker, the demo then
+sends alerts to a failing webhook (``receiver``).
 
-Exit codes: 0 every promise was kept; 1 one was broken; 3 the demo could not be carried out; 130 and
-143 a signal ended it. With 1 and 3 the broker's log and data stay, and are named.
+The exit code is 0 if every promise was kept, 1 if a promise was broken, 3 if the demo could not
+run, and 130 or 143 after a signal. With 1 and 3, the broker's log and data are kept, and their path
+is printed.
 """
 
 from __future__ import annotations
@@ -49,11 +51,11 @@ NOT_CARRIED_OUT: Final = 3
 
 CONNECT_S: Final = 20.0
 QUIET_S: Final = 5.0
-"""A count that has not changed for so long does not change any more."""
+"""The demo stops waiting for messages after this long without progress."""
 PAUSED_S: Final = 60.0
-"""The same for a webhook, whose pauses double while its receiver fails."""
+"""Replaces QUIET_S for a webhook, whose pauses double while its receiver fails."""
 AGAIN_S: Final = 1.0
-"""A message that is repeated would come right behind the others."""
+"""How long the demo waits for duplicates after the last message has arrived."""
 BURST: Final = 5
 """Readings that each sensor publishes at once before the broker is killed."""
 ORDINARY_ALERTS: Final = 20
@@ -113,7 +115,7 @@ def run(
 
 
 def _on_signal(number: int, _frame: object) -> NoReturn:
-    raise SystemExit(128 + number)  # so that the processes are ended on the way out
+    raise SystemExit(128 + number)  # unwinding the stack stops the child processes
 
 
 def _ms_since(moment_s: float) -> int:
@@ -204,7 +206,11 @@ class DemoScenario:
         time.sleep(AGAIN_S)
 
     def _send_alerts(self, receiver: WebhookReceiver, data: Path) -> WebhookFacts:
-        """The receiver is down, comes back busy, and rejects one alert until it is reissued."""
+        """Send alerts to a failing webhook, and count the outcomes.
+
+        The receiver is down at first, then answers 429, and rejects one alert until that alert is
+        reissued.
+        """
         alerts = [b"alert %d" % number for number in range(ORDINARY_ALERTS)] + [UNKNOWN]
         alarm = Alarm()
 
@@ -240,18 +246,18 @@ class DemoScenario:
         )
 
     def _in_flight(self) -> int:
-        """Readings that are not acknowledged."""
+        """Count the readings that the broker has not acknowledged."""
         return sum(sensor.unacknowledged for sensor in self.sensors)
 
     def _undelivered(self) -> int:
-        """Readings that are acknowledged and not delivered."""
+        """Count the acknowledged readings that the gateway has not received."""
         return sum(sensor.acknowledged for sensor in self.sensors) - len(self.gateway.different)
 
     def _say(self, text: str) -> None:
         self._out.print(f"{time.monotonic() - self._began_s:5.1f} s  {text}", markup=False)
 
     def _connect(self, *clients: DemoClient) -> None:
-        """Connect clients, or have them come back. Raises DemoFailed."""
+        """Connect or reconnect clients, and wait for their CONNACKs. Raises DemoFailed."""
         before = [len(client.present) for client in clients]
         for client in clients:
             client.connect(self.broker.port)
@@ -278,7 +284,7 @@ class DemoScenario:
             time.sleep(0.005)
 
     def _settle(self, left: Callable[[], int], quiet_s: float = QUIET_S) -> None:
-        """Wait until nothing is left, or the count does not change any more."""
+        """Wait until ``left()`` is 0, or has not changed for ``quiet_s`` seconds."""
         before, changed_s = left(), time.monotonic()
         while (now := left()) > 0 and time.monotonic() - changed_s < quiet_s:
             if now != before:

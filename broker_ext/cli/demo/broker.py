@@ -28,7 +28,8 @@ class DemoFailed(Exception):
 def free_ports(count: int) -> list[int]:
     """Return unused ports below the ephemeral range.
 
-    A client that dials an unused ephemeral port can connect to itself, and so keep the broker out.
+    A client that dials an unused ephemeral port can connect to itself, and so occupy the broker's
+    port.
     """
     found: list[int] = []
     for port in random.SystemRandom().sample(range(20_000, 32_000), k=100):
@@ -62,7 +63,7 @@ class BrokerProcess:
 
     @property
     def pid(self) -> int | None:
-        """The process that runs now, if one does."""
+        """The id of the running process, or None if the broker is not running."""
         return self._process.pid if self._process and self._process.poll() is None else None
 
     def start(self) -> None:
@@ -77,7 +78,7 @@ class BrokerProcess:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 cwd=self._config.parent,
-                start_new_session=True,  # a Ctrl-C is ours to handle
+                start_new_session=True,  # Ctrl-C must reach only the demo
             )
         self.wait()
 
@@ -96,8 +97,8 @@ class BrokerProcess:
     def _answers(self) -> bool:
         """Return whether the broker answers a CONNECT.
 
-        An accepted connection proves nothing: the listening socket of a process that is being
-            killed may be the last one that closes.
+        A successful TCP connect is not enough, because a process that is being killed may close its
+        listening socket last.
         """
         try:
             with socket.create_connection((HOST, self.port), timeout=1) as probe:

@@ -1,7 +1,7 @@
-"""The clients of the demo: paho-mqtt, with sessions that are kept. They count what they see.
+"""The demo's paho-mqtt clients, which use persistent sessions and count their messages.
 
-A client never reconnects by itself. The demo connects it once the broker answers: an attempt that
-fails would make paho publish a QoS 2 message as a new one (``broker_ext/docs/devices.md``).
+Automatic reconnects are off, and the demo reconnects each client once the broker answers. A failed
+attempt would make paho republish a QoS 2 message as a new message (``broker_ext/docs/devices.md``).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from broker_ext.cli.demo.broker import HOST, DemoFailed
 from broker_ext.cli.demo.facts import Reading
 
 INFLIGHT_MAX: Final = 100
-"""Messages in flight from one sensor. With paho's own 20 the network would be the limit."""
+"""The most in-flight messages per sensor. With paho's default of 20, latency limits the rate."""
 
 
 class DemoClient:
@@ -44,7 +44,7 @@ class DemoClient:
         self.present.append(flags.session_present)
 
     def connect(self, port: int) -> None:
-        """Connect, or come back to the same session. Raises DemoFailed."""
+        """Connect or reconnect to the broker. Raises DemoFailed."""
         self._paho.loop_stop()  # the thread of the last connection
         try:
             self._paho.connect(HOST, port)
@@ -82,7 +82,7 @@ class Sensor(DemoClient):
         self._paho.on_publish = self._on_publish
 
     def _on_publish(self, _client: paho.Client, _data: object, packet_id: int, *_: object) -> None:
-        """PUBACK or PUBCOMP came."""
+        """Count a PUBACK or PUBCOMP."""
         self._answered.append(packet_id)
         self.acknowledged += 1
 

@@ -1,7 +1,7 @@
 """The broker of `demo --cluster`: two nodes, and three NATS servers on one machine.
 
-Tests and benchmarks use the servers, too. In production they stand on three machines; the page
-`cluster` has their configuration.
+Tests and benchmarks use the servers, too. In production the servers run on three machines, as the
+manual's page `cluster` describes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class NatsServers:
             self.kill(number)
 
     def start(self, number: int) -> None:
-        """Start a server on what it has on disk."""
+        """Start a server, with any data from its previous run."""
         folder = self._folder / f"nats-{number}"
         folder.mkdir(parents=True, exist_ok=True)
         config = folder / "nats.conf"
@@ -83,7 +83,7 @@ class NatsServers:
 
 
 class DemoCluster:
-    """Two nodes, used as one BrokerProcess: the first one in the list owns the sessions."""
+    """Two nodes with the interface of a BrokerProcess. The first node owns the sessions."""
 
     def __init__(self, folder: Path, plugins: dict[str, Any]) -> None:
         self._nats = NatsServers(folder, free_ports(2 * SERVERS))
@@ -106,11 +106,11 @@ class DemoCluster:
 
     @property
     def port(self) -> int:
-        """Of the owner."""
+        """The MQTT port of the owner."""
         return self._nodes[0].port
 
     def start(self) -> None:
-        """Start the nodes or, after a kill, wait until the other one answers. Raises DemoFailed."""
+        """Start the nodes or, after a kill, wait for the failover. Raises DemoFailed."""
         for node in self._nodes:
             node.wait() if node.pid else node.start()
 

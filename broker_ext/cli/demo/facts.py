@@ -1,4 +1,4 @@
-"""The facts of the demo: what became of the readings, counted from what the clients saw. Pure."""
+"""Counts the demo's lost, duplicated and reordered readings, and formats the result."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Run(NamedTuple):
     webhook: WebhookFacts | None = None
 
     def broken(self) -> list[str]:
-        """The promises that were broken, in words."""
+        """Return a description of each broken promise."""
         both = self.by_qos.values()
         counts = {
             "lost": sum(facts.lost for facts in both),
@@ -92,7 +92,7 @@ def judge(published: Mapping[str, int], got: Iterable[Reading]) -> dict[int, Fac
 
 
 def shown(run: Run, title: str) -> Group:
-    """The table of facts, and below it the verdict."""
+    """Return the result for the terminal: a table of counts, and whether the promises were kept."""
     table = Table(title=title, title_justify="left", title_style="bold")
     table.add_column("readings")
     for qos in run.by_qos:

@@ -1,4 +1,4 @@
-"""The receiver of the demo's webhook, and the facts that follow from what it saw."""
+"""A deliberately unreliable HTTP receiver for the demo's webhook, and its statistics."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class WebhookRequest(NamedTuple):
 class WebhookReceiver:
     """An endpoint that is down until ``start``.
 
-    It throttles its first request, and rejects the alert UNKNOWN the first time that it reads it.
+    The first request is answered with 429. The alert UNKNOWN is rejected once, with 400.
     """
 
     def __init__(self) -> None:
@@ -116,7 +116,8 @@ class WebhookFacts:
     too_early: Requests that came before a Retry-After was over.
     reissued: This is 1 if the dead letter arrived in the end.
     poison_requests: Requests with the alert that became the dead letter.
-    back_ms: The time from the receiver's return to the last other alert, or None if one never came.
+    back_ms: The time from the receiver's return until the last ordinary alert arrived, or None if
+        an ordinary alert was lost.
     """
 
     published: int
@@ -134,7 +135,7 @@ class WebhookFacts:
     back_ms: int | None
 
     def broken(self) -> list[str]:
-        """The promises that were broken, in words."""
+        """Return a description of each broken promise."""
         counts = {
             "alerts lost": self.lost,
             "alerts never acknowledged": self.published - self.acknowledged,

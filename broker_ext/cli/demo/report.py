@@ -1,4 +1,4 @@
-"""The facts of the demo for `--json`."""
+"""Formats the results of the demo for `--json`."""
 
 from __future__ import annotations
 
