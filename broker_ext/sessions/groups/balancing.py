@@ -1,8 +1,11 @@
-"""Which member of a group gets the next message: the one with the largest send quota. Equal members
-take turns. Deliveries that have returned wait here for a member with send quota.
+"""Chooses the member of a group that gets the next message.
 
-With ``shared_order: topic`` a member that has unsettled messages of a topic gets the next one of
-that topic, too, as long as it has send quota.
+A slow member must not hold up the group, so the member with the largest send quota is chosen.
+Members with equal quota take turns. Deliveries for which no member has quota wait in
+``Unassigned``.
+
+With ``shared_order: topic``, a member with unsettled messages of a topic also gets the next message
+of that topic, as long as the member has send quota.
 """
 
 from __future__ import annotations
@@ -20,14 +23,14 @@ from storage.api import Entry
 
 _OFFSET: Final = attrgetter("offset")
 LOOK_MAX: Final = 8
-"""Members with send quota that are compared for one message."""
+"""How many members with send quota are compared for one message."""
 
 
 class MemberBalancer:
     """The online members of one group.
 
-    A member that is found without send quota leaves the line until it calls ``reopen``. So a
-    message costs the same however many members there are.
+    A member without send quota is taken out of the rotation until it calls ``reopen``. So the cost
+    of a message does not depend on the number of members.
 
     acknowledging: the members with QoS 1 or 2.
     by_topic: ``shared_order`` is ``topic``.
@@ -40,11 +43,11 @@ class MemberBalancer:
         self.acknowledging: set[Member] = set()
         self.topics: dict[bytes, TopicAssignee] = {}
         self._line: OrderedDict[Member, MemberOptions] = OrderedDict()
-        """The members that may have send quota."""
+        """The rotation: the members that may have send quota."""
         self.by_topic = by_topic
 
     def add(self, member: Member, joined: MemberOptions) -> None:
-        """Add a member, whose turn is next, or change the options of one."""
+        """Add a member at the front of the rotation, or update an existing member's options."""
         is_new = member not in self.members
         if joined.qos:
             self.acknowledging.add(member)
@@ -62,7 +65,7 @@ class MemberBalancer:
         return self.members.pop(member, None) is not None
 
     def reopen(self, member: Member) -> None:
-        """Put a member back into the line, because it may have send quota again."""
+        """Put a member back into the rotation, because the member may have send quota again."""
         if member in self.members:
             self._line[member] = self.members[member]
 
@@ -83,9 +86,11 @@ class MemberBalancer:
     def choose(self, entry: Entry, refused: Sequence[Member] = ()) -> tuple[Member | None, bool]:
         """Choose a member for a message.
 
-        refused: the members that may not have the message.
-        Returns the member (None = no member has send quota), and whether the message is small
-        enough for any of them.
+        refused: the members that must not get the message.
+
+        Returns the member, or None if no member can accept the message now. The second result is
+        False if waiting would not help, because each member is refused or has too small a packet
+        size.
         """
         if self.by_topic and (assignee := self.topics.get(entry.topic)) is not None:
             member = assignee.member
@@ -113,7 +118,7 @@ class MemberBalancer:
             if quota > most and (not must_check or self._fits(member, entry, refused)):
                 best, most = member, quota
                 if not joined.qos:
-                    break  # QoS 0 needs no send quota, so its turn decides
+                    break  # members with QoS 0 simply take turns
             looked += 1
             if looked >= LOOK_MAX and best is not None:
                 break
@@ -134,7 +139,7 @@ class MemberBalancer:
         return any(self._fits(member, entry, refused) for member in self.members)
 
     def _fits(self, member: Member, entry: Entry, refused: Sequence[Member]) -> bool:
-        """Whether a member may have a message, and its client takes a packet of that size."""
+        """Return whether a member is not refused, and accepts a packet of the message's size."""
         if member in refused:
             return False
         granted, options = self.members[member]
@@ -148,7 +153,7 @@ class MemberBalancer:
             self._line.move_to_end(member)
 
     def keep_topic(self, inflight: GroupDelivery, member: Member, topic: bytes) -> None:
-        """Let the topic of a delivery stay with this member."""
+        """Assign a topic to a member until the delivery is settled or returned."""
         assignee = self.topics.get(topic)
         if assignee is None or assignee.member is not member:
             assignee = self.topics[topic] = TopicAssignee(topic, member)
@@ -156,7 +161,8 @@ class MemberBalancer:
         inflight.assignee = assignee
 
     def release_topic(self, inflight: GroupDelivery) -> None:
-        """Release the topic, if the member has no other unsettled message of it."""
+        """Release a delivery's topic, unless the member has other unsettled messages of that
+        topic."""
         assignee, inflight.assignee = inflight.assignee, None
         if assignee is not None:
             assignee.unsettled -= 1
@@ -165,14 +171,14 @@ class MemberBalancer:
 
 
 class Unassigned:
-    """The deliveries of one group that no member has, in their order.
+    """The deliveries of one group that wait for a member, ordered by offset.
 
-    They returned from a member, or are messages from memory (offset below 0) for which no member
-    had send quota.
+    These deliveries were returned by a member, or are unstored messages (with a negative offset)
+    for which no member had send quota.
 
-    withheld: stored deliveries that only an offline member may take. They are not among
-        ``inflights`` and do not count for the length, so later messages pass them.
-    memory_bytes: the size of the payloads from memory.
+    withheld: stored deliveries that only an offline member may receive. They are not among
+        ``inflights`` and do not count towards the length, so later messages pass them.
+    memory_bytes: the size of the unstored payloads.
     """
 
     def __init__(self) -> None:
@@ -190,7 +196,7 @@ class Unassigned:
         self._count(inflight, 1)
 
     def remove(self, inflight: GroupDelivery) -> None:
-        """Remove a delivery: a member has it, or it is settled."""
+        """Remove a delivery that was assigned or settled."""
         if inflight in self.withheld:
             del self.withheld[inflight]
         else:

@@ -1,8 +1,12 @@
-"""One group: its members, and the way of a delivery between them.
+"""One group of a shared subscription: assigns messages to members, and reassigns returned messages.
 
-A group follows the history as a session does (``broker_ext.history.cursor``). ``balancer`` chooses
-the member for a message, ``unassigned`` has the deliveries that wait for one, and ``record`` is the
-group in the store.
+A durable group reads the history with a ``Cursor``, as a session does. ``balancer`` chooses the
+member for each message, ``unassigned`` queues the deliveries that wait for a member, and ``record``
+stores the position and the deliveries. The package docstring lists what happens when a member
+leaves.
+
+A client must not be able to drop messages that it may not read. So a stored message that is denied
+to all online members is *withheld* while an offline member may have other rights.
 """
 
 from __future__ import annotations
@@ -45,22 +49,23 @@ if TYPE_CHECKING:
 log = logging.getLogger("amqtt_durable.shared")
 
 QOS: Final = 2
-"""QoS of the group's own subscription. Each member has another one."""
+"""The QoS of the group's own subscription. Each member's subscription can lower the QoS."""
 WITHHELD_MAX: Final = 1024
-"""Deliveries that may be set aside for offline members. At this limit the group's cursor stays."""
+"""How many deliveries may be withheld for offline members. At this limit, the group's cursor
+stops."""
 
 
 class Group:
     """One group of a shared subscription.
 
     name: the whole subscription, ``$share/GROUP/filter``.
-    filter: the topic filter in the name; with shards, that of the group's private copies.
+    filter: the topic filter in the name. With shards, the filter for the group's private copies.
     members: the online members.
     durable: the group follows the history, because a member is durable. After the last durable
         member has unsubscribed, the record stays until all deliveries are settled.
-    making: is locked while the record is made.
-    awaits_history: messages that are logged while the record is made will be read from the history.
-    is_abandoned: another object continues from the record.
+    making: locked while the group's record is being created.
+    awaits_history: the record is being created, and the cursor will read new stored messages later.
+    is_abandoned: the group is being reloaded from its record, and a new object replaces this one.
     hand_back_quota: how many messages of the history are still to be claimed for other shards.
     """
 
@@ -90,7 +95,7 @@ class Group:
         self.making = asyncio.Lock()
         self.record = GroupRecord(self.committer, self.metrics, groups.incarnation)
         self.subscription = Subscription(topic_filter, QOS, 0)
-        """The group's own subscription. Each member has another one."""
+        """The group's own subscription, as opposed to the subscriptions of its members."""
         self._offline = OfflineMembers(self)
         self._has_warned = False
         self._last_from_memory = -(1 << 62)
@@ -110,29 +115,28 @@ class Group:
 
     @property
     def has_ended(self) -> bool:
-        """Whether only former members know the group. Another one may have its name."""
+        """Whether the group was removed from the broker. A new group may have the same name."""
         return self.groups.groups.get(self.name) is not self
 
     @property
     def is_needed(self) -> bool:
-        """Whether the group stays without online members."""
+        """Whether the group must be kept even without online members."""
         other_shards = self.groups.other_shards
         return bool(self.wanted) or (other_shards is not None and other_shards.keeps(self))
 
     @property
     def _awaits_member(self) -> bool:
-        """Whether a stored message that no online member can take may be for an offline member.
+        """Whether an offline member may need a stored message that no online member can receive.
 
-        An ACL may admit a member and then deny it the messages. Such a member must not end them,
-        whether by the denial or by a small Maximum Packet Size.
+        An ACL may admit a member but deny it the messages. Such a member must not cause messages to
+        be dropped, either through the denial or through a small Maximum Packet Size.
         """
         online = sum(bool(qos and one.consumer_id) for one, (qos, _) in self.members.items())
         return self.router.checks_acl and self.wanted > online
 
     @property
     def lag(self) -> int:
-        """Entries of the history behind the cursor, whatever their topics. 0 for a transient
-        group."""
+        """The number of offsets between the cursor and the head, or 0 for a transient group."""
         return max(self.committer.head - self.cursor.at, 0) if self.durable else 0
 
     @property
@@ -143,14 +147,14 @@ class Group:
     # --------------------------------------------------------------------- its record
 
     def own(self, snapshot: Snapshot) -> None:
-        """Use this record, which was acquired."""
+        """Start writing to an acquired record."""
         self.record.own(self, snapshot.consumer)
         self.record.client_id = snapshot.consumer.client_id
 
     def restore(self, snapshot: Snapshot, commands: Mapping[int, Command]) -> None:
-        """Continue from the record that the last run of the broker left.
+        """Restore the position and the deliveries from the group's stored record.
 
-        commands: what the receipts of its deliveries need, by offset.
+        commands: the receipt data of the deliveries, by offset.
         """
         record = self.record
         self.own(snapshot)
@@ -187,7 +191,7 @@ class Group:
             self.unassigned.put(inflight)
 
     def end_if_unused(self) -> None:
-        """End the group if it has no online members. The caller knows that none can return."""
+        """End the group and drop its backlog, unless it has online members or is still needed."""
         if self.members or self.making.locked() or self.is_needed:
             return
         self.unassigned.restore_withheld()
@@ -216,22 +220,22 @@ class Group:
             record.delete(why, self.losses.deleted, self.committer.last)
 
     def abandon(self) -> None:
-        """Change nothing any more: another object continues from the record."""
+        """Stop reading and writing, because the group is about to be reloaded from its record."""
         self.is_abandoned = True
         if self.durable:
             self._unfollow()
         self.record.close()
 
     def stop(self) -> None:
-        """Save the position: the broker stops. Deliveries that are in memory only end with it."""
+        """Save the position and drop the unstored messages, because the broker stops."""
         for inflight in [f for f in self.unassigned.inflights if f.offset < 0]:
             self._drop(inflight, DropReason.SESSION_ENDED)
         if self.record.consumer_id:
             self.record.leave(self.committer.clock.now_ms())
 
     def checkpoint(self) -> None:
-        """End what has expired or is deleted, save the position, and read again if that failed
-        (periodic)."""
+        """Periodically drop expired or deleted messages, save the position, and retry failed
+        reads."""
         now_ms, deleted_through = self.committer.clock.now_ms(), self.committer.deletions.through
         if self.unassigned.withheld and not (self.members and self._awaits_member):
             self.unassigned.restore_withheld()
@@ -249,7 +253,7 @@ class Group:
     # ------------------------------------------------------------------------ its members
 
     def join(self, member: Member, qos: int, options: Options) -> None:
-        """Add an online member, or change the options of one."""
+        """Add an online member, or update an existing member's options."""
         self.balancer.add(member, MemberOptions(qos, options))
         member.groups[self] = None
         if qos and member.consumer_id:
@@ -264,12 +268,13 @@ class Group:
         self.use_quota()
 
     def _attach(self) -> None:
-        """Have the router offer messages to the group, which has members.
+        """Register the group with the router. The group must have online members.
 
-        A group in memory whose members all have QoS 0 is a subscriber with QoS 0. So the router
-        makes a receipt in the commit that acknowledges its message, and a crash cannot lose it.
+        A transient group whose members all have QoS 0 is registered with QoS 0. A message's receipt
+        is then published in the commit that acknowledges the message, so a crash cannot lose it.
         """
-        is_shard = self.groups.other_shards is not None  # its polls leave receipts to the group
+        # With shards, the group publishes that receipt.
+        is_shard = self.groups.other_shards is not None
         qos = QOS if self.durable or self.balancer.acknowledging or is_shard else 0
         self.router.attach(self, self.subscription._replace(qos=qos))
 
@@ -292,9 +297,10 @@ class Group:
                 self.cursor.go_back(self.cursor.at)
                 if self.durable:
                     self.record.save_position(lazy=True)
-        if self.members and not self.is_stopping:  # else a copy is safer in the member's session
+        # Otherwise the copies are safer in the session of the leaving member.
+        if self.members and not self.is_stopping:
             for inflight in member.release_copies(self):
-                self._wait_for_commit(inflight)  # of the copy's deletion
+                self._wait_for_commit(inflight)  # the copy's deletion must commit first
                 self.unassigned.put(inflight)
         if not self.members and not self.is_needed:
             self.end_if_unused()
@@ -302,9 +308,9 @@ class Group:
             self.use_quota()
 
     def return_delivery(self, inflight: GroupDelivery, consumer_id: int) -> None:
-        """Take back a delivery that a member returns.
+        """Take a delivery back from a member, to reassign it or keep it for that member.
 
-        consumer_id: the session that may return for the delivery. 0 = none.
+        consumer_id: the member's session if the session may resume the delivery, and otherwise 0.
         """
         if self.is_abandoned:
             return
@@ -338,7 +344,7 @@ class Group:
             self.unassigned.remove(inflight)
 
     def forbid(self, inflight: GroupDelivery, entry: Entry, member: Member) -> None:
-        """Offer a message that the ACL denies one member to the others."""
+        """Reassign a message that the ACL has denied to a member."""
         forbidden = (*(one for one in inflight.forbidden if one in self.members), member)
         if not inflight.qos:
             member.window.discard(inflight)
@@ -355,8 +361,7 @@ class Group:
     # -------------------------------------------------------------------------- assigning
 
     def use_quota(self) -> None:
-        """Assign deliveries that have returned, then new messages, while members have send
-        quota."""
+        """Assign returned deliveries and then new messages, while members have send quota."""
         if self.unassigned and self.balancer.has_quota and not self.is_stopping:
             self._assign_returned()
         if self.durable and not self.cursor.live:
@@ -456,7 +461,8 @@ class Group:
         self.record.claim(inflight)
 
     def offer(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
-        """Assign an entry that is being logged, if the group has all earlier ones."""
+        """Assign an entry that is being stored, if the group is live and a member has send
+        quota."""
         del qos, options
         if self.cursor.live and (self.unassigned or not self._assign_new(entry)):
             self.cursor.fall_behind(entry)
@@ -465,7 +471,7 @@ class Group:
         """Assign a message that is not in the history."""
         del options
         if self.awaits_history and entry.offset:
-            return  # it will be read
+            return  # the cursor will read the message from the history
         entry = self.groups.as_published(entry)
         waits = self.router.awaits_commit(entry)
         if not qos and self.outcomes.has_receipt(entry):  # see ``_attach``
@@ -492,7 +498,7 @@ class Group:
     def _new_delivery(self, entry: Entry, *, waits: bool) -> GroupDelivery:
         """Make a delivery of a message from the router.
 
-        waits: it is not sent before the open batch is committed (P5), whichever member has it.
+        waits: no member may send the message before the open batch is committed (P5).
         """
         inflight = self._delivery_from_memory(entry)
         if waits:
@@ -528,13 +534,13 @@ class Group:
             self._latest.add(entry.topic, inflight)
 
     def _too_large(self, entry: Entry, inflight: GroupDelivery | None = None) -> None:
-        """Give up a message that is too large for all online members [MQTT5-3.1.2-25]."""
+        """Drop a message that is too large for all online members [MQTT5-3.1.2-25]."""
         now_ms, attempts = self.committer.clock.now_ms(), inflight.attempts if inflight else 0
         self.add_dead_letter(DeadLetter(entry, Failure.TOO_LARGE, now_ms, attempts))
         self._drop(inflight or entry, DropReason.TOO_LARGE)
 
     def add_dead_letter(self, letter: DeadLetter) -> None:
-        """Store a dead letter. One of a message from memory is only counted."""
+        """Store a dead letter, if the group has a record and the message is from the history."""
         if letter.message.offset and self.record.consumer_id:
             self.record.add_dead_letter(letter)
 
@@ -563,7 +569,7 @@ class Group:
             member.sender.add_live_qos0(inflight, member.ready)
 
     def saved(self, changes: Changes) -> None:
-        """Send what is committed: deliveries (P2), and PUBREL for those that were received (P5)."""
+        """Send the PUBLISH (P2) and PUBREL (P5) packets that waited for these changes to commit."""
         for inflight in _own(changes.received):
             if inflight.member is not None:
                 inflight.member.sender.pubrel(inflight.packet_id)
@@ -585,13 +591,13 @@ class Group:
     # -------------------------------------------------------------------- following the history
 
     def follow(self, at: int, subscription: Subscription) -> None:
-        """Follow the history from this position."""
+        """Make the group durable, and start reading the history after the offset ``at``."""
         self.subscription = subscription
         self.cursor = self.record.cursor = Cursor(self, self.committer, at)
         self.durable = True
         self.router.follow(self.filter, 1)
         if self.members:
-            self._attach()  # again, since it is durable now
+            self._attach()  # the router must learn that the group is durable now
 
     def _unfollow(self) -> None:
         self.durable = False
@@ -613,7 +619,7 @@ class Group:
         return True
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
-        """Continue behind the gap: a group has no client to inform of a reset."""
+        """Continue after the gap, because MQTT cannot tell a group about a reset."""
         self.losses.skipped(self.name, error)
         return True
 
@@ -627,7 +633,8 @@ class Group:
     def reached(self) -> None:
         """Note that the group has been offered all messages of the history."""
         self.hand_back_quota = 0
-        if not self.members:  # then the router offers it nothing, so it must not be live
+        # The router offers nothing to a group without members, so its cursor must not be live.
+        if not self.members:
             self.cursor.go_back(self.cursor.at)
 
     def reader(self) -> Reader:
@@ -654,7 +661,7 @@ class Group:
         member = inflight.member
         if member is not None:
             member.release(inflight)
-            asyncio.get_running_loop().call_soon(member.sender.send)  # others waited behind it
+            asyncio.get_running_loop().call_soon(member.sender.send)  # unblock later deliveries
         self.settle(inflight)
 
     # --------------------------------------------------------------------------- settling
@@ -680,7 +687,7 @@ class Group:
                 self.groups.forget(self)
 
     def give_up(self, inflight: GroupDelivery) -> None:
-        """End a QoS 2 delivery that its member cannot finish, and no other one may have."""
+        """End a QoS 2 delivery that its member cannot complete and no other member may receive."""
         if inflight.state & PAST:
             self.settle(inflight)
         else:
@@ -697,7 +704,7 @@ class Group:
             self.record.change(inflight)
 
     def _drop(self, what: GroupDelivery | Entry, reason: DropReason) -> None:
-        """End a delivery, or pass over a message, that no further member gets."""
+        """Drop a delivery, or skip a message, without offering it to another member."""
         self.outcomes.dropped(self.name, what, reason)
         if isinstance(what, GroupDelivery):
             self.settle(what)

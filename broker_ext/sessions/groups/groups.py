@@ -1,12 +1,11 @@
-"""All groups of a broker, and their records in the store.
+"""Keeps all groups of a broker, and creates, loads and deletes their records.
 
-A member's subscription is stored with its session, under the whole filter ``$share/GROUP/filter``.
-A group with a durable member has a record of its own. At start all these records are acquired in
-one commit.
+A member's subscription is stored with its session, under the full name ``$share/GROUP/filter``. A
+group with a durable member also has its own record, with the group's position and deliveries.
 
-Rule 1. A group has its record before its first durable member gets its SUBACK (``prepare``).
-Rule 2. The record is deleted when the last member is gone. If a crash prevents that, the next start
-        does it.
+That record is created before the first durable member gets its SUBACK (``prepare``), and is deleted
+when the last member is gone. At start, all group records are acquired in one commit, and records
+that a crash left without members are deleted.
 """
 
 from __future__ import annotations
@@ -60,9 +59,9 @@ ID_BYTES: Final = 16
 
 
 def _name_in(snapshot: Snapshot) -> bytes:
-    """Return the name in a group's record. b"" = the record has no valid one.
+    """Return the shared subscription of a group's record, or b"" if it is missing or invalid.
 
-    The name is stored as a subscription with QoS 0, beside the one that the group follows.
+    The name is stored as an additional subscription with QoS 0.
     """
     names = (s.filter for s in snapshot.subscriptions if not s.qos and is_shared(s.filter))
     return next(filter(filter_of, names), b"")
@@ -80,16 +79,17 @@ class Groups:
         self.outcomes = DeliveryOutcomes(router.metrics)
         self.other_shards: OtherShards | None = None
         self.stopping = False
-        """The broker stops: no delivery is assigned any more."""
+        """The broker is stopping, so no further deliveries are assigned."""
         self.incarnation = os.urandom(INCARNATION_BYTES)
-        """The owner of all groups' records is this run of the broker."""
+        """The incarnation with which this run of the broker owns the records of all groups."""
         self.groups: dict[bytes, Group] = {}
         self.counts = router.shared_counts
-        """Group -> how many durable sessions are members with QoS >= 1."""
+        """The number of durable members with QoS 1 or 2, by group name."""
         self.reading_logins: ReadingLogins = lambda _member, _topic: {"without ACL files"}
         self.lookups = Tasks()
         """The searches for offline members in the store."""
         self._kept: dict[int, dict[GroupDelivery, None]] = {}
+        """The deliveries that each offline member may resume, by the member's consumer id."""
         self._reloading = Tasks()
         self._members: WeakSet[Member] = WeakSet()
         router.on_shared_unused = self._unused
@@ -98,7 +98,7 @@ class Groups:
     # ---------------------------------------------------------------------------- at start
 
     async def load(self) -> None:
-        """Acquire the records of all groups, and continue from them. Raises StoreError."""
+        """Acquire the records of all groups, and restore the groups. Raises StoreError."""
         for name in [name for name in self.counts if filter_of(name) is None]:
             log.warning("the stored subscription %r is not valid, and is ignored", name)
             del self.counts[name]
@@ -109,7 +109,7 @@ class Groups:
                 commands = await self._commands(outcome.snapshot)
                 await self._take_over(outcome.snapshot, outcome.log, commands)
         for name in self.counts.keys() - self.groups.keys():
-            # its record is damaged, or was left out by a repair: so its position is lost
+            # The group's record is damaged or was removed by a repair, so the position is lost.
             self._note_reset(name, "record-missing", None)
             self.metrics.drop(DropReason.DAMAGED)
             await self._make_durable(self._group(name))
@@ -121,7 +121,7 @@ class Groups:
         try:
             return await self._acquire(client_id)
         except RecordDamaged as error:
-            # no traceback: it says nothing about the disk
+            # A traceback would not help to find damage on the disk.
             log.error("a group cannot be read: %s; see amqtt-durable check", error)  # noqa: TRY400
             return None
 
@@ -136,9 +136,9 @@ class Groups:
     async def _take_over(
         self, snapshot: Snapshot, state: LogState, commands: dict[int, Command]
     ) -> None:
-        """Check the position of a group as that of a session, and continue."""
+        """Check a stored group's position, as for a session, and restore or reset the group."""
         name = _name_in(snapshot)
-        if not name or name in self.groups:  # a crash interrupted its making, or it is not valid
+        if not name or name in self.groups:  # invalid, or left incomplete by a crash
             await self._discard(snapshot)
             return
         group = self._group(name)
@@ -187,7 +187,7 @@ class Groups:
 
     async def _reload(self, group: Group) -> None:
         if group.is_abandoned:
-            return  # several of its writes were refused, and the first has begun this
+            return  # an earlier refused write has started the reload
         was_durable = group.durable
         group.abandon()
         try:
@@ -201,12 +201,12 @@ class Groups:
             if self.counts.get(group.name):
                 await self._make_durable(self._group(group.name))
         except StoreError as error:
-            # no traceback: the store has said why; the next start tries again
+            # The error says enough without a traceback. The next start tries again.
             log.error("group %r cannot be read: %s", group.name, error)  # noqa: TRY400
             self._dissolve(group)
 
     def _dissolve(self, group: Group) -> None:
-        """Remove a group, and end the connections that have deliveries of it, or may get some."""
+        """Remove a group, and disconnect its members and all clients that have its deliveries."""
         self.forget(group)
         for kept in self._kept.values():
             for inflight in [inflight for inflight in kept if inflight.group is group]:
@@ -270,13 +270,14 @@ class Groups:
     async def _make_record(self, group: Group) -> None:
         record = group.record
         if not record.consumer_id:
-            # random: a client id stands in the store in clear, topics may be encrypted
+            # The id is random, because client ids are stored unencrypted and must not reveal
+            # topics.
             acquired = await self._acquire(GROUP + os.urandom(ID_BYTES).hex().encode())
             assert acquired.snapshot is not None
             group.own(acquired.snapshot)
         head = self.committer.last
         group.awaits_history = True
-        self.router.count(group.filter, 1)  # from now on what matches is logged
+        self.router.count(group.filter, 1)  # matching messages are stored from now on
         follows = Subscription(group.filter, QOS, head)
         name = Subscription(group.name, 0, head)
         try:
@@ -294,11 +295,11 @@ class Groups:
         record.save_position(lazy=False)
 
     def takes(self, topic: bytes) -> bool:
-        """Whether a group that follows the history takes the messages of a topic."""
+        """Return whether a durable group subscribes to a topic."""
         return any(group.durable and matches(group.filter, topic) for group in self.groups.values())
 
     def name_of(self, client_id: bytes) -> bytes:
-        """Return the shared subscription of a group's record, or the client id if none has it."""
+        """Return the shared subscription for the client id of a group's record, or else that id."""
         names = (name for name, one in self.groups.items() if one.record.client_id == client_id)
         return next(names, client_id)
 
@@ -306,7 +307,7 @@ class Groups:
         """Find a durable member for a message that was a dead letter.
 
         client_id: the name of the group's record.
-        Returns the member's session (None = no member has send quota), and its granted QoS.
+        Returns the member's session and granted QoS, or (None, 0) if no member has send quota.
         """
         for group in self.groups.values():
             if group.record.client_id == client_id:
@@ -338,7 +339,7 @@ class Groups:
             group.leave(self._member(session))
 
     def keep_for(self, consumer_id: int, inflight: GroupDelivery) -> None:
-        """Remember that a durable session may return for a delivery."""
+        """Keep a delivery for an offline member, which may resume it."""
         inflight.kept_for = consumer_id
         self._kept.setdefault(consumer_id, {})[inflight] = None
 
@@ -352,7 +353,7 @@ class Groups:
         inflight.kept_for = 0
 
     def returned(self, session: Subscriber) -> None:
-        """Give a durable session that has returned its deliveries back, in their order.
+        """Give a resumed session the deliveries that groups have kept for it, in order.
 
         They are sent after ``attach``, with the options of the subscription.
         """
@@ -375,7 +376,7 @@ class Groups:
     # ------------------------------------------------------------------------- periodic
 
     def checkpoint(self) -> None:
-        """End what has expired or is deleted, and save the positions (periodic)."""
+        """Drop expired or deleted messages, and save the positions. Called periodically."""
         for kept in self._kept.values() if self.committer.deletions.through else ():
             for inflight in kept:
                 if not inflight.is_unassigned:
@@ -384,10 +385,11 @@ class Groups:
             group.checkpoint()
 
     def stop(self) -> None:
-        """Save the positions: the broker stops.
+        """Save the positions and close the records, because the broker stops.
 
-        The records take no more changes. So what follows from a session whose deletion is still
-        being committed is left to the next start, or its receipts would come twice.
+        A session's deletion may still be committing. Its effects on groups are left to the next
+        start, because the closed records cannot store them, and their receipts would be published
+        twice.
         """
         self.lookups.cancel_nowait()
         self.router.on_shared_unused = lambda _: None

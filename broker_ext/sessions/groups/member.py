@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from broker_ext.sessions.groups.group import Group
 
 UNACKNOWLEDGED_MAX: Final = 1024
-"""Deliveries that may wait for their commit, and for the socket of a member with QoS 0."""
+"""How many deliveries to a QoS 0 member may wait for their commit or for the socket."""
 
 
 class MemberOptions(NamedTuple):
@@ -39,7 +39,7 @@ class MemberOptions(NamedTuple):
 class MemberIdentity(NamedTuple):
     """The names on which the rights of a member depend.
 
-    user: the authenticated user, b"" = the client is anonymous.
+    user: the authenticated user, or b"" for an anonymous client.
     login: the unverified user name of an anonymous client.
     """
 
@@ -50,7 +50,7 @@ class MemberIdentity(NamedTuple):
 
 @dataclass(slots=True)
 class TopicAssignee:
-    """The member that gets all messages of a topic, while it has unsettled ones.
+    """The member that gets all messages of a topic, until its deliveries of that topic are settled.
 
     unsettled: how many deliveries of the topic the member has.
     """
@@ -63,12 +63,12 @@ class TopicAssignee:
 class GroupDelivery(InFlightMessage):
     """A delivery of a group.
 
-    offset: is below 0 for a message that is not in the history.
+    offset: negative for a message that is not in the history.
     member: the online member that the delivery is assigned to.
     forbidden: the members that the ACL denies the message.
     assignee: see ``TopicAssignee``. Only with ``shared_order: topic``.
     is_unassigned: the delivery waits for a member.
-    kept_for: the id of the offline consumer that may return for the delivery. 0 = none.
+    kept_for: the consumer id of the offline member that may resume the delivery, or 0.
     """
 
     __slots__ = (
@@ -128,7 +128,7 @@ class Member:
         self.ready: deque[InFlightMessage] = deque()
         self.sender.shared = self.ready
         self._copies: dict[InFlightMessage, GroupDelivery] = {}
-        """The session's deliveries from ``add_copy``, each with the one that it stands for."""
+        """Maps each copy that ``add_copy`` made to the group's original delivery."""
 
     def __repr__(self) -> str:
         return f"<member {self.session.client_id!r}>"
@@ -137,16 +137,16 @@ class Member:
 
     @property
     def is_open(self) -> bool:
-        """Whether the member takes a message with QoS 0."""
+        """Whether the member has capacity for a QoS 0 message."""
         return self.client.state is not ENDED and self.sender.takes_qos0
 
     def quota(self, granted: int) -> int:
-        """Return how many more messages with QoS 1 or 2 the member takes. With QoS 0 it is 1 or 0.
+        """Return how many more messages the member can accept. For a QoS 0 member, this is 1 or 0.
 
-        If the session's own deliveries fill the window, the member is the last choice, and may have
-        half a window of deliveries of groups.
+        If the session's own deliveries fill the window, the member is chosen last, and gets up to
+        half a window of deliveries from groups.
 
-        granted: the QoS of its subscription.
+        granted: the QoS of the member's subscription.
         """
         client, window, count = self.client, self.window, self.count
         if self._copies:
@@ -167,7 +167,7 @@ class Member:
             group.use_quota()
 
     def reopen(self) -> None:
-        """Take turns again, because the member may have send quota."""
+        """Rejoin the rotation of each group that found the member without send quota."""
         while self.full_in:
             self.full_in.pop().reopen(self)
 
@@ -187,12 +187,15 @@ class Member:
         self.count += 1
 
     def add_copy(self, inflight: GroupDelivery, entry: Entry, qos: int, options: Options) -> None:
-        """Assign a message from memory to a durable session, which has to store its deliveries
-        (P2). So it stores a copy of the message, and ends that as one of its own."""
+        """Assign an unstored message to a persistent session.
+
+        Such a session must store its deliveries (P2). So the session stores a copy of the message,
+        and settles the copy like its own deliveries.
+        """
         self._copies[self.session.take_over(inflight, entry, qos, options)] = inflight
 
     def release_copies(self, group: Group) -> list[GroupDelivery]:
-        """Undo ``add_copy`` for the messages that go to another member when this one leaves."""
+        """Undo ``add_copy`` for the messages that must be reassigned when this member leaves."""
         self._forget_settled_copies()
         released = []
         for copy, inflight in list(self._copies.items()):
@@ -236,7 +239,7 @@ class Member:
             self.ready.remove(inflight)
 
     def forget(self, inflight: GroupDelivery) -> None:
-        """Count a delivery that is not assigned to the member any more."""
+        """Note that a delivery is no longer assigned to the member."""
         inflight.member = None
         self.count -= 1
         if self.full_in:
@@ -250,7 +253,7 @@ class Member:
         inflight.group.forbid(inflight, entry, self)
 
     def hand_back(self, inflight: InFlightMessage) -> None:
-        """Return a delivery to a group that the client is denied for now."""
+        """Return a delivery to its group, because the member's subscription is paused."""
         assert isinstance(inflight, GroupDelivery)
         self.release(inflight)
         inflight.was_returned, inflight.dup = inflight.may_be_sent, False
@@ -278,10 +281,11 @@ class Member:
 class GroupRecord(Record):
     """The record of a group in the store.
 
-    Each claim has the deliveries of one member. If a delivery goes to another member, one write
-    moves it from claim to claim.
+    Each claim contains the deliveries of one member. All changes in a batch form one ``Advance``
+    (P3, P4), so a reassigned delivery moves between claims atomically. A returned delivery's packet
+    id is reused only after its old claim has been rewritten.
 
-    client_id: the name of the record. GROUP = the group has no record.
+    client_id: the client id of the record, or just GROUP while the group has no record.
     """
 
     def __init__(self, committer: Committer, metrics: Metrics, incarnation: bytes) -> None:
@@ -289,7 +293,7 @@ class GroupRecord(Record):
         self.client_id = GROUP
 
     def _new_rows(self, inflights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
-        """Make claims for each member, by its consumer number; 0 = no member has them."""
+        """Create separate claims for each member. Unassigned deliveries get the member id 0."""
         by_member: dict[int, list[InFlightMessage]] = {}
         for inflight in inflights:
             assert isinstance(inflight, GroupDelivery)

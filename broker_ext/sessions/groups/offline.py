@@ -37,7 +37,7 @@ class OfflineMembers:
         self._group = group
         self._durable: set[MemberIdentity] = set()
         self._loaded_count: int | None = None
-        """How many durable members the group had at the last lookup, None = a lookup is due."""
+        """The number of durable members at the last lookup, or None if a new lookup is needed."""
         self.is_loading = False
 
     def joined(self, member: Member) -> None:
@@ -89,7 +89,7 @@ class OfflineMembers:
     async def _is_member(self, client_id: bytes) -> bool:
         try:
             snapshot = await self._group.committer.store.snapshot(client_id)
-        except RecordDamaged:  # if the session is a member, ``may_read`` notices that it is missing
+        except RecordDamaged:  # ``may_read`` notices if a member is missing
             return False
         subscriptions = snapshot.subscriptions if snapshot else ()
         return any(one.qos and one.filter == self._group.name for one in subscriptions)
