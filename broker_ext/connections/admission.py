@@ -1,13 +1,7 @@
-"""Spreads the CONNECTs of a returning fleet over many commits.
+"""Limits how many CONNECTs are handled at a time, so that a reconnecting fleet delays no messages.
 
-Live messages share each turn of the loop and each commit with the CONNECTs that are under way. So
-their number is limited, and the others wait before any work is done for them.
-
-Rule 1. CONNECTs begin in the order of their arrival.
-Rule 2. Slow ones hold nobody up: while others wait, a CONNECT counts for COUNTED_S at most. So a
-        slow plugin or login limits the rate to no less than IN_PROGRESS_MAX in that time.
-Rule 3. That time stands still while AT_STORE_MAX wait for the store. Else a long commit would make
-        the next one longer still. A store that hangs holds nobody up for more than HANGING_S (P11).
+Live messages share each turn of the event loop and each commit with the CONNECTs in progress.
+Further CONNECTs wait, in order of arrival, before any work is done for them.
 """
 
 from __future__ import annotations
@@ -18,14 +12,14 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 IN_PROGRESS_MAX: Final = 64
-"""Some 15 ms of work. Fewer would share their commit too little."""
+"""About 15 ms of work. With a lower limit, too few CONNECTs would share each commit."""
 COUNTED_S: Final = 0.025
 AT_STORE_MAX: Final = 192
 HANGING_S: Final = 2.0
 
 
 class QueuedConnect(Protocol):
-    """A CONNECT."""
+    """A CONNECT that waits for permission to begin."""
 
     def begin(self) -> None:
         """Begin the work, and call ``ConnectQueue.ended`` after it."""
@@ -33,7 +27,7 @@ class QueuedConnect(Protocol):
 
 
 class ConnectQueue:
-    """The CONNECTs of a broker that are under way, or wait to begin.
+    """The CONNECTs of a broker that are in progress, or wait to begin.
 
     at_store: returns how many CONNECTs wait for the store.
     """
@@ -41,7 +35,7 @@ class ConnectQueue:
     def __init__(self, at_store: Callable[[], int]) -> None:
         self._at_store = at_store
         self._crowded_s = 0.0
-        """How long so many have waited for the store (rule 3)."""
+        """For how long at least AT_STORE_MAX CONNECTs have been waiting for the store."""
         self._under_way: set[QueuedConnect] = set()
         self._waiting: deque[QueuedConnect] = deque()
         self._timer: asyncio.TimerHandle | None = None
@@ -52,7 +46,7 @@ class ConnectQueue:
         self._admit()
 
     def ended(self, connect: QueuedConnect) -> None:
-        """Give the place of a CONNECT to the next one."""
+        """Free the slot of a finished CONNECT, and start the next CONNECT."""
         self._under_way.discard(connect)
         if self._waiting:
             self._admit()
@@ -66,6 +60,13 @@ class ConnectQueue:
             self._timer = asyncio.get_running_loop().call_later(COUNTED_S, self._pass_slow_ones)
 
     def _pass_slow_ones(self) -> None:
+        """Stop counting the CONNECTs in progress, so that slow logins do not block the queue.
+
+        While others wait, at least IN_PROGRESS_MAX CONNECTs therefore begin every COUNTED_S. This
+        is suspended while AT_STORE_MAX CONNECTs wait for the store, because a long commit would
+        otherwise make the next commit even longer. A hanging store blocks the queue for at most
+        HANGING_S (P11).
+        """
         self._timer = None
         self._crowded_s = self._crowded_s + COUNTED_S if self._at_store() >= AT_STORE_MAX else 0.0
         if not 0 < self._crowded_s < HANGING_S:

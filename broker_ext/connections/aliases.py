@@ -12,9 +12,9 @@ from typing import Final
 from broker_ext.wire import PACKET_ID, MalformedPacket, Property, ProtocolError, Reason
 
 ALIASES_MAX: Final = 64
-"""Aliases that the broker uses towards one client, however many it permits (P12)."""
+"""The most aliases that the broker uses for one client, however many the client permits (P12)."""
 TOPIC_BYTES_MIN: Final = 4
-"""A shorter topic is shorter than its alias."""
+"""For a shorter topic, an alias would save no bytes."""
 
 _ALIAS: Final = bytes((Property.TOPIC_ALIAS,))
 
@@ -36,7 +36,7 @@ class AliasesIn:
     def topic(self, alias: int, topic: bytes) -> bytes:
         """Return the topic of a PUBLISH with an alias. Raises MalformedPacket.
 
-        topic: the topic as it was sent. Empty = the one that the alias already stands for.
+        topic: the topic as it was sent. If empty, the alias must already have a topic.
         """
         if not 0 < alias <= self._alias_maximum:
             what = "a topic alias is above the maximum"
@@ -53,9 +53,10 @@ class AliasesIn:
 class Aliases:
     """The aliases that the broker uses towards a client.
 
-    While some are free, each new topic gets one. Then a new topic takes the alias of the topic that
-    was not sent for longest, if that was at least twice as many messages ago as there are aliases.
-    So even if a client receives more topics than there are aliases, most aliases stay useful.
+    Each new topic gets an alias until all aliases are in use. Then a new topic takes the alias of
+    the least recently sent topic, if that topic was sent at least twice as many messages ago as
+    there are aliases. So even if a client receives more topics than there are aliases, most aliases
+    stay useful.
     """
 
     __slots__ = ("_alias_maximum", "_sent", "_topics")
@@ -66,7 +67,7 @@ class Aliases:
         self._sent = 0
 
     def shorten(self, topic: bytes) -> tuple[bytes, bytes]:
-        """Return the topic to write, and the encoded alias property (b"" = none)."""
+        """Return the topic to write, and the encoded alias property or b""."""
         self._sent += 1
         topics = self._topics
         found = topics.get(topic)

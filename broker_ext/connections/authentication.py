@@ -73,7 +73,7 @@ class Authentication:
 
     provide: makes an exchange for a method and a client id, or returns None for an unknown method.
     send: writes an AUTH packet.
-    method: the Authentication Method of the CONNECT. None = the client named none.
+    method: the Authentication Method of the CONNECT, or None if the client named no method.
     timeout_s: the time limit of one exchange.
     connack_properties: what a successful exchange adds to the CONNACK.
     in_progress: an exchange has begun and is not decided.
@@ -131,8 +131,8 @@ class Authentication:
     async def again(self, packet: Auth, client_id: bytes, user: bytes) -> Properties | None:
         """Re-authenticate a connected client.
 
-        Returns the properties of the last AUTH packet. None = the client is refused, which it also
-        is if it turns out to be another user than before.
+        Returns the properties of the last AUTH packet, or None if the client is refused. A client
+        that authenticates as a different user is also refused.
         """
         assert self.method is not None
         try:
@@ -141,7 +141,7 @@ class Authentication:
                 return None
             accepted = await self._converse(exchange, packet.properties)
         except Exception:
-            # a plugin's bug is no permission
+            # a bug in a plugin must not grant access
             log.exception("re-authentication of %r failed", client_id)
             return None
         if accepted is None or accepted.user != user:
@@ -149,7 +149,7 @@ class Authentication:
         return self._properties(accepted.data)
 
     async def _converse(self, exchange: Exchange, first: Properties | None) -> Accepted | None:
-        """Exchange packets until the method has decided, within the time that a CONNECT has.
+        """Exchange packets until the method has decided, within the time limit.
 
         Returns None if the method refuses or the client has left.
         """
@@ -175,7 +175,7 @@ class Authentication:
             self._answer = None
 
     def answer(self, packet: Auth) -> None:
-        """Take the client's answer to a challenge.
+        """Handle the client's answer to a challenge.
 
         Raises MalformedPacket if the packet is no such answer [MQTT5-4.12.0-3], [MQTT5-4.12.0-5].
         """

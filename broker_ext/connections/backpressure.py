@@ -1,12 +1,11 @@
-"""When a publisher is read, and how much, so that its messages fit into memory and the store (P12).
+"""Slows down reading from a publisher, so that its messages fit into memory and the store (P12).
 
-Rule 1. While the store is crowded, only small messages enter the open batch at once. Other messages
-        wait in the inbox for their turn. So a batch exceeds its limit by about one packet.
-Rule 2. A client that has added to a crowded store is not read until its next turn. Clients that
-        store nothing are still served while a disk hangs (P11). When the store stalls, paused
-        clients are read once more, because their QoS 0 messages are then no longer stored.
-Rule 3. Large incomplete packets and inboxes count for a common budget (``connections.spool``).
-Rule 4. While the store is crowded or that budget is used up, sockets are read in short pieces.
+The store is *crowded* when too many bytes wait for a commit. Only small messages then enter the
+open batch at once. Other messages wait in the connection's inbox until the committer gives the
+client a *turn*. A batch therefore exceeds its limit by only about one packet.
+
+Large incomplete packets and inboxes count towards a shared memory pool (``connections.spool``).
+While the store is crowded or the pool is full, sockets are read in short pieces.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ _OWN_PAUSES: Final = frozenset({Pause.STORE, Pause.INBOX, Pause.UPLOAD})
 class Backpressure:
     """The flow control of what one client sends.
 
-    pooled_bytes: what the connection counts for the pool.
+    pooled_bytes: the bytes that this connection has charged to the memory pool.
     """
 
     __slots__ = ("_committer", "_connection", "_expects_ack", "_session", "_spool", "pooled_bytes")
@@ -127,10 +126,14 @@ class Backpressure:
         )
         await inbox.turn.wait()
         if not (must_be_stored or committer.takes_qos0):
-            inbox.turn = None  # a stall is no turn for the messages behind this message
+            inbox.turn = None  # woken by a stall, so later messages must still wait for a turn
 
     def pause_for_store(self, added_bytes: int) -> None:
-        """Stop reading if the client has just added bytes to a store that has no room for more."""
+        """Stop reading until the client's next turn, if the client has added to a crowded store.
+
+        Clients that store nothing are still served while a disk hangs (P11). When the store stalls,
+        paused clients are read once more, because their QoS 0 messages are then no longer stored.
+        """
         channel, owes_acks = self._connection.channel, self._owes_acks
         if added_bytes <= 0 or Pause.STORE in channel.paused:
             return
@@ -143,8 +146,10 @@ class Backpressure:
             )
 
     def _expected_bytes(self, size: int) -> int:
-        """Estimate what the client writes in its turn. An incomplete packet shows that it has more
-        to send than the ``size`` bytes that were read."""
+        """Estimate how many bytes the client will store in its turn.
+
+        An incomplete packet shows that more than the ``size`` bytes already read will follow.
+        """
         return max(size, LONG_READ_BYTES) if self._connection.decoder.pending_bytes else size
 
     # ------------------------------------------------------------------------------------ memory

@@ -1,11 +1,10 @@
 """The socket of a connection: buffered writes, flow control in both directions, and closing.
 
-Rule 1. Acknowledgements leave in the order of the packets that they acknowledge [MQTT-4.6.0-2]. One
-        that waits for a commit delays those behind it.
-Rule 2. The socket is read only while there is no reason to pause (``Pause``), so the memory of a
-        connection is bounded (P12).
-Rule 3. A large payload is written in slices as the socket drains, so all its subscribers share one
-        copy. Only a congested socket has slices left, and later packets wait behind them.
+The socket is read only while there is no reason to pause (``Pause``), which bounds the memory of a
+connection (P12).
+
+A large payload is written in slices as the socket drains, so all subscribers share one copy. Slices
+remain only while the socket is congested, and later packets wait behind those slices.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from broker_ext.connections.transport import MessageTransport, Transport
 from storage.commit.policy import ReactionTime
 
 SLICE_BYTES: Final = 64 << 10
-"""About the size of one write. A transport may copy so much beyond WRITE_HIGH_BYTES."""
+"""About the size of one write. A transport may copy this much beyond WRITE_HIGH_BYTES."""
 WRITE_HIGH_BYTES: Final = 32 << 10
 """A socket with more than this unsent is congested: its session sends nothing more."""
 ANSWERS_BYTES_MAX: Final = 256 << 10
-"""Bytes of answers that wait for a client to read, or for a commit: 60,000 PUBACKs."""
+"""The limit of responses that wait for the client to read, or for a commit: 60,000 PUBACKs."""
 UNREAD_S: Final = 60.0
-"""How long a client may leave so many answers unread."""
+"""How long a client may leave more than ANSWERS_BYTES_MAX unread before it is disconnected."""
 LINGER_S: Final = 5.0
 """How long a connection that has ended may take to send its last bytes."""
 
@@ -37,7 +36,7 @@ class Pause(Enum):
     """Why a socket is not read."""
 
     CONNECT = auto()
-    """The client has sent much behind a CONNECT that is not answered yet."""
+    """The client has sent too much data after a CONNECT that is not answered yet."""
     INBOX = auto()
     """Too many of the client's packets wait to be handled."""
     UPLOAD = auto()
@@ -95,8 +94,10 @@ class Channel:
         self.on_sent: Callable[[bytes], None] | None = None
         self.on_acknowledged: Callable[[bytes], None] | None = None
         self.uncommitted: list[tuple[object, bytearray]] = []
-        """Acknowledgements that wait for a commit: batch and bytes. There are few batches, and a
-        deque would take 760 bytes for each client."""
+        """Acknowledgements that wait for a commit, as pairs of batch and bytes.
+
+        This is a list because there are few batches, and a deque would take 760 bytes per client.
+        """
         self._connection_set = connection_set
         self._committer = connection_set.registry.committer
         self._reaction = ReactionTime()
@@ -114,7 +115,7 @@ class Channel:
     # ----------------------------------------------------------------------------------- writing
 
     def write(self, data: bytes) -> None:
-        """Send bytes, together with all others of this turn of the loop."""
+        """Queue bytes. All output of one turn of the event loop is sent in a single write."""
         if not self._parts:
             self._connection_set.flush_soon(self.flush)
         self._parts.append(data)
@@ -167,9 +168,10 @@ class Channel:
                     transport.write(bytes(large.behind))
 
     def acknowledge(self, data: bytes, stored: bool) -> None:
-        """Send an acknowledgement after all earlier ones.
+        """Send an acknowledgement after all earlier acknowledgements [MQTT-4.6.0-2].
 
-        stored: the acknowledgement also waits for the commit of the open batch (P1).
+        stored: the acknowledgement also waits for the commit of the open batch (P1), and so delays
+            all later acknowledgements.
         """
         waiting = self.uncommitted
         if stored:
@@ -223,7 +225,7 @@ class Channel:
     # ------------------------------------------------------------------------------ flow control
 
     def congested(self) -> None:
-        """Note that the socket takes nothing more for now."""
+        """Note that the socket's write buffer is full."""
         self._is_congested = True
 
     def relieved(self) -> None:
@@ -254,7 +256,7 @@ class Channel:
             )
 
     def resume(self, reason: Pause) -> None:
-        """Withdraw a reason to pause, and read again if it was the last one."""
+        """Withdraw a reason to pause, and resume reading if no other reason remains."""
         if reason not in self.paused or self._transport is None:
             return
         self.paused = tuple(other for other in self.paused if other is not reason)
@@ -277,7 +279,7 @@ class Channel:
             self._connection_set.close_socket(partial(self._close, transport, half=half))
 
     def _close(self, transport: Transport, *, half: bool) -> None:
-        if self._is_lost:  # while its closing was postponed
+        if self._is_lost:  # the socket was lost while closing was postponed
             return
         if self._is_congested:
             transport.abort()

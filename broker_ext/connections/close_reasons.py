@@ -1,4 +1,4 @@
-"""The reasons for which a connection ends by itself. Sessions and operators have more."""
+"""The close reasons that the connection layer uses. Sessions and the admin API define others."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SHUTDOWN: Final = CloseReason(
 WITH_WILL: Final = CloseReason(CloseKind.DISCONNECT_WITH_WILL)
 WITH_ERROR: Final = CloseReason(CloseKind.DISCONNECT_WITH_AN_ERROR)
 BY_CLIENT: Final = frozenset({LOST, DISCONNECTED, WITH_WILL, WITH_ERROR})
-"""After these the client sends nothing more."""
+"""The close reasons after which the client sends nothing more."""
 
 KEEP_ALIVE: Final = CloseReason(CloseKind.KEEP_ALIVE, reason=Reason.KEEP_ALIVE_TIMEOUT)
 UNREAD: Final = CloseReason(CloseKind.ANSWERS_NOT_READ)

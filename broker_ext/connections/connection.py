@@ -70,9 +70,9 @@ log = logging.getLogger("amqtt_durable.connection")
 THROTTLED_DRAIN_S: Final = 10.0
 """How long the packets of a client that has hung up may wait for its rate limit."""
 DRAINING_BYTES: Final = 8 << 10
-"""About the memory of such a connection, beside its packets."""
+"""The approximate memory of a DRAINING connection, excluding its packets."""
 BRIDGE_INFLIGHT_MAX: Final = 20
-"""A bridge of Mosquitto acknowledges and discards QoS 2 messages beyond so many in flight."""
+"""A Mosquitto bridge acknowledges but discards QoS 2 messages beyond this many in flight."""
 HEADS_MAX: Final = 32_768
 HEADS_BYTES_MAX: Final = 2 << 20
 """Limits of the cache of PUBLISH headers: their number, and the bytes of their topics."""
@@ -93,16 +93,18 @@ class Connection(asyncio.Protocol):
 
     _: KW_ONLY
     acl: ClientAcl | None = None
-    """The ACL that answers in place of the ``may_`` methods of ``hooks``, if no plugin has to be
-    awaited."""
+    """If no plugin has to be awaited, the ACL that replaces the ``may_`` methods of ``hooks``."""
     elsewhere: bytes = b""
-    """Server Reference for an MQTT 5 client that has to use another address; b"" = none."""
+    """The Server Reference that redirects an MQTT 5 client to another address, or b""."""
 
     socket: asyncio.Transport | None = None
-    """The event loop's transport, below TLS and WebSocket. None = another server has the socket."""
+    """The event loop's transport, below TLS and WebSocket.
+
+    None if another server owns the socket.
+    """
 
     refuse_with: Reason | None = None
-    """The answer to its CONNECT, if the listener takes no more clients."""
+    """The reason code for refusing the CONNECT, if the listener accepts no more clients."""
 
     state: ConnectionState = ConnectionState.NEW
     ended: CloseReason | None = None
@@ -125,13 +127,13 @@ class Connection(asyncio.Protocol):
     will_flags: int = 0
     """``Entry.flags`` that the plugin hooks add to the client's will."""
     token_expires_ms: int = 0
-    """When the token of the login expires, by the wall clock. 0 = there is no token."""
+    """The wall-clock time at which the login token expires, or 0 without a token."""
     reached_s: float = 0.0
-    """When its CONNECT has reached the host, by the monotonic clock. Only shards find that out."""
+    """The monotonic time at which the CONNECT reached the host. Set only with shards."""
     since_ms: int = 0
     published: int = 0
     delivered: int = 0
-    """Numbers of messages, from the client and to it."""
+    """How many messages the client has published, and how many it was sent."""
     first_message: FirstMessage | None = None
     """The first message with QoS 1 or 2 that the client was sent."""
     names: tuple[bytes, bytes] = b"", b""
@@ -199,7 +201,7 @@ class Connection(asyncio.Protocol):
             self.malformed(self.decoder.error)
         if self.ended is not None:
             return
-        for packet in packets:  # one at most
+        for packet in packets:  # the decoder stops after the CONNECT
             assert type(packet) is Connect
             self._begin(packet)
         if self.handshake is not None:
@@ -213,7 +215,7 @@ class Connection(asyncio.Protocol):
     def stop_reading(self) -> asyncio.Task[None] | None:
         """Read nothing more, because the broker stops or the connection is about to end.
 
-        Returns the task that still handles messages of the client. None = there is none.
+        Returns the task that still handles messages of the client, if there is such a task.
         """
         self.channel.pause(Pause.SHUTDOWN)
         self.lift_throttle()
@@ -221,7 +223,7 @@ class Connection(asyncio.Protocol):
         return inbox.task if inbox is not None and inbox.outlives_socket else None
 
     def lift_throttle(self, after_s: float = 0) -> None:
-        """End the rate limit after some time, so that what waits is handled before the end."""
+        """Lift the rate limit after a delay, to handle waiting messages before closing."""
         if self.throttle is not None:
             self.throttle.lift(after_s)
 
@@ -254,21 +256,21 @@ class Connection(asyncio.Protocol):
         self.handshake = Handshake(self, connect, self._open)
 
     def refusal(self, connect: Connect) -> Reason | None:
-        """Return why a CONNECT cannot be accepted from anybody, None = it can."""
+        """Return why the CONNECT must be refused regardless of its credentials, or None."""
         if self.mqtt5 is None or self.refuse_with is not None:
             return self.refuse_with
         return Reason.USE_ANOTHER_SERVER if self.elsewhere else self.mqtt5.refuses(connect)
 
     def authenticate(self, connect: Connect) -> Coroutine[None, None, bytes | Reason]:
-        """Return the user of a CONNECT (b"" = anonymous), or why it is refused."""
+        """Return the authenticated user (empty if anonymous), or the reason code of the refusal."""
         assert self.handshake is not None
         return self.handshake.authenticate(connect)
 
     def expiry_s(self, connect: Connect) -> int | None:
-        """Return how long the session is kept after its connection. None = for ever.
+        """Return how long the session is kept after its connection, or None for no limit.
 
         Before MQTT 5, Clean Session means both: discard the old session, and do not keep the new
-        one.
+        session.
         """
         if self.mqtt5 is not None:
             return self.mqtt5.expiry_s
@@ -297,7 +299,7 @@ class Connection(asyncio.Protocol):
         self.hooks.connected(session)
 
     def _open(self, connect: Connect) -> None:
-        """Start to handle packets after the CONNACK, first those that came behind the CONNECT."""
+        """Start handling packets after the CONNACK, beginning with the buffered packets."""
         assert self.session is not None
         self.handshake = None
         inbound = self.inbound = Inbound(self, self.session)
@@ -332,7 +334,7 @@ class Connection(asyncio.Protocol):
             socket.set_protocol(SizedReads(socket, buffer, inbound.backpressure.read_bytes))
 
     def refuse(self, reason: Reason, text: bytes = b"", user: bytes = b"") -> None:
-        """Answer a CONNECT with a reason why not, and close [MQTT-3.2.2-5].
+        """Refuse the CONNECT with a reason code, and close [MQTT-3.2.2-5].
 
         user: the verified user, whom the event names instead of the user name in CONNECT.
         """
@@ -346,7 +348,7 @@ class Connection(asyncio.Protocol):
     def _refusing_connack(self, reason: int, text: bytes = b"") -> bytes | None:
         if self.decoder.level != 5:
             return encode(Connack(False, return_code(reason)))
-        if self.mqtt5 is None:  # nothing is known of what it takes
+        if self.mqtt5 is None:  # the client's Maximum Packet Size is unknown
             return encode(Connack(False, reason), 5)
         is_elsewhere = reason == Reason.USE_ANOTHER_SERVER
         pairs = ((Property.SERVER_REFERENCE, self.elsewhere),) if is_elsewhere else ()
@@ -481,7 +483,7 @@ class Connection(asyncio.Protocol):
         has_socket = self.state is not ConnectionState.DRAINING
         if self.inbound is not None:
             close_reason = self.inbound.close(close_reason)
-        elif last_packet is None and (lost := self.decoder.buffered_qos0):  # it was not refused
+        elif last_packet is None and (lost := self.decoder.buffered_qos0):  # no refusal was sent
             self.registry.metrics.drop(DropReason.SLOW_CLIENT, lost)
         self.state, self.ended = ConnectionState.CLOSING, close_reason
         if self.session is not None:
@@ -512,7 +514,8 @@ class Connection(asyncio.Protocol):
         if last_packet is not None:
             self.channel.write(last_packet)
             self.channel.close(half=True)
-        elif close_reason is KEEP_ALIVE:  # nobody is there to close the other side
+        # the client is gone, so a graceful close would never finish
+        elif close_reason is KEEP_ALIVE:
             self.channel.lost()
             self.transport.abort()
         else:
@@ -522,8 +525,7 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """End the connection, because the client has closed its side.
 
-        The transport alone would wait for ever if that client does not read what is still to be
-        sent.
+        The transport alone would wait for ever if the client does not read the pending output.
         """
         if self.ended is None and self._unhandled_bytes():
             self.channel.lost()
@@ -533,7 +535,7 @@ class Connection(asyncio.Protocol):
         return False
 
     def stop_writing(self) -> None:
-        """Note that the socket is gone, although its last bytes may still come."""
+        """Stop writing to a lost socket, whose last received bytes may still be delivered."""
         self.channel.lost()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -562,7 +564,7 @@ class Connection(asyncio.Protocol):
         return inbox.bytes if inbox is not None and inbox.outlives_socket else 0
 
     def caught_up(self) -> None:
-        """Note that all packets are handled."""
+        """Finish a DRAINING connection, now that all its packets are handled."""
         if self.state is ConnectionState.DRAINING:
             self.finish(LOST)
 

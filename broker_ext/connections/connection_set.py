@@ -1,4 +1,4 @@
-"""What all connections of a broker share."""
+"""The state that all connections of a broker share: memory limits, timers, counters and flushes."""
 
 from __future__ import annotations
 
@@ -68,17 +68,18 @@ class Traffic:
 class ConnectionSet:
     """The parts of a broker that its connections share.
 
-    connections: all open connections, also those before their CONNECT.
+    connections: all open connections, including connections that have sent no CONNECT yet.
     unauthenticated: limits the memory of connections before their CONNACK.
     spool: limits the memory of incomplete and unhandled packets after the CONNACK.
     read_buffer: receives each read of a socket (``connections.reading``).
     connects: limits the CONNECTs that are handled at a time.
     failures: the failed logins of each address.
-    counted: ``publishers``, without what the open connections have not added yet.
+    counted: the message counts per publisher. Open connections add their counts lazily, so read
+        ``publishers`` instead.
     names: interns topic names, so that there is one object for each topic.
     timers: the timeouts of all connections.
-    traffic: the counters for ``$SYS``. None = traffic is not counted.
-    is_for_plugin: tells whether a plugin takes what clients publish to a topic that begins with
+    traffic: the counters for ``$SYS``, or None if traffic is not counted.
+    is_for_plugin: tells whether a plugin handles what clients publish to a topic that begins with
         ``$``.
     """
 
@@ -105,10 +106,10 @@ class ConnectionSet:
         self._budgets: dict[PublishRate, PublishBudget] = {}
         self._flushes: list[Callable[[], None]] = []
         self._closes: list[Callable[[], None]] | None = None
-        """The closings that are postponed. None = sockets are closed at once."""
+        """The postponed calls that close sockets, or None while sockets are closed at once."""
 
     def budget_of(self, user: bytes) -> PublishBudget | None:
-        """Return what the clients of a user may publish, None = any amount."""
+        """Return the publish rate budget for a user's clients, or None if there is no limit."""
         rates = self.registry.settings.rate_limit
         if rates is None or (rate := rates.of(user)) == UNLIMITED:
             return None
@@ -118,14 +119,14 @@ class ConnectionSet:
 
     @property
     def publishers(self) -> Publishers:
-        """Who publishes most. This asks each connection."""
+        """The top publishers. Reading this property collects the counts of every connection."""
         for connection in self.connections:
             if connection.inbound is not None:
                 connection.inbound.count_published()
         return self.counted
 
     def flush_soon(self, flush: Callable[[], None]) -> None:
-        """Flush a connection after this turn of the loop. One callback serves all of them."""
+        """Flush a connection after this turn of the loop, in one callback for all connections."""
         if not self._flushes:
             self.loop.call_soon(self._flush)
         self._flushes.append(flush)
@@ -143,8 +144,7 @@ class ConnectionSet:
 
     @contextmanager
     def postponed_closing(self, timeout_s: float) -> Iterator[None]:
-        """Keep the sockets of connections that end open, until the block ends or for
-        ``timeout_s``."""
+        """Delay the closing of sockets until the block ends, but for at most ``timeout_s``."""
         self._closes = []
         timer = self.loop.call_later(timeout_s, self._close_postponed)
         try:
@@ -169,7 +169,7 @@ class ConnectionSet:
 
 
 def _call_each(calls: list[Callable[[], None]], failure: str) -> None:
-    """Make a call for each of several clients. One that fails does not stop the others."""
+    """Run every callback, and log exceptions so that one client cannot affect the others."""
     for call in calls:
         try:
             call()

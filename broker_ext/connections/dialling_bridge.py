@@ -1,10 +1,11 @@
-"""What this broker tells the bridge of another amqtt-durable about its retained messages.
+"""Helps an incoming amqtt-durable bridge to avoid downloading unchanged retained messages.
 
 A bridge asks with the User Property ``tell: retained`` in its CONNECT. That has two effects:
 
 - The CONNACK has a User Property ``unqueued-retained`` for each subscription: a number, a space and
-  the filter. The number is that of the newest matching retained message that the session may have
-  missed, or 0. While the number stays the same, the bridge need not download that filter again.
+  the filter. The number is the sequence number of the newest matching retained message that the
+  session may have missed, or 0. While the number stays the same, the bridge need not download that
+  filter again.
 - A subscription also gets the retained messages that the bridge itself has published, in spite of
   No Local. A gateway with a new or restored store needs them.
 """
@@ -22,7 +23,7 @@ from storage.api import RetainedDue
 ASKS_ABOUT_RETAINED: Final = b"tell", b"retained"
 UNQUEUED_RETAINED: Final = b"unqueued-retained"
 SEARCHED_MAX: Final = 20_000
-"""Topics that one CONNECT may look at. The search blocks the event loop."""
+"""How many retained topics one CONNECT may search. The search blocks the event loop."""
 FILTER_BYTES_MAX: Final = 4096
 """The size of all filters in one CONNACK. A bridge downloads the filters that are left out."""
 

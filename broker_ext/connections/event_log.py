@@ -56,7 +56,7 @@ def _record(connection: Connection, kind: str, about: dict[str, object]) -> None
 
 
 def _record_hang_up(connection: Connection, session: Session, first: FirstMessage) -> None:
-    """Tell ``problems`` whether the connection ends at its first message."""
+    """Tell ``problems`` whether the client disconnected without acknowledging its first message."""
     problems = connection.connection_set.events.problems
     inflight = session.subscriber.window.inflights.get(first.packet_id)
     if inflight is None or inflight.state & RECEIVED:

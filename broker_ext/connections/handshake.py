@@ -1,4 +1,4 @@
-"""From a client's CONNECT to its answer: who the client is, and what it may send meanwhile.
+"""Handles a connection from CONNECT to CONNACK: authenticates the client, and limits early data.
 
 ``sessions.connect`` finds the session. The bytes behind a CONNECT are not decoded until the client
 is accepted (``connections.unauthenticated``), except those of an enhanced authentication.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("amqtt_durable.connection")
 
 BUFFERED_BYTES_MAX: Final = 64 << 10
-"""Bytes that a client may send behind a CONNECT that is not answered. More stay in the socket."""
+"""How much is buffered after an unanswered CONNECT. Further bytes stay in the socket."""
 
 _FAILED_LOGINS: Final = frozenset({Reason.BAD_USER_NAME_OR_PASSWORD, Reason.NOT_AUTHORIZED})
 
@@ -33,7 +33,8 @@ class Handshake:
     """Handles one CONNECT in a task.
 
     on_accepted: is called when the session has started.
-    task: None = the CONNECT waits for its turn (``connections.admission``).
+    task: handles the CONNECT. None while the CONNECT waits for its turn
+        (``connections.admission``).
     """
 
     __slots__ = ("_connect", "_connection", "_on_accepted", "task")
@@ -72,7 +73,7 @@ class Handshake:
             connection.connection_set.connects.ended(self)
 
     def data_buffered(self) -> None:
-        """Look at the bytes behind the CONNECT, which the decoder has buffered."""
+        """Handle buffered AUTH packets, and pause reading if too much has followed the CONNECT."""
         connection = self._connection
         if connection.mqtt5 is not None and connection.mqtt5.authentication.method is not None:
             try:
@@ -83,8 +84,10 @@ class Handshake:
             connection.channel.pause(Pause.CONNECT)
 
     def _read_answers(self, answer: Callable[[Auth], None]) -> None:
-        """Handle AUTH and DISCONNECT: a client that named a method sends nothing else until its
-        CONNACK [MQTT5-3.1.2-30]."""
+        """Handle AUTH and DISCONNECT during enhanced authentication.
+
+        The client may send no other packet before its CONNACK [MQTT5-3.1.2-30].
+        """
         connection = self._connection
         while (
             connection.ended is None and (packet := connection.decoder.next_buffered()) is not None
@@ -99,7 +102,7 @@ class Handshake:
             connection.malformed(connection.decoder.error)
 
     async def authenticate(self, connect: Connect) -> bytes | Reason:
-        """Return the user of the CONNECT (b"" = anonymous), or why it is refused."""
+        """Return the authenticated user (empty if anonymous), or the reason code of the refusal."""
         connection = self._connection
         failures = connection.connection_set.failures
         is_limited = failures.are_too_many(connection.address, connect)

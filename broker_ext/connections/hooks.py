@@ -1,4 +1,4 @@
-"""What a connection needs of amqtt's plugins. ``broker_ext.plugin.hooks`` implements it."""
+"""The interface through which a connection calls amqtt's plugins (see ``plugin.hooks``)."""
 
 from __future__ import annotations
 

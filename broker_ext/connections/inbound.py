@@ -1,15 +1,18 @@
-"""The packets of an accepted client, from the decoder to its session.
+"""Passes the packets of an accepted client from the decoder to the client's session.
 
-Rule 1. Most packets are handled at once, without an await. A packet that takes time (a SUBSCRIBE
-        that is saved, or anything that a plugin is awaited for) goes into the inbox. Later packets
-        queue behind it, except acknowledgements, PINGREQ and AUTH.
-Rule 2. A malformed packet ends the connection, after the packets before it were handled. Any
-        function may raise MalformedPacket; it is caught where packets are taken from the decoder
-        or the inbox.
-Rule 3. While the disk is nearly full, a message that has to be stored waits in the inbox. The
-        client's acknowledgements pass it, so the client can still fetch its backlog. So does a
-        message over the client's rate limit (``connections.throttle``), and a message for which
-        the next commit has no room (``connections.backpressure``).
+Most packets are handled at once, without an await. A packet that has to wait goes into the
+connection's *inbox*, which a task handles in order. This applies to:
+
+- a SUBSCRIBE that must be saved, and any packet for which a plugin must be awaited;
+- a message that must be stored while the disk is nearly full;
+- a message over the client's rate limit (``connections.throttle``);
+- a message that does not fit into the next commit (``connections.backpressure``).
+
+Later packets queue behind, except acknowledgements, PINGREQ and AUTH. So a client whose messages
+wait can still receive its backlog.
+
+A malformed packet closes the connection, after the earlier packets have been handled. Any function
+here may raise MalformedPacket, which ``handle`` and ``_handle_inbox`` catch.
 """
 
 from __future__ import annotations
@@ -64,10 +67,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("amqtt_durable.connection")
 
 DENIED_LOGGED_MAX: Final = 10
-"""Denied topics that are logged for one connection, once each."""
+"""How many denied topics are logged for one connection, once each."""
 
 SPACE_AGAIN_S: Final = 0.25
-"""How often a PUBLISH that waits for disk space looks again."""
+"""How often a waiting PUBLISH checks for free disk space."""
 
 _NEVER_QUEUED: Final = frozenset({Puback, Pubrec, Pubrel, Pubcomp, Pingreq, Auth})
 _DOLLAR: Final = ord("$")
@@ -77,7 +80,7 @@ _FIRST_ERROR: Final = Reason.UNSPECIFIED_ERROR
 class Inbound:
     """Handles what one client sends.
 
-    inbox: the packets that wait for a plugin or the store. None = no packet waits.
+    inbox: the packets that wait for a plugin or the store, or None if no packet waits.
     backpressure: decides when the client is read.
     """
 
@@ -109,7 +112,7 @@ class Inbound:
         self._undecided: UndecidedPublishes | None = None
 
     def handle(self, packets: list[Packet]) -> None:
-        """Handle packets, then the malformed one behind them, if there is one."""
+        """Handle packets, then close the connection if the decoder found a malformed packet."""
         connection = self._connection
         try:
             if (
@@ -134,7 +137,7 @@ class Inbound:
     def _handle_now(self, packets: list[Packet]) -> None:
         connection, subscriber = self._connection, self._session.subscriber
         outcomes = subscriber.client.outcomes
-        waiting_bytes = None  # of the store, before the first PUBLISH
+        waiting_bytes = None  # the store's uncommitted bytes before the first PUBLISH
         may_have_quota = False
         rest = iter(packets)
         for packet in rest:
@@ -158,10 +161,10 @@ class Inbound:
             self.backpressure.pause_for_store(self._committer.waiting_bytes - waiting_bytes)
 
     def close(self, close_reason: CloseReason) -> CloseReason:
-        """Give up the packets that still wait, and return how the session ends.
+        """Discard the packets that still wait, and return how the session ends.
 
-        If the client has sent DISCONNECT, its will is not published, whatever came between
-        [MQTT-3.14.4-3].
+        If the client has sent DISCONNECT, its will is not published, even if the DISCONNECT still
+        waits in the inbox [MQTT-3.14.4-3].
         """
         self.count_published()
         self.backpressure.release()
@@ -173,7 +176,7 @@ class Inbound:
             inbox.turn.set()
         if self._undecided is not None:
             self._undecided.end()
-        # those with QoS 1 and 2 were not acknowledged, so the client still has them
+        # Only QoS 0 is lost. The client will resend its unacknowledged QoS 1 and 2 messages.
         lost = sum(type(packet) is Publish and not packet.qos for packet in inbox.packets)
         if lost:
             self._metrics.drop(DropReason.SLOW_CLIENT, lost)
@@ -191,13 +194,14 @@ class Inbound:
             self._uncounted = self._uncounted_bytes = 0
 
     def _publish(self, packet: Publish) -> None:
-        """Hand a message to the session, or answer why it is not taken."""
+        """Hand a message to the session, or refuse the message with a reason code."""
         connection = self._connection
         flags, topic, packet_id, payload, properties = packet
         if self._session.publisher.earlier:
             self._session.publisher.release_if_reused(packet)
         if topic[0] == _DOLLAR and not connection.connection_set.is_bridged(topic):
-            # applications must not use it [MQTT-4.7.2-1], but it is no reason to disconnect
+            # Applications must not use $ topics [MQTT-4.7.2-1], but that is no reason to
+            # disconnect.
             self._answer(packet, Reason.TOPIC_NAME_INVALID)
             return
         if connection.acl is not None and not connection.acl.may_publish(topic):
@@ -240,7 +244,7 @@ class Inbound:
         hooks = connection.hooks
         is_bridged = connection.connection_set.is_bridged
         is_reserved = packet.topic[0] == _DOLLAR and not is_bridged(packet.topic)
-        # such a plugin acts on the event, so it gets only what the client may publish
+        # A plugin that handles a $ topic acts on the message event, so authorize the message first.
         is_for_plugin = is_reserved and connection.connection_set.is_for_plugin(packet.topic)
         if not is_for_plugin:
             hooks.message_received(packet, permitted=None)
@@ -307,7 +311,7 @@ class Inbound:
         connection, packet_id = self._connection, packet.packet_id
         publisher = self._session.publisher
         if packet.qos == 2 and packet_id in publisher.inbound:
-            reason = Reason.SUCCESS  # a repetition of a message that was taken
+            reason = Reason.SUCCESS  # a retransmission of an accepted message
         elif reason and (connection.mqtt5 is None or not packet.qos):
             self._metrics.drop(DropReason.PUBLISH_DENIED)
             reason = Reason.SUCCESS
@@ -321,7 +325,7 @@ class Inbound:
     # ----------------------------------------------------------------------------- other packets
 
     def _control(self, packet: Packet) -> bool:
-        """Handle any packet but PUBLISH, if that takes no time. Returns whether it did."""
+        """Handle a packet other than PUBLISH at once. Return False if the packet must be queued."""
         if type(packet) in _NEVER_QUEUED:
             self._handle_out_of_turn(packet)
         elif type(packet) is Disconnect:
@@ -400,7 +404,8 @@ class Inbound:
                 continue
             self.inbox.add(packet, self._committer.clock.now_ms())
             if type(packet) is Publish and connection.mqtt5 is not None:
-                # count it now, since the PUBREL of an earlier message does not queue
+                # Count against Receive Maximum now, because an earlier message's PUBREL skips the
+                # queue.
                 connection.mqtt5.count(packet)
         self._session.subscriber.send_more()
 
@@ -415,7 +420,7 @@ class Inbound:
                 await self._handle_in_turn(packets[0])
                 inbox.pop()
         except MalformedPacket as error:
-            self.inbox = None  # what follows it counts for nothing
+            self.inbox = None  # discard the packets after the malformed packet
             connection.malformed(error)
         except Exception:
             log.exception("client %r: a packet could not be handled", connection.peername)

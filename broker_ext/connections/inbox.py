@@ -1,4 +1,4 @@
-"""Packets that wait for a plugin or for the store, and those behind them, in order."""
+"""The queue of a client's packets that wait for a plugin, the store or a rate limit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from broker_ext.wire import (
 )
 
 BYTES_MAX: Final = 256 << 10
-"""Size of the packets in the inbox. Beyond it the broker does not read from the socket."""
+"""When the inbox exceeds this size, the broker stops reading from the socket."""
 ITEM_BYTES: Final = 128
 """Memory of a packet, a topic filter or a property, without its text."""
 
@@ -29,10 +29,10 @@ class Inbox:
 
     task: handles the packets.
     packets: the waiting packets, of which the first is being handled.
-    arrivals_ms: the broker time at which each of them was read.
+    arrivals_ms: the broker time at which each packet was read.
     bytes: the size of all packets that were added.
     disconnect: the client's DISCONNECT, if that is among the packets.
-    turn: is set when the store has room for the packets. None = they have not waited for that.
+    turn: is set when the store has room for the packets. None until the inbox waits for the store.
     """
 
     __slots__ = ("_qos1", "_qos2", "arrivals_ms", "bytes", "disconnect", "packets", "task", "turn")
@@ -56,7 +56,7 @@ class Inbox:
 
     @property
     def outlives_socket(self) -> bool:
-        """Whether the inbox has a packet that a client may send without waiting for an answer."""
+        """Whether the inbox has a PUBLISH or DISCONNECT, which must be handled after a hang-up."""
         return self.disconnect is not None or any(type(one) is Publish for one in self.packets)
 
     def add(self, packet: Packet, now_ms: int) -> None:
@@ -98,7 +98,7 @@ class Inbox:
         return original.topic == packet.topic and original.payload == packet.payload
 
     def must_queue(self, packet: Packet) -> bool:
-        """Whether a PUBREL must wait for a resent PUBLISH, which would look new after it (P5)."""
+        """Whether a PUBREL must follow a resent PUBLISH, which would otherwise look new (P5)."""
         return type(packet) is Pubrel and bool(self._qos2.get(packet.packet_id))
 
 

@@ -1,6 +1,6 @@
-"""The MQTT 5 half of a connection: limits of both sides, properties, topic aliases.
+"""The MQTT 5 features of a connection: the limits of both sides, properties and topic aliases.
 
-Pure: packets and bytes, no socket, no clock. Connections of older versions have no such half.
+This module uses no socket and no clock. Connections of older versions have no ``Mqtt5`` object.
 """
 
 from __future__ import annotations
@@ -41,9 +41,12 @@ FOR_EVER: Final = 0xFFFF_FFFF
 """Session Expiry Interval: the session does not expire."""
 RECEIVE_MAX_DEFAULT: Final = 65_535
 ASKS_FOR_GENERATION: Final = b"tell", b"generation"
-"""A User Property of CONNECT."""
+"""The User Property with which a CONNECT asks for the store's generation in the CONNACK."""
 OVERHEAD_BYTES: Final = 20
-"""More than the bytes of a PUBLISH beside topic, properties and payload: 17 with an alias."""
+"""An upper bound for the bytes of a PUBLISH besides topic, properties and payload.
+
+The actual maximum is 17, with an alias.
+"""
 _EXPIRY: Final = bytes((Property.MESSAGE_EXPIRY_INTERVAL,))
 _NOTHING: Final = b"\0"
 _DISCONNECTS: Final = frozenset(
@@ -59,10 +62,10 @@ _PUBCOMP: Final = 0x70
 
 @dataclass(frozen=True, slots=True)
 class ConnectOptions:
-    """The limits and wishes in the properties of a CONNECT.
+    """The limits and requests in the properties of a CONNECT.
 
     receive_maximum: how many deliveries (QoS >= 1) may be in flight to the client.
-    packet_bytes_max: the Maximum Packet Size. 0 = there is no limit.
+    packet_bytes_max: the Maximum Packet Size, or 0 for no limit.
     expiry_s: the Session Expiry Interval.
     aliases_max: the Topic Alias Maximum.
     problems: the client wants Reason Strings and User Properties in refusals.
@@ -92,7 +95,7 @@ class ConnectOptions:
         )
 
     def granted_expiry_s(self, settings: Settings) -> int | None:
-        """Return how long the session is kept after its connection, None = for ever."""
+        """Return how long the session is kept after its connection, or None for no limit."""
         maximum = settings.session_expiry_interval_s
         if self.expiry_s == FOR_EVER:
             return maximum
@@ -104,7 +107,7 @@ ANY: Final = ConnectOptions()
 
 
 def keep_alive_s(settings: Settings, asked_s: int) -> int:
-    """Return the keep alive of an MQTT 5 connection [MQTT5-3.1.2-21], 0 = none."""
+    """Return the keep alive of an MQTT 5 connection [MQTT5-3.1.2-21], or 0 if disabled."""
     maximum = settings.max_keep_alive_s
     return maximum if maximum and not 0 < asked_s <= maximum else asked_s
 
@@ -142,12 +145,12 @@ def _connack_properties(
 
 
 def _refuses_will(will: ConnectWill, settings: Settings) -> Reason | None:
-    """Return why a CONNECT is refused because of its will, None = it is not."""
+    """Return the reason code for refusing a CONNECT's will, or None if the will is allowed."""
     if will.qos > settings.max_qos:
         return Reason.QOS_NOT_SUPPORTED  # [MQTT5-3.2.2-12]
     if will.retain and not settings.retain_available:
         return Reason.RETAIN_NOT_SUPPORTED  # [MQTT5-3.2.2-13]
-    # Mosquitto gives its bridges a will under $SYS; they are let in, and it is not published
+    # Mosquitto's bridges have a will under $SYS. They may connect, but that will is not published.
     is_reserved = will.topic.startswith(b"$") and not will.topic.startswith(_BRIDGE_STATES)
     if is_reserved or not settings.allows_name(will.topic):
         return Reason.TOPIC_NAME_INVALID
@@ -157,7 +160,7 @@ def _refuses_will(will: ConnectWill, settings: Settings) -> Reason | None:
 
 
 def refuses_properties(properties: Properties, payload: bytes, settings: Settings) -> Reason | None:
-    """Return why a message is refused because of its properties, None = it is not."""
+    """Return the reason code for refusing a message's properties, or None if they are allowed."""
     if not valid_payload(properties, payload):
         return Reason.PAYLOAD_FORMAT_INVALID
     if not settings.control_characters and any(map(has_control_character, _texts(properties))):
@@ -185,7 +188,7 @@ def valid_payload(properties: Properties | None, payload: bytes) -> bool:
 
 
 def not_available(topic_filter: bytes, identifier: int, settings: Settings) -> int:
-    """Return the SUBACK code of a filter that every client is refused, 0 = it is permitted."""
+    """Return the SUBACK code for an invalid or unsupported filter, or 0 for a usable filter."""
     if not valid_filter(topic_filter) or not settings.allows_name(unshared(topic_filter)):
         return Reason.TOPIC_FILTER_INVALID
     if is_shared(topic_filter) and filter_of(topic_filter) is None:
@@ -200,11 +203,10 @@ def not_available(topic_filter: bytes, identifier: int, settings: Settings) -> i
 
 
 class _InboundPacketIds:
-    """Packet ids of the messages that a client has sent and the broker has not acknowledged
-    [MQTT5-3.3.4-7].
+    """Enforces the broker's Receive Maximum on one connection [MQTT5-3.3.4-7].
 
-    A QoS 1 message counts until its PUBACK is written, a QoS 2 message until its PUBCOMP is, or a
-    PUBREC that refuses it. The quota belongs to one connection (section 4.9).
+    A QoS 1 message counts until its PUBACK is written. A QoS 2 message counts until its PUBCOMP, or
+    a PUBREC with an error code, is written. The quota belongs to one connection (section 4.9).
     """
 
     __slots__ = ("_ids", "_maximum")
@@ -239,7 +241,7 @@ class _InboundPacketIds:
 
 
 class Mqtt5:
-    """The MQTT 5 half of one connection."""
+    """The MQTT 5 state of one connection."""
 
     __slots__ = (
         "_aliases",
@@ -267,11 +269,11 @@ class Mqtt5:
 
     @property
     def expiry_s(self) -> int | None:
-        """How long the session is kept after this connection, None = for ever."""
+        """How long the session is kept after this connection, or None for no limit."""
         return self.options.granted_expiry_s(self.settings)
 
     def refuses(self, connect: Connect) -> Reason | None:
-        """Return why a CONNECT cannot be accepted from anybody, None = it can."""
+        """Return why the CONNECT must be refused regardless of its credentials, or None."""
         if connect.will is not None:
             reason = _refuses_will(connect.will, self.settings)
             if reason is not None:
@@ -309,7 +311,7 @@ class Mqtt5:
         return packet
 
     def count(self, packet: Publish) -> None:
-        """Count a PUBLISH against our Receive Maximum. A second call for it changes nothing.
+        """Count a PUBLISH against our Receive Maximum. Idempotent for each packet id.
 
         Raises MalformedPacket if the client has sent too many.
         """
@@ -324,8 +326,8 @@ class Mqtt5:
 
         Reason String and User Properties are left out if the packet is too large for the client, or
         if the client wants no problem information. But a CONNACK that accepts still says what
-        became of the session, as [MQTT5-3.1.2-29] allows. None: the packet is too large even so,
-        and must not be sent [MQTT5-3.1.2-24].
+        became of the session, as [MQTT5-3.1.2-29] allows. Returns None if the packet is too large
+        even so, and must not be sent [MQTT5-3.1.2-24].
         """
         maximum = self.options.packet_bytes_max
         explains = self.options.problems or (type(packet) is Connack and not packet.reason)
@@ -345,7 +347,7 @@ class Mqtt5:
         """Return the CONNACK that accepts.
 
         connect: the CONNECT, with the final client id.
-        generation: that of the store, for a client that asks.
+        generation: the store's generation, which is included if the client asks for it.
         """
         pairs = _connack_properties(self.settings, self.options, connect, assigned=self._assigns)
         asked = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
@@ -357,7 +359,7 @@ class Mqtt5:
         return Connack(session_present, Reason.SUCCESS, reason_properties(reason_string, pairs))
 
     def leave(self, packet: Disconnect) -> None:
-        """Take the Session Expiry Interval of a DISCONNECT. Raises MalformedPacket."""
+        """Validate a DISCONNECT, and apply its Session Expiry Interval. Raises MalformedPacket."""
         get = packet.properties.get if packet.properties is not None else dict[int, int]().get
         if packet.reason not in _DISCONNECTS or get(Property.SERVER_REFERENCE) is not None:
             raise ProtocolError("a client said what only a server says", "MQTT5-3.14.2-1")
@@ -375,7 +377,7 @@ class Mqtt5:
         """Return the topic of a PUBLISH, and its properties with their length."""
         topic = entry.topic
         properties = identifiers + entry.properties
-        if entry.expires_ms:  # what is left of it [MQTT5-3.3.2-6]
+        if entry.expires_ms:  # send the remaining lifetime [MQTT5-3.3.2-6]
             left_s = max((entry.expires_ms - now_ms + 999) // 1000, 0)
             properties = _EXPIRY + left_s.to_bytes(4, "big") + properties
         if self._aliases is not None and not self._is_near_limit(entry, properties):
@@ -394,7 +396,7 @@ class Mqtt5:
 def reason_properties(
     reason_string: ReasonString, pairs: tuple[tuple[int, PropertyValue], ...] = ()
 ) -> Properties | None:
-    """Return properties, then a Reason String and User Properties; None = none at all."""
+    """Return ``pairs`` plus the Reason String and User Properties, or None if all are empty."""
     if reason_string is NO_REASON_STRING and not pairs:
         return None
     if reason_string.text:

@@ -1,4 +1,4 @@
-"""Tells a backend in its CONNACK which receipts it can expect, so that it can report a mistake."""
+"""Tells a backend in its CONNACK which receipts to expect, so that it can detect a wrong setup."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Property, ReasonString
 
 ASKS_FOR_RECEIPTS: Final = b"tell", b"receipts"
-"""A User Property of CONNECT."""
+"""The User Property with which a CONNECT asks for this information."""
 _RECEIPT_TOPICS: Final = b"$events/delivered/", b"$events/dropped/"
 
 
@@ -26,7 +26,8 @@ def describe_receipts(
     The broker's time lets the backend tell queued events from new events. The Subscription
     Identifier lets the backend notice that another program has used its session.
 
-    acl: None = there is no ACL, or topic plugins decide, which can refuse the SUBSCRIBE.
+    acl: the client's ACL. None without an ACL, or if topic plugins decide, which can still refuse
+        the SUBSCRIBE.
     """
     asked = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
     if ASKS_FOR_RECEIPTS not in asked:

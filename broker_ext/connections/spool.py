@@ -4,9 +4,10 @@ Incomplete packets and inboxes share a *pool* of memory. If the broker stopped r
 is full, a few slow links would delay all other clients. So an incomplete packet then leaves the
 pool, and continues in a temporary file (``connections.upload``).
 
-A second part of memory, the *reserve*, spares medium packets the disk. The reserve also takes the
-packets that cannot get a file, so uploads still complete while the disk is full. An upload waits
-only if neither place has room. Room is always taken for a whole packet, so uploads cannot deadlock.
+A second part of memory, the *reserve*, keeps medium packets off the disk. The reserve also takes
+the packets that cannot get a file, so uploads still complete while the disk is full. An upload
+waits only if neither place has room. Room is always taken for a whole packet, so uploads cannot
+deadlock.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ FREE_BYTES: Final = 16 << 10
 POOL_COMMITS: Final = 2
 """The size of the pool, as a multiple of ``commit_bytes_max``."""
 MEDIUM_PART: Final = 16
-"""A packet is medium if it needs at most this part of the reserve."""
+"""A packet is medium if it needs at most 1/MEDIUM_PART of the reserve."""
 LOAD_PART: Final = 8
-"""The packets of one size class that are loaded together take this part of ``commit_bytes_max``."""
+"""The loaded packets of one size class may use 1/LOAD_PART of ``commit_bytes_max``."""
 DISK_PART: Final = 4
-"""The files may take this part of the disk space that the store could still use."""
+"""The files may take 1/DISK_PART of the disk space that the store could still use."""
 FILES_MAX: Final = 4096
 DESCRIPTORS_PART: Final = 4
-"""The files may take this part of the file descriptors that clients do not use."""
+"""The files may take 1/DESCRIPTORS_PART of the file descriptors that clients do not use."""
 
 
 class SpoolPlace(Enum):
@@ -55,8 +56,8 @@ class SpoolRequest:
     """A request for room for one packet.
 
     size: the bytes of the whole packet.
-    accepts_file: False = only the reserve will do.
-    place: where the packet has room. None = the request waits, or was released.
+    accepts_file: whether a file is acceptable. If not, the packet needs the reserve.
+    place: where the packet has room. None while the request waits, and after its release.
     granted: is set together with ``place``.
     """
 
@@ -72,7 +73,7 @@ class Spool:
     bytes_max: ``commit_bytes_max``, which is also the size of the reserve.
     folder: the data directory. The system's temporary directory is often in memory.
     connections: the open connections, which also need file descriptors.
-    free_bytes: what is left of the pool. Negative = the pool is full.
+    free_bytes: what is left of the pool. Negative when the pool is full.
     files: the number of packets that have room in a file.
     used_bytes: the room that is taken in each place.
     """

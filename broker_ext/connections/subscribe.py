@@ -1,4 +1,4 @@
-"""SUBSCRIBE and UNSUBSCRIBE: checks the filters, asks the topic plugins, answers."""
+"""Handles SUBSCRIBE and UNSUBSCRIBE: validates and authorizes the filters, and acknowledges."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PATTERNS_MAX: Final = 128
-"""Patterns of one client's filters: `a/+/c` and `b/+/d` have the same one. Each costs a look-up for
-every topic that is new to the router (``topics.Filters``)."""
+"""The limit of wildcard patterns per client. `a/+/c` and `b/+/d` have the same pattern.
+
+Each pattern costs a lookup for every topic that is new to the router (``topics.Filters``).
+"""
 
 NOT_SAVED: Final = CloseReason(CloseKind.UNSUBSCRIBE_NOT_SAVED)
 
@@ -60,7 +62,7 @@ def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -
 
 
 async def completed(request: LongRequest, version: int) -> Subscribe | Unsubscribe:
-    """Read the other filters, and give other clients a turn meanwhile. Raises MalformedPacket."""
+    """Decode the remaining filters, yielding to the event loop. Raises MalformedPacket."""
     steps = read_in_steps(request, version)
     while (packet := next(steps)) is None:  # noqa: ASYNC110 - each turn has work
         await asyncio.sleep(0)
@@ -80,7 +82,7 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
     grants = [grant async for grant in _paced(_grants(connection, session, packet))]
     async for i, grant in _paced(enumerate(grants)):
         if not (grant.code or (answer := await connection.hooks.may_subscribe(grant.filter))):
-            # clients give up after "not authorized", and an outage passes
+            # Clients give up after "not authorized", so report a plugin's outage with another code.
             refusal = Reason.UNSPECIFIED_ERROR if answer is None else Reason.NOT_AUTHORIZED
             grants[i] = grant._replace(code=refusal)
     reason_string = NO_REASON_STRING

@@ -20,10 +20,9 @@ _STORE_PAUSES: Final = frozenset({Pause.STORE, Pause.COMMIT, Pause.UPLOAD})
 
 
 async def wait_for_last_packets(connection: Connection) -> None:
-    """Wait for the last packets of a client that has left, before its next connection takes
-    over.
+    """Wait until the last packets of a disconnected client are handled.
 
-    The wait takes at most half of the time that the new CONNECT has.
+    The wait takes at most half of the new CONNECT's takeover timeout.
     """
     loop = connection.connection_set.loop
     wait_s = connection.registry.settings.takeover_timeout_s / 2
@@ -31,7 +30,7 @@ async def wait_for_last_packets(connection: Connection) -> None:
     if connection.is_throttled:
         await _drain_throttled(connection, wait_s / 2, until_s)
     while connection.inbound and loop.time() < until_s:
-        # a socket that is not read, behind a full inbox or store, does not show a hang-up
+        # While a full inbox or store pauses reading, a hang-up cannot be detected.
         inbox = connection.inbound.inbox
         is_unread = Pause.INBOX in connection.channel.paused
         if inbox and (connection.has_hung_up or inbox.disconnect is not None or is_unread):
@@ -48,7 +47,8 @@ async def wait_for_last_packets(connection: Connection) -> None:
 async def _drain_throttled(connection: Connection, lift_after_s: float, until_s: float) -> None:
     """Wait until a throttled client has no more messages, in the inbox or in its socket.
 
-    lift_after_s: the limit holds so long, or a client would escape it by reconnecting.
+    lift_after_s: how long the rate limit stays in force. Without this delay, a client could escape
+        the limit by reconnecting.
     """
     loop, published = connection.connection_set.loop, None
     connection.lift_throttle(lift_after_s)
@@ -61,7 +61,7 @@ async def _drain_throttled(connection: Connection, lift_after_s: float, until_s:
         await asyncio.sleep(READ_AGAIN_S)
     is_ending = connection.has_hung_up or Pause.SHUTDOWN in connection.channel.paused
     if connection.throttle is not None and not is_ending:
-        connection.throttle.restore()  # the new CONNECT may give up, and this connection stay
+        connection.throttle.restore()  # this connection survives if the new CONNECT gives up
 
 
 def _waits_for_store(connection: Connection) -> bool:

@@ -1,20 +1,16 @@
-"""Holds a client to its ``rate_limit`` by handling its messages later.
+"""Enforces a client's ``rate_limit`` by delaying its messages.
 
-Rule 1. A message over the limit waits in the inbox, unacknowledged. The client's acknowledgements
-        and pings pass it, until the inbox is full and the socket is not read.
-Rule 2. A message passes if its client is not in debt, and is charged then. So one that is larger
-        than a burst passes, too, and the next one waits for it.
-Rule 3. The debt belongs to the client id, so a reconnect does not clear it.
-Rule 4. When the client has hung up or reconnected, its token expires, or the broker stops, the
-        throttle is lifted in time for what waits to be handled at full speed. That is an
-        *advance*. A client that has just had one gets none by hanging up or reconnecting.
-Rule 5. The keep alive does not run while a message waits. A client whose pings are not read gets
-        PINGRESP all the same, or it would hang up.
-Rule 6. A retransmission of a message that still waits is not charged, and not routed. Otherwise a
-        client that retransmits every second, as ESP-IDF does, would never catch up.
-Rule 7. Behind a full inbox, retransmissions are read only after the PUBACK, and have to be routed
-        as new messages [MQTT-4.3.2-2]. For the same reason as in rule 6, a limited number of exact
-        copies of a message that had to wait are not charged.
+A message over the limit waits in the connection's inbox, unacknowledged. The client's
+acknowledgements and pings are still handled, until the inbox is full and reading pauses.
+
+A message passes whenever its client is not in *debt*, and is then charged to the client's budget.
+So even a message larger than the burst passes, and the next message waits correspondingly longer.
+The debt belongs to the client id, so reconnecting does not clear the debt.
+
+Retransmissions must not be charged, or a client that retransmits every second, as ESP-IDF does,
+would never catch up. A retransmission of a message that still waits is neither charged nor routed.
+But behind a full inbox, retransmissions are read only after the PUBACK, and must be routed as new
+messages [MQTT-4.3.2-2]. So each delayed message has a limited number of *free copies*.
 """
 
 from __future__ import annotations
@@ -31,24 +27,26 @@ if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection
 
 WAIT_MIN_S: Final = 0.02
-"""At a high rate the messages pass in batches, and not each with a timer of its own."""
+"""The shortest wait. At a high rate, messages pass in batches instead of needing a timer each."""
 WAIT_MAX_S: Final = 60.0
-"""A long wait is made of several, each of which renews the client's problem."""
+"""A longer wait is split up, so that the client stays listed as throttled in ``problems``."""
 FREE_COPIES_PER_S: Final = 8
 FREE_COPIES_MAX: Final = 16
-"""Retransmissions of one message that are routed without a charge: for each second that the message
-waits at the front of the inbox, and in total."""
+"""The limits of uncharged retransmissions for one message.
+
+The first applies per second that the message waits at the front of the inbox, the second in total.
+"""
 DELAYED_MAX: Final = 128
 """How many delayed messages a connection remembers."""
 
 _REQUESTS: Final = frozenset({Subscribe, Unsubscribe, LongRequest})
-"""The packets behind one of these may go into the inbox, where they are charged one by one."""
+"""Messages that follow such a packet may go into the inbox, where they are charged one by one."""
 
 
 class Throttle:
     """The rate limit of one connection.
 
-    keep_alive_s: that of the connection, 0 = there is none.
+    keep_alive_s: the connection's Keep Alive, or 0 if disabled.
     """
 
     __slots__ = (
@@ -77,7 +75,7 @@ class Throttle:
         self._waited_s = 0.0
         """How long the next message has already waited in ``wait_for_credit``."""
         self._woken: asyncio.Event | None = None
-        """Ends the present wait. None = no message waits."""
+        """Interrupts the current wait. None while no message waits."""
         self._free_copies: dict[int, int] = {}
         """Fingerprint of a delayed message -> its remaining free copies. The oldest is first."""
 
@@ -87,7 +85,7 @@ class Throttle:
         return self._woken is not None
 
     def admits(self, packets: list[Packet]) -> bool:
-        """Whether all messages among some packets may be handled at once. Charges them then."""
+        """Charge the messages and return True, if all of them may be handled at once."""
         sizes = [_size(packet) for packet in packets if type(packet) is Publish]
         now_s = self._clock.monotonic()
         if not sizes or now_s >= self._lifts_s:
@@ -137,6 +135,10 @@ class Throttle:
             del free_copies[next(iter(free_copies))]
 
     async def _wait(self, seconds: float, now_s: float) -> None:
+        """Sleep for up to ``seconds``, with the Keep Alive timeout suspended.
+
+        A client whose pings are not being read still gets a PINGRESP, or it would disconnect.
+        """
         connection = self._connection
         problems = connection.connection_set.events.problems
         problems.throttled(self._client_id, self._budget.rate, self._clock.now_ms())
@@ -151,9 +153,13 @@ class Throttle:
         connection.timer.restart_keep_alive()
 
     def lift(self, after_s: float = 0) -> None:
-        """Let all messages pass, because the connection is about to end.
+        """Let the waiting messages pass at full speed, because the connection is about to end.
 
-        after_s: when, if it is the client that ends it (rule 4). 0 = now, in any case.
+        This is an *advance* on the budget. A client that has just had an advance cannot get another
+        by disconnecting or reconnecting.
+
+        after_s: the delay, if the client has disconnected or reconnected. With 0, the limit is
+            lifted immediately and unconditionally, as when a token expires or the broker stops.
         """
         now_s = self._clock.monotonic()
         if not after_s or self._budget.may_advance(self._client_id, now_s):

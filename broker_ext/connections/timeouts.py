@@ -31,7 +31,7 @@ def check_timeouts(connection: Connection, now_s: float) -> float:
     """End the connection if its time is over. Returns when to check again."""
     token_due_s = _token_due_s(connection, now_s)
     if token_due_s <= now_s:
-        if connection.is_throttled:  # what waits was sent in time
+        if connection.is_throttled:  # the waiting messages were sent before the token expired
             connection.stop_reading()
             return now_s
         connection.finish(TOKEN_EXPIRED)

@@ -25,7 +25,7 @@ class Tick:
 class Timer:
     """The timeouts of one connection.
 
-    check: is called with the time, and returns when to call it again (inf = never).
+    check: is called with the time, and returns when to call it again (inf for never).
     heard: the tick in which the client last sent something.
     deadline_s: the deadline that ``limit`` has set.
     """
@@ -52,20 +52,20 @@ class Timer:
             self._move(self.wheel.next_turn)
 
     def check_at(self, time_s: float) -> None:
-        """Set when ``check`` is called. inf = never."""
+        """Schedule the next call of ``check``, or no call if ``time_s`` is inf."""
         self._move(self.wheel.slot(int(time_s)) if time_s < inf else None)
 
     def _move(self, slot: set[Timer] | None) -> None:
         if self._slot is not None:
             self._slot.discard(self)
             if not self._slot:
-                self._slot.clear()  # frees its table: the slot stays for up to 27 hours
+                self._slot.clear()  # frees the set's memory: the slot stays for up to 27 hours
         self._slot = slot if self.check is not None else None
         if self._slot is not None:
             self._slot.add(self)
 
     def stop(self) -> None:
-        """Leave the wheel for good."""
+        """Stop the timer permanently."""
         self.check = None
         self._move(None)
 
@@ -73,7 +73,8 @@ class Timer:
 class TimerWheel:
     """The timers of one broker.
 
-    next_turn: the timers whose times have changed. A short connection is never anywhere else.
+    next_turn: the timers whose times have changed. A short-lived connection never gets as far as a
+        slot.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -84,7 +85,7 @@ class TimerWheel:
         self._seconds: list[int] = []  # a heap of the keys of _slots
 
     def slot(self, second: int) -> set[Timer]:
-        """Return the timers that are due in one second."""
+        """Return the set of timers that are due in the given second."""
         slot = self._slots.get(second)
         if slot is None:
             slot = self._slots[second] = set()

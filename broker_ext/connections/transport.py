@@ -33,7 +33,7 @@ class MessageTransport(Protocol):
     """
 
     def begin_message(self, size: int) -> None:
-        """Announce that the next writes are one packet of so many bytes."""
+        """Announce that the next writes are one packet of ``size`` bytes."""
 
 
 def left_in_socket(transport: Transport, error: Exception | None) -> Iterator[bytes]:

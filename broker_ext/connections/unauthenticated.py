@@ -1,11 +1,11 @@
-"""The memory that clients use before they are accepted.
+"""Limits the memory that clients can use before they are authenticated.
 
-Rule. The broker keeps the bytes that a client sends before it is accepted, for all clients together
-      BYTES_MAX at most. Beyond that it ends the connection that has waited longest. An honest
-      CONNECT arrives within a moment, so only a flood of BYTES_MAX in that moment could hit one.
+All such clients together may have sent at most BYTES_MAX. Beyond that, the broker closes the
+connection that has waited longest. A legitimate CONNECT arrives within a moment, so an attacker
+would have to send BYTES_MAX within that moment to displace it.
 
-A client that has hung up counts here, too, while its last packets are handled: it has no socket, so
-nothing else limits how many there are.
+A disconnected client also counts here while its last packets are handled. Such clients have no
+socket, so nothing else limits their number.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Unauthenticated(Protocol):
     """A connection, or a client that is on its way to another shard."""
 
     def give_way(self) -> None:
-        """End, because the memory is needed."""
+        """Close the connection, because its memory is needed."""
         ...
 
 
@@ -34,7 +34,7 @@ class UnauthenticatedConnections:
         self._bytes = 0
 
     def received(self, connection: Unauthenticated, size: int) -> None:
-        """Count bytes of a client. This may end any connection, also that of this client."""
+        """Count bytes from a client. This may close any connection, including ``connection``."""
         received = self._received
         received[connection] = received.get(connection, 0) + size
         self._bytes += size

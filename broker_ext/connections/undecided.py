@@ -1,4 +1,4 @@
-"""A PUBLISH that the topic plugins leave undecided, because their server has failed.
+"""Delays a PUBLISH that the topic plugins cannot authorize, because their server has failed.
 
 MQTT 3.1.1 can refuse a message only by acknowledging it, which destroys it. So the message waits
 unacknowledged, and the plugins are asked again. The connection stays: closing it would publish the
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("amqtt_durable.connection")
 
 TOPICS_MAX: Final = 16
-"""Undecided topics whose time one connection remembers."""
+"""For how many undecided topics a connection remembers when the grace period began."""
 
 
 class UndecidedPublishes:
@@ -37,8 +37,9 @@ class UndecidedPublishes:
     async def ask_again(self, packet: Publish) -> bool:
         """Return whether the client may publish a packet. False also if the connection ends first.
 
-        The first repetition is at once, which reaches the other backend of a round robin. QoS 0
-        gets no further one. A topic that stays undecided for ``denial_grace`` counts as denied.
+        The first retry is immediate, to reach another server behind a round-robin load balancer.
+        QoS 0 gets no further retry. A topic that stays undecided for ``denial_grace`` counts as
+        denied.
         """
         topic, hooks = packet.topic, self._connection.hooks
         backoff = Backoff()

@@ -11,7 +11,7 @@ from broker_ext.system.proactor import adapted
 
 
 class AwaitingConnection(asyncio.Protocol):
-    """The protocol of a client until it has a ``Connection``. asyncio reads no byte before."""
+    """A placeholder protocol until the client has a ``Connection``. It never receives data."""
 
     def __init__(self, on_transport: Callable[[Any], None]) -> None:
         self._on_transport = on_transport

@@ -1,10 +1,7 @@
-"""Accepts the connections of clients, for every listener.
+"""Accepts client connections for every listener, without exhausting the file descriptors.
 
-Rule 1. The broker closes a new connection that takes one of the last SPARE file descriptors, so
-        that the store, sinks and the control socket can still open files.
-Rule 2. The refusal is logged once, and again only after QUIET_S without a refusal.
-Rule 3. At a port that processes share, a client that one of them leaves waiting is taken by
-        another.
+A new connection that gets one of the last SPARE descriptors is closed at once, so that the store,
+sinks and the control socket can still open files.
 """
 
 from __future__ import annotations
@@ -28,8 +25,10 @@ SPARE: Final = 128
 """File descriptors that clients cannot take. The reserve is at most a quarter of the limit."""
 QUIET_S: Final = 60.0
 BACKLOG: Final = 4096
-"""Clients that may wait to be accepted. asyncio's is 100: if 500 came at once, many of them would
-have to try again after a second."""
+"""The listen backlog.
+
+With asyncio's default of 100, many of 500 simultaneous clients would have to retry after a second.
+"""
 AT_ONCE: Final = 100
 """Connections accepted in one turn of the event loop."""
 RETRY_S: Final = 1.0
@@ -44,8 +43,8 @@ SocketHandler: TypeAlias = Callable[[socket.socket], Coroutine[Any, Any, None]]
 async def bind(host: str | None, port: int, *, is_shared: bool = False) -> list[socket.socket]:
     """Bind a port at every address of a host.
 
-    host: a name or an address, None = all interfaces.
-    port: the TCP port, 0 = a free one.
+    host: a name or an address, or None for all interfaces.
+    port: the TCP port, or 0 for any free port.
     is_shared: other processes bind the port too, and the system spreads the clients among them.
     Raises OSError.
     """
@@ -61,9 +60,12 @@ async def bind(host: str | None, port: int, *, is_shared: bool = False) -> list[
 
 
 class _ClientSocket(socket.socket):
-    """Its family and type are numbers. To make their enums takes 25 calls for each client.
+    """A socket that is cheaper to set up than ``socket.socket``.
 
-    peer: what ``accept`` has returned. To ask again would let another thread run.
+    ``family`` and ``type`` are plain integers, because creating the enums takes 25 calls per
+    client.
+
+    peer: the address from ``accept``. Asking the system again would let another thread run.
     """
 
     __slots__ = ("peer",)
@@ -75,7 +77,10 @@ class _ClientSocket(socket.socket):
         return self.peer
 
     def shutdown(self, how: int, /) -> None:
-        """The Proactor loop shuts down even a reset socket, and after an error leaves it open."""
+        """Ignore errors of a full shutdown.
+
+        The Proactor loop shuts down even a reset socket, and would leave it open after an error.
+        """
         try:
             super().shutdown(how)
         except OSError:
@@ -84,7 +89,7 @@ class _ClientSocket(socket.socket):
 
 
 class SharedSocket(socket.socket):
-    """One of several sockets at a port, each of which is for one process. All have them all open.
+    """This process's listening socket on a shared port. Every process has all these sockets open.
 
     others: the sockets of the other processes.
     """
@@ -97,7 +102,7 @@ class SharedSocket(socket.socket):
 
 
 def stop_listening(listening: socket.socket) -> None:
-    """Have a socket take no more clients, in all processes that have it. It may listen again."""
+    """Stop a socket from listening, in all processes that share it. It can listen again later."""
     with suppress(OSError):  # it does not listen
         listening.shutdown(socket.SHUT_RD)
 
@@ -156,7 +161,10 @@ class Acceptor:
             self._loop.call_later(RETRY_S, self._open, listening)
 
     def _sweep(self, others: Sequence[socket.socket]) -> None:
-        """Rule 3. As a rule the other processes have left nobody."""
+        """Periodically accept the clients that other processes have left waiting on a shared port.
+
+        Normally there are no such clients.
+        """
         if not self.sockets:
             return
         is_crowded = False
@@ -188,7 +196,10 @@ class Acceptor:
         return AT_ONCE
 
     async def _handle(self, client: socket.socket) -> None:
-        """A task with callbacks for its end would cost each client two more calls of the loop."""
+        """Run the handler and clean up.
+
+        Cleaning up in done callbacks would cost two more event loop calls per client.
+        """
         try:
             await self._handler(client)
         except (OSError, asyncio.CancelledError):  # the client left, or the acceptor closed
@@ -210,7 +221,7 @@ class Acceptor:
             task.add_done_callback(partial(self._close_unhandled, client))
 
     def _close_unhandled(self, client: socket.socket, _task: object) -> None:
-        """A task that is cancelled before its first step runs nothing of ``_handle``."""
+        """Close the socket of a task that was cancelled before ``_handle`` could start."""
         if self._tasks.pop(client, None) is not None:
             client.close()
 
@@ -230,7 +241,11 @@ def _disable_nagle(client: socket.socket) -> None:
 
 
 def has_capacity(client: socket.socket) -> bool:
-    """Whether enough file descriptors are left. The system gives out the lowest free one."""
+    """Return whether enough file descriptors are left to keep a new client.
+
+    The system assigns the lowest free descriptor, so the client's descriptor shows how many are in
+    use. A refusal is logged once, and again only after QUIET_S without a refusal.
+    """
     limit = native.open_files_limit()
     if limit is None or client.fileno() < limit - min(SPARE, limit // 4):
         return True

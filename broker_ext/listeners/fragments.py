@@ -29,13 +29,13 @@ class Fragmenter:
 
     def __init__(self) -> None:
         self._http: bytes | None = b""
-        """The last bytes of the HTTP request or response. None = the handshake is over."""
+        """The last bytes of the HTTP request or response, or None after the handshake."""
         self._head = b""
         """The received part of the next frame's header."""
         self._left = 0
         """The missing bytes of the current frame."""
         self._kind: int | None = None
-        """The opcode and reserved bits of the next fragment. None = the frame passes unchanged."""
+        """The opcode and reserved bits of the next fragment. None for an unchanged frame."""
         self._fin = 0
         self._mask = b""
         """The masking key, rotated to the next byte of the payload."""

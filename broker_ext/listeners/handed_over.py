@@ -1,8 +1,7 @@
-"""A client that another shard has accepted, and has passed on behind PROXY, TLS and WebSocket.
+"""Describes a client that one shard has accepted, and hands over to another shard.
 
-Rule. A process that carries a client's bytes through a socket pair closes only its own direction
-      when the client hangs up, and then waits for the other end. So a pair that is closed whole
-      means that the process is lost, and not the client.
+The accepting shard has already handled the PROXY header, TLS and WebSocket. The receiving shard
+gets plain MQTT, so it needs this description to authenticate the client.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import msgspec
 class HandedOverTls(msgspec.Struct, array_like=True, frozen=True):
     """Stands in for the ``ssl.SSLObject`` of a client whose TLS ends in another process.
 
-    der: the client's verified certificate. None = it has shown none.
+    der: the client's verified certificate, or None if the client presented no certificate.
     fields: what ``getpeercert()`` returns, in MessagePack, which takes a tenth of the memory.
     suite: what ``cipher()`` returns.
     protocol: what ``version()`` returns.
@@ -64,7 +63,7 @@ class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
     port: the client's port, likewise.
     version: the MQTT version of its CONNECT: 3, 4 or 5.
     identity: the user in its certificate or PROXY header.
-    tls: None = the listener has no TLS.
+    tls: the TLS details, or None if the listener has no TLS.
     reached_s: when its CONNECT has reached the host (``shards.clients.connect_order``).
     """
 
@@ -80,12 +79,18 @@ class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
 PassedHandler: TypeAlias = Callable[
     [socket.socket, HandedOverClient, bytes], Coroutine[Any, Any, None]
 ]
-"""Takes over a socket that carries plain MQTT, with the bytes that were already read from it. If
-the handler raises OSError, the socket is closed."""
+"""Takes over a plain MQTT socket, with the bytes already read.
+
+If the handler raises OSError, the socket is closed.
+"""
 
 
 def is_closed_whole(descriptor: int) -> bool:
-    """Whether the other end of a socket pair is closed in both directions."""
+    """Whether the other end of a socket pair is closed in both directions.
+
+    When a client disconnects, the relaying process closes only its own direction, and waits for
+    this end. So a fully closed pair means that the relaying process has died, not the client.
+    """
     poll = select.poll()
     poll.register(descriptor, select.POLLHUP)
     return bool(poll.poll(0))

@@ -39,7 +39,8 @@ _SENT_CERTIFICATE: Final = 0x02 | 0x04
 class Header(NamedTuple):
     """What a proxy says about a client.
 
-    source: the client's address and port, None = no TCP client, as in the proxy's health checks.
+    source: the client's address and port, or None without a TCP client, as in the proxy's health
+        checks.
     is_verified: whether the proxy has verified a client certificate.
     common_name: the common name in that certificate.
     """
@@ -76,7 +77,7 @@ async def read_header(client: socket.socket) -> Header:
 
 
 def missing_bytes(data: bytes) -> int:
-    """Return how many more bytes the header has at least, 0 = it is complete. Raises ValueError."""
+    """Return the minimum of bytes still missing, or 0 for a whole header. Raises ValueError."""
     if _V1_START.startswith(data[: len(_V1_START)]):
         if data.endswith(b"\n"):
             return 0

@@ -1,12 +1,9 @@
-"""MQTT over WebSocket: a thin layer between a socket and its connection, on the sans-I/O core of
-websockets. Flow control, timeouts and limits are those of the connection, as with plain TCP.
+"""MQTT over WebSocket: a layer between a socket and its connection, using websockets' sans-I/O
+core.
 
-Rule 1. A WebSocket message may hold several packets, or a part of one [MQTT-6.0.0-2].
-Rule 2. Messages are not compressed, because a client could send 256 kB that unpack to 256 MB.
-Rule 3. A heartbeat keeps proxies from closing an idle connection. It is a Pong, which has no answer
-        (RFC 6455, 5.5.3): paho answers a Ping with an unmasked frame, which ends its connection.
-Rule 4. A failed handshake, such as that of a port scanner, is one line in the log.
-Rule 5. An upgrade request may say ``Content-Length: 0``, as those of some devices and proxies do.
+The connection applies the same flow control, timeouts and limits as with plain TCP. A WebSocket
+message may contain several MQTT packets, or part of a packet [MQTT-6.0.0-2]. Compression is not
+offered, because a client could send 256 kB that expand to 256 MB.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ frames_log = logging.getLogger("amqtt_durable.websocket")
 frames_log.setLevel(logging.WARNING)  # below that websockets logs payloads and passwords (P13)
 
 SUBPROTOCOLS: Final = (Subprotocol("mqtt"), Subprotocol("mqttv3.1"))
-"""Clients of MQTT 3.1 ask for the second one."""
+"""MQTT 3.1 clients ask for ``mqttv3.1``."""
 SPARE_BYTES: Final = 1 << 20
 """A message may be this much larger than ``max_packet_bytes``."""
 HEARTBEAT_S: Final = 20.0
@@ -47,7 +44,7 @@ _NO_BODY: Final = re.compile(rb"content-length:[ \t]*0+[ \t]*\r\n", re.IGNORECAS
 
 
 class MqttProtocol(Protocol):
-    """Gets the payload of a WebSocket: a ``Connection``, or what takes a client to its shard."""
+    """Receives a WebSocket's payload: a ``Connection``, or the code that routes to a shard."""
 
     connection_set: ConnectionSet
     peername: str
@@ -63,7 +60,10 @@ class MqttProtocol(Protocol):
 
 
 class _UpgradeRequest:
-    """Takes ``Content-Length: 0`` out of an upgrade request, which websockets would refuse."""
+    """Removes ``Content-Length: 0`` from an upgrade request.
+
+    Some devices and proxies send that header, and websockets would refuse the request.
+    """
 
     __slots__ = ("_line", "is_complete")
 
@@ -113,7 +113,7 @@ class WebSocket(asyncio.Protocol):
         self._request = _UpgradeRequest()
         self._fragmenter = Fragmenter()
         self._frame_bytes_left = 0
-        """What the frame of ``begin_message`` still lacks. No other frame may come between."""
+        """The unwritten bytes of the frame from ``begin_message``, which no frame may interrupt."""
         self._is_lost = False
         connection = make(self)
         self._connection: MqttProtocol | None = connection
@@ -161,7 +161,8 @@ class WebSocket(asyncio.Protocol):
                 event.data = b""  # the parser keeps its last frame until the next one is complete
         responses = protocol.data_to_send()
         payload = b"".join(payloads)
-        connection.count_unauthenticated(len(data) - len(payload))  # it counts the payload itself
+        # data_received counts the payload
+        connection.count_unauthenticated(len(data) - len(payload))
         if payload:
             connection.data_received(payload)
         return responses
@@ -186,11 +187,17 @@ class WebSocket(asyncio.Protocol):
         connection, self._connection = self._connection, None
         self._heartbeat.cancel()
         if self._protocol.state is CONNECTING:
+            # Port scanners cause failed handshakes, so log only one line.
             why = type(self._protocol.handshake_exc or EOFError()).__name__
             log.info("client %s: no WebSocket handshake (%s)", connection.peername, why)
         connection.connection_lost(None)
 
     def _send_heartbeat(self) -> None:
+        """Send an unsolicited Pong, so that proxies do not close an idle connection.
+
+        A Pong needs no answer (RFC 6455, 5.5.3). paho would answer a Ping with an unmasked frame,
+        which would end its connection.
+        """
         assert self._connection is not None
         if self._protocol.state is OPEN and not self._connection.congested:
             self._protocol.send_pong(b"")
