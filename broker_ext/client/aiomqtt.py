@@ -1,6 +1,6 @@
 """``session_status`` for devices that use aiomqtt 2, which discards what a CONNACK says.
 
-The package ``aiomqtt`` is not a dependency of the broker: install it beside this one.
+The package ``aiomqtt`` is not a dependency of the broker: install it separately.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The clocks of this package, which cannot import those of the store."""
+"""The clock functions of the client library, which must not import the store's clock."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import time
 from typing import Final
 
 block_s: Final = time.sleep
-"""Sleeps while a lock is held. If gevent patches ``time`` after this import, existing locks stay
-native, and switching to a greenlet that needs such a lock would block the process for ever."""
+"""The ``sleep`` to use while holding a lock.
+
+If gevent patches ``time`` after this import, existing locks stay native. Switching to a greenlet
+that needs such a lock would then block the process for ever.
+"""
 
 
 def monotonic_s() -> float:
-    """Return seconds since some start, for pauses. They never go back."""
+    """Return the monotonic time in seconds, for measuring pauses."""
     return time.monotonic()
 
 

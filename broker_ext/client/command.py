@@ -1,4 +1,4 @@
-"""What became of a command."""
+"""The delivery state and status of a command that a ``Commander`` sends."""
 
 from __future__ import annotations
 

@@ -1,12 +1,8 @@
-"""The MQTT side of commands: QoS 2 out of the journal, and receipts and replies into it.
+"""Publishes the commands of a journal with QoS 2, and stores their receipts and replies.
 
-Rule 1. The journal has a packet id before its PUBLISH is sent, a PUBREC before its PUBREL, and a
-        receipt before its PUBACK. So a crash on either side repeats or loses nothing.
-Rule 2. Each connection begins by releasing every packet id that no command waits on. So the journal
-        need not know which PUBCOMPs came, and a restored broker takes no new command for an old
-        one.
-Rule 3. If the session did not resume whole, sent commands are unknown and are not sent again: the
-        device may have them.
+A crash of the backend or the broker must neither repeat nor lose a command. So each step is
+committed to the journal before the next packet is sent: the packet id before the PUBLISH, the
+PUBREC before the PUBREL, and a receipt before its PUBACK.
 """
 
 from __future__ import annotations
@@ -33,11 +29,11 @@ from broker_ext.client.status import SessionStatus, session_status
 from broker_ext.wire.home import home_of
 
 PACKET_IDS: Final = range(65_472, 65_536)
-"""Those of commands, and so the number in flight. paho's own, for SUBSCRIBE, begin at 1."""
+"""The packet ids for commands, which limits those in flight. paho's SUBSCRIBE ids begin at 1."""
 OVERDUE_S: Final = 60.0
 """Time after a command's expiry in which its receipt is still expected."""
 QUIET_S: Final = 1.0
-"""A connection that has brought no event for so long has none queued."""
+"""After this long without an event, the broker is assumed to have no more events queued."""
 FILTERS: Final = ["$events/delivered/#", "$events/dropped/#", "$events/gap/#"]
 _DISCONNECTS: Final = "$events/disconnected/#"
 """A broker before 0.6.0 reports a crash only here, among all disconnects of the fleet."""
@@ -49,7 +45,7 @@ class CommandProtocol:
 
     paho's callbacks only note what arrives. ``settle`` stores all that in one commit, and answers.
 
-    replies: the topic filter on which devices reply, None = no replies are expected.
+    replies: the topic filter on which devices reply, or None if no replies are expected.
     """
 
     def __init__(self, client: Client, journal: CommandJournal, replies: str | None = None) -> None:
@@ -61,16 +57,16 @@ class CommandProtocol:
         self._filters: list[str] = []
         self._setup = SetupCheck(None, replies)
         self._changes: list[Callable[[], None]] = []
-        """What has arrived, as changes of the journal."""
+        """The journal changes for the packets that have arrived since the last commit."""
         self._answers: list[wire.Packet] = []
-        """What is sent after their commit."""
+        """The packets to send after those changes are committed."""
         self._free: list[int] = []
         self._unanswered: dict[int, bool] = {}
         """Packet id without a PUBREC -> whether an earlier connection has sent it, too."""
         self._releasing: set[int] = set()
         """Packet ids without a PUBCOMP."""
         self._has_resumed_whole = True
-        """False = this connection has begun by giving up all commands that were sent (rule 3)."""
+        """False if the session lost messages, so that all sent commands were marked unknown."""
         self._connected_at_ms = 0
         """The broker's time of the CONNACK, or 0 if the broker does not report its time."""
         self._sent_earlier: list[tuple[str, str]] = []
@@ -80,7 +76,7 @@ class CommandProtocol:
         self._heard_at_s = 0.0
         """The monotonic time of the last SUBACK or message."""
         self._read_until = 0.0
-        """The date of the last event. Events come in order, so no earlier one is queued."""
+        """The timestamp of the last event. Events are ordered, so no earlier event is queued."""
         client.on_subscribe = self._on_subscribe
         report_qos2_answers(client, self._on_answer)
 
@@ -104,7 +100,7 @@ class CommandProtocol:
                 send_packet(self._client, packet)
 
     def begin_again(self) -> None:
-        """Forget all that is not committed, and hang up. The broker repeats it (rule 1)."""
+        """Discard the uncommitted changes and disconnect. The next connection repeats them."""
         self._changes, self._answers = [], []
         self.connection.hang_up()
 
@@ -119,7 +115,8 @@ class CommandProtocol:
         self._setup = SetupCheck(properties, self._replies)
         status = session_status(flags, properties)
         self._connected_at_ms = _number(properties, "receipts-time")
-        # now, since the broker takes the SUBSCRIBE as a sign that the reset is known
+        # Commit before subscribing, because the broker stops reporting a reset once it sees the
+        # SUBSCRIBE.
         with self._journal.transaction():
             is_own = self._adopt_session(
                 _number(properties, "receipts-subscription"), is_present=flags.session_present
@@ -179,6 +176,7 @@ class CommandProtocol:
         return True
 
     def _session_lost(self, status: SessionStatus) -> None:
+        """Mark all sent commands as unknown. They are not resent: the device may have them."""
         if status.code is not None:
             log.warning("the backend's session is %s: open commands are unknown", status)
         self._journal.give_up("backend_reset")
@@ -198,7 +196,11 @@ class CommandProtocol:
             self._changes.append(self._resume)
 
     def _resume(self) -> None:
-        """Release all unused packet ids (rule 2), and repeat the commands without a PUBREC."""
+        """Release all unused packet ids, and resend the commands without a PUBREC.
+
+        With a PUBREL for every unused id, the journal need not record PUBCOMPs, and a restored
+        broker cannot mistake a new command for a retransmission.
+        """
         sent = self._journal.sent()
         self._free, self._unanswered, self._releasing = [], {}, set()
         for packet_id in PACKET_IDS:
@@ -287,7 +289,7 @@ class CommandProtocol:
 
     def _take_gap(self, event: dict[str, Any]) -> None:
         if event.get("reason") == "generation-changed" and not self._has_resumed_whole:
-            return  # the restore is older than this connection, and so than every awaited command
+            return  # the restore preceded this connection, and so every awaited command
         if "clients" in event:
             self._take_crash(set(event["clients"]), event["at_ms"])
         elif "shard" in event:
@@ -329,7 +331,7 @@ def _number(connack: Properties | None, name: str) -> int:
 
 
 def _may_be_on(device: str, shard: int, shards: int) -> bool:
-    """Return whether a shard may have a subscriber. Groups and bridges have no hashed home."""
+    """Return whether a subscriber may be on a shard. Groups and bridges may be on any shard."""
     return home_of(device.encode(), shards) == shard or device.startswith("$")
 
 

@@ -121,7 +121,7 @@ class CommanderProcess:
             self._thread.waiters.notify(status)
 
     def pause_for_fork(self) -> None:
-        """Keep all threads away from what a child must not inherit half done."""
+        """Take the locks that keep a child from inheriting a half-done connect or transaction."""
         if self._thread is not None and not self._was_used and _threads_are_greenlets():
             thread, self._thread = self._thread, None
             thread.stop()

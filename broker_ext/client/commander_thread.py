@@ -27,11 +27,10 @@ JOURNAL_POLL_S: Final = 0.05
 
 
 class CommanderThread:
-    """Runs a ``CommandProtocol`` while it holds the connection lock, and wakes this process's
-    callers.
+    """Runs a ``CommandProtocol`` while holding the connection lock, and wakes waiting callers.
 
     waiters: the callers that wait for commands.
-    failure: why the thread has ended, None = it has not ended.
+    failure: why the thread has ended, or None while the thread runs.
     dialling: held during a connection attempt. Name resolution, imports and TLS take locks that a
         child would inherit for ever if the process forked at that moment.
     """

@@ -1,8 +1,8 @@
-"""A backend's connection to the broker, and which of its failures are worth a retry.
+"""A backend's connection to the broker, with reconnects.
 
-Rule 1. Every failure is raised as Refused, or logged as a warning and followed by another attempt.
-Rule 2. Only ``connect`` blocks. The caller waits for the socket, in a thread or in asyncio.
-Rule 3. Pauses end at a time of the clock, so a wait that is cancelled does not begin them again.
+A permanent failure raises Refused. Any other failure is logged as a warning, and followed by
+another attempt. The caller waits for the socket, either in a thread or in asyncio. Apart from that
+wait, only ``connect`` blocks.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ class BackendConnection:
     ``fileno``, unless ``has_unread``, and call ``exchange``.
 
     client: the paho client, which knows the broker's address.
-    on_connected: called with an accepting CONNACK. It subscribes, and the SUBACK leads to
-        ``granted``.
-    on_message: called with each message, which nothing has acknowledged.
+    on_connected: called with an accepting CONNACK. The callback subscribes, and the caller passes
+        the SUBACK to ``granted``.
+    on_message: called with each message, which the caller must acknowledge.
     resumes: the session is persistent. Then it must not be shared with another process, and a
         DISCONNECT with 409 or 410 is no refusal: the next CONNACK says it again.
     refusal: why another attempt would be in vain. ``check`` raises it.
@@ -164,8 +164,11 @@ class BackendConnection:
             raise self.refusal
 
     def pause_s(self) -> float:
-        """Return what is left of the pause before the next ``connect``. Each pause is twice as long
-        as the last."""
+        """Return the rest of the backoff before the next ``connect``.
+
+        Each pause is twice as long as the previous pause. The end time is fixed by the first call,
+        so a cancelled wait does not restart the pause.
+        """
         now_s = monotonic_s()
         if self._retry_at_s is None:
             self._retry_at_s = now_s + self._retry_s
@@ -204,7 +207,7 @@ class BackendConnection:
     def granted(
         self, filters: list[str], reasons: list[ReasonCode], properties: Properties | None
     ) -> bool:
-        """Take a SUBACK, and return whether it grants QoS 1 for all filters."""
+        """Handle a SUBACK, and return whether it grants QoS 1 for all filters."""
         for name, reason in zip(filters, reasons, strict=True):
             if reason.value != 1:
                 self._refused(f"a QoS 1 subscription to {name!r}", reason, properties)
@@ -219,7 +222,7 @@ class BackendConnection:
         self.refusal = Refused(why)
 
     def hang_up(self) -> None:
-        """End the connection, which is no failure of the broker's."""
+        """Disconnect on purpose, without reporting a failure."""
         self._stage = _Stage.OFFLINE
         self.client.disconnect()
 

@@ -41,7 +41,7 @@ class _BaseFollower:
         if not names or not all(valid_filter(name.encode()) for name in names):
             raise ValueError("filters must be at least one valid topic filter")
         if client is None:
-            # a broker with shards knows a follower by the begin of its client id
+            # A broker with shards recognizes a follower by the prefix of its client id.
             client_id = f"follower{secrets.token_hex(7)}"
             client = Client(
                 CallbackAPIVersion.VERSION2, client_id, protocol=MQTTProtocolVersion.MQTTv5
@@ -167,7 +167,7 @@ class AsyncFollower(_BaseFollower):
             is_readable = False
             try:
                 is_readable = await self._wait()
-            finally:  # also for a caller whose timeouts are shorter than POLL_S: it keeps alive
+            finally:  # even when cancelled, so that short timeouts do not suppress PINGREQ
                 if not self._stopped.is_set():
                     connection.exchange(is_readable=is_readable)
         elif pause_s := connection.pause_s():

@@ -1,4 +1,4 @@
-"""What a follower asks the broker on each connection, and the position that it keeps."""
+"""The MQTT side of a follower: subscribes with a resume position, and tracks that position."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class FollowerProtocol:
         )
 
     def _receive(self, message: MQTTMessage) -> None:
-        """Acknowledge at once: the position that the caller stores is what counts."""
+        """Queue and acknowledge a message. Resuming relies on the position, not on the PUBACK."""
         time = _take_time(message.properties) if self._has_times else None
         self._received.append((message, time))
         self.connection.client.ack(message.mid, message.qos)

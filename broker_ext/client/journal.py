@@ -23,10 +23,10 @@ _MESSAGE: Final = "id, device, topic, payload, expires_at, response_topic"
 
 
 class OutgoingCommand(NamedTuple):
-    """What is published.
+    """A command, as it is published.
 
-    expires_at: seconds since 1970, None = never.
-    response_topic: where the device should publish its reply, None = no reply is expected.
+    expires_at: seconds since 1970, or None if the command never expires.
+    response_topic: where the device should publish its reply, or None if no reply is expected.
     """
 
     id: str
@@ -128,14 +128,16 @@ class CommandJournal:
         return list(_statuses(self._db.execute(f"SELECT {_STATUS} FROM commands ORDER BY number")))
 
     def remove(self, command_id: str) -> None:
-        """Delete a command. Its packet id, if it has one, is released at its PUBREC or on the next
-        connection."""
+        """Delete a command.
+
+        Any packet id of the command is released at its PUBREC, or on the next connection.
+        """
         self._db.execute("DELETE FROM commands WHERE id = ?", (command_id,))
 
     # ----------------------------------------------------------------------- for publishing
 
     def replace_client_id(self, client_id: str) -> str | None:
-        """Store the client id of the current connection, and return that of the previous one.
+        """Store the client id of the current connection, and return the previous client id.
 
         Returns None if the journal has never connected, and "" if only 0.4.0 has used the journal.
         """
@@ -181,15 +183,15 @@ class CommandJournal:
     # ------------------------------------------------------------------------- for outcomes
 
     def end(self, command_id: str, state: CommandState, reason: str) -> None:
-        """Give an outcome to a command that has none."""
+        """Set the outcome of a command, if the command is still pending."""
         self._end("id = ? AND state = 'pending'", (command_id,), state, reason)
 
     def receipt(
         self, command_id: str, device: str | None, state: CommandState, reason: str, in_flight: bool
     ) -> None:
-        """Take the broker's receipt, unless it is that of another subscriber.
+        """Store a delivery receipt, unless it concerns a subscriber other than the device.
 
-        device: the subscriber, None = there was none at all.
+        device: the subscriber in the receipt, or None if the message had no subscriber.
         """
         self._end(
             "id = ? AND was_sent AND device = coalesce(?, device) AND state != 'delivered'",

@@ -209,7 +209,7 @@ class JournalFile:
         try:
             yield
         except (OSError, sqlite3.Error) as error:
-            self._data_version = None  # the failed read may have been that of the latest changes
+            self._data_version = None  # the failed read may have missed the latest changes
             why = str(error)
             if is_busy(error):
                 why = (

@@ -1,14 +1,6 @@
-"""The only code that uses private names of paho's client. They are the same in paho 2.1 and 2.2.
+"""Workarounds for paho's client, and the only code that uses paho's private names.
 
-Rule 1. paho takes U+FEFF in a string property for a malformed packet, although it is legal
-        [MQTT5-1.5.4-3]. Any publisher could so stop a follower for good at one message.
-Rule 2. paho reports every error of a read as a lost connection. With TLS 1.3 the alert for a
-        refused client certificate is such an error.
-Rule 3. paho 2.1 ignores Server Keep Alive, so the broker closes its idle connections.
-Rule 4. paho keeps the state of a QoS 2 PUBLISH in memory, chooses its packet id, and sends PUBREL
-        at once, even after a refusal. A sender that survives its crash has to do all three itself.
-Rule 5. Over WebSocket, paho takes a partly written packet off its queue. It then discards the
-        following packets, and writes another part of the first packet in place of each.
+These names are the same in paho 2.1 and 2.2.
 """
 
 # ruff: noqa: SLF001
@@ -33,7 +25,11 @@ _TEXTS: Final = (wire.Property.CONTENT_TYPE, wire.Property.RESPONSE_TOPIC)
 
 
 def accept_byte_order_marks(client: Client, on_message: Callable[[MQTTMessage], None]) -> None:
-    """Decode a PUBLISH that paho refuses, and pass it to ``on_message`` (rule 1)."""
+    """Decode a PUBLISH that paho refuses, and pass the message to ``on_message``.
+
+    paho treats U+FEFF in a string property as malformed, although that character is legal
+    [MQTT5-1.5.4-3]. Any publisher could otherwise block a follower for ever with one message.
+    """
     private: Any = client
 
     def handle_publish() -> MQTTErrorCode:
@@ -50,7 +46,11 @@ def accept_byte_order_marks(client: Client, on_message: Callable[[MQTTMessage], 
 
 
 def report_read_errors(client: Client, on_error: Callable[[OSError], None]) -> None:
-    """Pass each error of a read to ``on_error``, before paho closes the socket (rule 2)."""
+    """Pass each read error to ``on_error``, before paho closes the socket.
+
+    paho reports every such error as a lost connection. With TLS 1.3, that would hide the alert for
+    a refused client certificate.
+    """
     private: Any = client
 
     def receive(size: int) -> bytes:
@@ -67,7 +67,11 @@ def report_read_errors(client: Client, on_error: Callable[[OSError], None]) -> N
 
 
 def finish_partial_writes(client: Client) -> None:
-    """Keep a packet in paho's queue until its whole WebSocket frame is written (rule 5)."""
+    """Keep a packet in paho's queue until its whole WebSocket frame is written.
+
+    paho removes a partly written packet from its queue. It then discards each following packet, and
+    writes another part of the first packet instead.
+    """
     private: Any = client
 
     def send(data: bytes) -> int:
@@ -80,7 +84,10 @@ def finish_partial_writes(client: Client) -> None:
 
 
 def obey_server_keep_alive(client: Client, connack: Properties | None) -> None:
-    """Use the keep alive that a CONNACK names, if any [MQTT5-3.2.2-21] (rule 3)."""
+    """Use the Server Keep Alive of a CONNACK, if any [MQTT5-3.2.2-21].
+
+    paho 2.1 ignores that property, so the broker would close idle connections.
+    """
     private: Any = client
     private._keepalive = getattr(connack, "ServerKeepAlive", client.keepalive)
 
@@ -121,7 +128,11 @@ def forget_parent_process(client: Client) -> None:
 
 
 def send_packet(client: Client, packet: wire.Packet) -> None:
-    """Send a packet that paho knows nothing of (rule 4). A PUBLISH has QoS 2."""
+    """Send a packet, bypassing paho's session state. A PUBLISH must have QoS 2.
+
+    paho keeps the QoS 2 state in memory, chooses the packet id, and sends PUBREL immediately, even
+    after a refusal. A sender that must survive its own crash has to control all three.
+    """
     private: Any = client
     data = wire.encode(packet, 5)
     private._packet_queue(data[0] & 0xF0, data, 0, 2)
@@ -130,7 +141,7 @@ def send_packet(client: Client, packet: wire.Packet) -> None:
 def report_qos2_answers(
     client: Client, on_answer: Callable[[wire.Pubrec | wire.Pubcomp], None]
 ) -> None:
-    """Pass each PUBREC and PUBCOMP to ``on_answer``, and keep it from paho (rule 4)."""
+    """Pass each PUBREC and PUBCOMP to ``on_answer`` instead of paho, for ``send_packet``."""
     private: Any = client
 
     def handle_answer(*_: object) -> MQTTErrorCode:
@@ -144,7 +155,7 @@ def report_qos2_answers(
 
 
 def _read_packet(client: Client) -> wire.Packet | None:
-    """Decode the packet that paho has just read, None = it is malformed."""
+    """Decode the packet that paho has just read. Return None if it is malformed."""
     private: Any = client
     first, body = private._in_packet["command"], bytes(private._in_packet["packet"])
     try:

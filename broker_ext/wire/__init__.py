@@ -1,9 +1,10 @@
-"""Sans-io MQTT codec: bytes <-> packets. No sockets, no asyncio, and nothing of ours imported.
+"""The sans-I/O codec for MQTT 3.1, 3.1.1 and 5. It imports neither asyncio nor the broker.
 
-Reading: one `Decoder` for each connection, `feed` it what arrived, look at `error` after each
-call. Writing: `encode` any packet, or put the common ones together from the helpers beside it.
+To read, create one `Decoder` per connection, `feed` it the received bytes, and check `error` after
+each call. To write, call `encode`, or assemble frequent packets with helpers such as
+`publish_head`.
 
-``broker_ext.wire`` has every public name of these modules.
+``broker_ext.wire`` exports every public name of its modules.
 """
 
 # ruff: noqa: F403

@@ -1,13 +1,8 @@
-"""How each packet type is read and written; `FORMS` at the end is the table of them. Pure.
+"""Decodes and encodes the body of each packet type. The table `FORMS` lists the functions.
 
-The decoder's hot loop handles the common PUBLISH and acknowledgements itself and hands everything
-else to `read_packet`, including anything unusual. This module then says precisely what is wrong.
-
-Rule 1. The fixed header is checked before the body, so that a bad one need not be buffered.
-Rule 2. A body has exactly its fields: a shorter or a longer one is malformed.
-Rule 3. `encode` takes any packet, for any version. What an older version cannot carry
-        (properties, reasons of acknowledgements) is left out, as the specification wants it of a
-        server that forwards between versions.
+The decoder's hot loop handles ordinary PUBLISH packets and acknowledgements itself. Every other
+packet goes to `read_packet`, which decodes the packet or reports precisely what is wrong. A body
+that is shorter or longer than its fields is malformed.
 """
 
 from collections.abc import Callable, Iterator
@@ -57,15 +52,15 @@ from broker_ext.wire.reasons import Reason, valid_reason
 _Filter = TypeVar("_Filter", SubscribeFilter, bytes)
 
 FILTERS_MAX: Final = 65_536
-"""Topic filters in one SUBSCRIBE or UNSUBSCRIBE: each takes some 300 bytes until the answer."""
+"""The limit of filters per SUBSCRIBE or UNSUBSCRIBE. Each takes some 300 bytes until answered."""
 STEP_FILTERS_MAX: Final = 256
-"""Topic filters that are read at once: no other client is served meanwhile."""
+"""How many topic filters are decoded in one step, during which no other client is served."""
 
 PUBACK_HEAD: Final = b"\x40\x02"
 PUBREC_HEAD: Final = b"\x50\x02"
 PUBREL_HEAD: Final = b"\x62\x02"
 PUBCOMP_HEAD: Final = b"\x70\x02"
-"""Before a packet identifier: an acknowledgement without a reason code, in any version."""
+"""Append a packet id to get an acknowledgement without a reason code, valid in every version."""
 
 PINGREQ: Final = b"\xc0\x00"
 PINGRESP: Final = b"\xd0\x00"
@@ -76,7 +71,7 @@ NEVER: Final = 6
 
 
 class Form(NamedTuple):
-    """How one packet type is written.
+    """How one packet type is decoded and encoded.
 
     first: the first byte of the packet.
     read: reads the body, for a protocol version.
@@ -126,7 +121,7 @@ def _read_outcome(fields: Fields, kind: int, version: int) -> tuple[int, Propert
         return 0, None
     reason = fields.byte()
     _check_reason(kind, reason, version)
-    # of AUTH only both together may be left out
+    # An AUTH packet that has a reason code must also have a property length.
     return reason, read_properties(fields, kind) if fields or kind == kinds.AUTH else None
 
 
@@ -140,7 +135,7 @@ def _write_outcome(kind: int, version: int, reason: int, properties: Properties 
 
 
 def _read_reasons(fields: Fields, kind: int, version: int) -> bytes:
-    """Read the reason codes of the filters of a SUBSCRIBE or UNSUBSCRIBE."""
+    """Read the reason codes of a SUBACK or UNSUBACK, one per filter."""
     reasons = fields.rest()
     if not reasons:
         clause = "MQTT-3.8.4-5" if kind == kinds.SUBACK else "MQTT5-3.11.3-1"
@@ -201,7 +196,7 @@ def _unknown_protocol(fields: Fields) -> MalformedPacket:
 
 def _read_connect(fields: Fields, version: int) -> Connect:
     flags = fields.byte()
-    if version == 3:  # it does not use the reserved flag, nor QoS and RETAIN without a will
+    if version == 3:  # MQTT 3.1 ignores the reserved flag, and will flags without a will
         flags &= 0xFE if flags & 4 else 0xC2
     _check_connect_flags(flags, version)
     keep_alive_s = fields.two()
@@ -380,7 +375,10 @@ def _read_subscribe_filter(fields: Fields, version: int) -> SubscribeFilter:
 
 
 def _check_options(topic_filter: bytes, options: int) -> None:
-    """Check the Subscription Options of MQTT 5: QoS 0..1, No Local 2, RAP 3, retain 4..5."""
+    """Check MQTT 5 Subscription Options: QoS in bits 0-1, No Local 2, Retain Handling 4-5.
+
+    Bit 3, Retain As Published, may have either value.
+    """
     if options & 0xC0:
         raise MalformedPacket("reserved Subscription Options are set", "MQTT5-3.8.3-5")
     if options & 3 == 3:
@@ -400,7 +398,7 @@ def _write_subscribe(packet: Subscribe, version: int) -> bytes:
 
 
 _ONE_FAILURE: Final = bytes(min(reason, 0x80) for reason in range(256))
-"""Reason code -> that of a SUBACK before MQTT 5, which has only one failure."""
+"""Translates SUBACK reason codes for MQTT 3, whose only failure code is 0x80."""
 
 
 def _read_suback(fields: Fields, version: int) -> Suback:
@@ -494,7 +492,7 @@ FORMS: Final = {
         ),
     )
 }
-"""By packet type. PUBLISH is not among them, since its first byte has flags with a meaning."""
+"""The form of each packet type except PUBLISH, whose first byte has variable flags."""
 
 _ANSWERS: Final[dict[int, type[Puback | Pubrec]]] = {kinds.PUBACK: Puback, kinds.PUBREC: Pubrec}
 _TOO_LARGE: Final = BYTE[Reason.PACKET_TOO_LARGE]
@@ -502,7 +500,10 @@ _FORMS_BY_PACKET: Final = {form.packet: form for form in FORMS.values()}
 
 
 def check_header(first: int, version: int, *, server: bool) -> None:
-    """Refuse a first byte that starts no packet for this side in this version (3, 4 or 5)."""
+    """Raise MalformedPacket if a first byte is invalid for this direction and version.
+
+    This check needs no body, so an invalid packet does not have to be buffered.
+    """
     kind = first >> 4
     flags = first & 15
     if kind == kinds.PUBLISH:
@@ -538,7 +539,7 @@ def read_packet(
             raise ProtocolError(what, "MQTT5-3.3.4-6")
         return publish
     if not server and version == 5 and kind in _ANSWERS and body[2:3] == _TOO_LARGE:
-        # Mosquitto's answer beyond its message_size_limit; the specification has no such code here
+        # Mosquitto sends this code beyond its message_size_limit, against the specification.
         return _ANSWERS[kind](fields.packet_id(), Reason.PACKET_TOO_LARGE)
     packet = FORMS[kind].read(fields, version)
     fields.end()
@@ -546,10 +547,13 @@ def read_packet(
 
 
 def encode(packet: Packet, version: int = 4) -> bytes:
-    """Return the bytes of any packet. Raises UnencodablePacket; strings are not checked again.
+    """Encode any packet. Raises UnencodablePacket. Strings are not validated again.
 
-    packet: of a LongRequest, the whole packet has to be read first.
-    version: the protocol version of the connection. A CONNECT carries its own.
+    Properties and acknowledgement reason codes are omitted for versions that cannot carry them, as
+    the specification requires of a server that forwards between versions.
+
+    packet: any packet except a LongRequest, which has to be decoded completely first.
+    version: the protocol version of the connection. A CONNECT carries its own version.
     """
     if type(packet) is Publish:
         return _encode_publish(packet, version)

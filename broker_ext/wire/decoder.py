@@ -1,12 +1,12 @@
-"""Bytes of one connection -> packets. No socket, no clock, no await.
+"""Decodes the byte stream of one connection into packets, without any I/O.
 
-Rule 1. A packet comes out once it is whole, in order, and never before it was checked. But of
-        a `LongRequest` only the first filters are checked.
-Rule 2. What a refused packet carried is never read as further packets: an error is the end.
-Rule 3. A packet that will be refused for its fixed header is refused before it is buffered.
-Rule 4. Buffering costs time and memory linear in what was received, however it was cut.
-Rule 5. A CONNECT comes out alone. What follows it stays bytes until its client is accepted, since
-        a packet takes up to 30 times its bytes: an unauthenticated connection must cost little.
+Packets are returned in order, once they are complete and validated. The exception is a
+`LongRequest`, of which only the first filters are validated. Decoding stops at the first error, so
+the content of a malformed packet is never mistaken for further packets. Buffering costs linear time
+and memory, however the stream is fragmented.
+
+The bytes after a CONNECT are not decoded until the client is accepted. A decoded packet takes up to
+30 times the memory of its bytes, and an unauthenticated connection must stay cheap.
 """
 
 from struct import Struct
@@ -33,7 +33,7 @@ PACKET_BYTES_MAX: Final = REMAINING_BYTES_MAX + 5
 """A whole packet with the largest Remaining Length and its fixed header."""
 
 PACKET_BYTES_MIN: Final = 2 + 127
-"""No limit can be lower: the length of such a packet takes one byte, and is not compared."""
+"""The lowest possible limit. Packets with a one-byte Remaining Length skip the size check."""
 
 PIECE_BYTES_MIN: Final = 1 << 10
 """An incomplete packet is kept in pieces, because growing buffers fragment the heap. A piece below
@@ -42,7 +42,7 @@ this size is extended, so that tiny reads do not cost an object each."""
 PUBLISH_HEAD_BYTES_MAX: Final = 5 + 2 + 65_535 + 2
 """The fixed header, the topic with its length, and the packet id."""
 
-# Acknowledgements of one packet identifier, by first byte.
+# The acknowledgement classes, by first byte.
 _ACKS: Final[dict[int, type[Puback | Pubrec | Pubrel | Pubcomp]]] = {
     0x40: Puback,
     0x50: Pubrec,
@@ -59,14 +59,14 @@ _NAME_3_1: Final = b"\x00\x06MQIsdp"
 class Decoder:
     """Decodes what one peer sends. Call `feed` with what arrived, then look at `error`.
 
-    packet_bytes_max: largest packet accepted, fixed header included; from PACKET_BYTES_MIN.
+    packet_bytes_max: largest packet accepted, fixed header included. At least PACKET_BYTES_MIN.
     connect_bytes_max: the same limit for a CONNECT and the AUTH packets that follow it.
     server: True reads what clients send, False what servers send (in any order).
-    version: 0 = wait for CONNECT and learn it there (a client's decoder then takes 4);
-        otherwise the connection is taken as established with this version.
+    version: the version of an established connection. With 0, a server's decoder learns the version
+        from the CONNECT, and a client's decoder assumes 4.
     names: the topic names shared by all decoders of one broker.
 
-    level: the protocol level of the CONNECT, even of a refused one; 0 means not known yet.
+    level: the protocol level of the CONNECT, even of a refused CONNECT; 0 means not known yet.
     is_buffering: a CONNECT was returned; what follows it is buffered until `accept`.
     """
 
@@ -107,7 +107,7 @@ class Decoder:
         self._pending = bytearray()
         self._pieces: list[bytes] = []  # the later parts of the packet that begins in _pending
         self._pieces_bytes = 0
-        self._need = 0  # bytes from the start of _pending that are worth another look
+        self._need = 0  # decoding is retried once this many bytes are buffered
 
     @property
     def pending_bytes(self) -> int:
@@ -133,8 +133,8 @@ class Decoder:
     def feed(self, data: bytes) -> list[Packet]:
         """Return the packets that `data` completes, in order; none while `is_buffering`.
 
-        After a malformed packet `error` says why, and every later call returns []: the packets
-        returned with it came before it and are good.
+        After a malformed packet `error` says why, and every later call returns []. The packets
+        before the malformed packet are valid, and are still returned.
         """
         packets: list[Packet] = []
         if self.error is not None:
@@ -173,7 +173,7 @@ class Decoder:
     def incomplete_publish(self) -> Publish | None:
         """Return a PUBLISH that has only the flags and the packet id of the incomplete packet.
 
-        None = the packet is of another type, or its packet id has not arrived yet.
+        Returns None if the packet is of another type, or its packet id has not arrived yet.
         """
         data = self._pending[:PUBLISH_HEAD_BYTES_MAX]
         for piece in self._pieces:
@@ -186,7 +186,7 @@ class Decoder:
         return Publish(data[0] & 15, b"", packet_id, b"", None)
 
     def take_incomplete(self) -> list[bytes]:
-        """Remove and return the bytes of the incomplete packet. `feed` then expects a new one."""
+        """Remove and return the incomplete packet's bytes. `feed` then expects a new packet."""
         pieces = [bytes(self._pending), *self._pieces]
         self._pending, self._pieces, self._pieces_bytes = bytearray(), [], 0
         return pieces
@@ -210,7 +210,7 @@ class Decoder:
     def next_buffered(self) -> Packet | None:
         """Return the next buffered packet, or None while that packet is not whole.
 
-        For the packets of an authentication: an error is kept in `error` as by `feed`.
+        This reads the AUTH packets before a CONNACK. As with `feed`, check `error` afterwards.
         """
         pending = self._pending
         if self.error is not None or len(pending) < max(self._need, 2):
@@ -232,14 +232,14 @@ class Decoder:
     def _read(  # noqa: C901, PLR0912, PLR0915 - a call for each packet would double its cost
         self, data: bytes, packets: list[Packet]
     ) -> int:
-        """Read all whole packets; return where the first one that is not begins.
+        """Decode all complete packets, and return the index of the first unused byte.
 
-        The common PUBLISH and acknowledgement are read here. Whatever is odd goes to `_read_one`,
-        which reads anything or says what is wrong, so this loop only has to notice.
+        Ordinary PUBLISH packets and acknowledgements are decoded inline. Anything unusual goes to
+        `_read_one`, which decodes the packet or raises the precise error.
         """
         pos, end = 0, len(data)
         if data[:2] == PUBACK_HEAD:
-            if end == 4 and (packet_id := data[2] << 8 | data[3]):  # a device with one in flight
+            if end == 4 and (packet_id := data[2] << 8 | data[3]):  # a single PUBACK
                 packets.append(tuple.__new__(Puback, (packet_id, 0, None)))
                 return end
             pos = _read_pubacks(data, packets)
@@ -250,7 +250,7 @@ class Decoder:
         new = tuple.__new__  # a named tuple's own __new__ is a Python function
         known = self._names.known
         bytes_max = self._bytes_max
-        properties = self.version == 5  # then their length follows, and is 0 on this path
+        properties = self.version == 5  # the fast path needs a property length of 0
         while True:
             body = pos + 2
             if body > end:
@@ -259,7 +259,7 @@ class Decoder:
             first = data[pos]
             length = data[pos + 1]
             if length > 127:
-                if body < end and 0 < data[body] < 128:  # two bytes, as most packets above 127
+                if body < end and 0 < data[body] < 128:  # the common two-byte length
                     length += (data[body] << 7) - 128
                     body += 1
                 else:
@@ -324,12 +324,14 @@ class Decoder:
             pos = stop
 
     def _admit(self, topic: bytes) -> bytes | None:
-        """Check a new topic. Return None for an empty one, which `_read_one` has to judge."""
+        """Validate and cache a topic. Return None if it is empty, which `_read_one` handles."""
         return self._names.admit(topic) if topic else None
 
     def _find_end(self, data: bytes | bytearray) -> tuple[int, int]:
-        """Return where the first packet of `data` ends, and where its body begins, if it is one
-        that a client sends before it is accepted. (0, 0) while it is not whole."""
+        """Return the end and the body's start of the first packet, or (0, 0) if incomplete.
+
+        This is for packets before the CONNACK, so `connect_bytes_max` applies.
+        """
         length, body = self._read_length(data, 0)
         if not body:
             return 0, 0
@@ -346,7 +348,7 @@ class Decoder:
     def _read_length(self, data: bytes | bytearray, pos: int) -> tuple[int, int]:
         """Return the Remaining Length of the packet at `pos` and where its body begins.
 
-        (0, 0) while the length is not whole.
+        Returns (0, 0) while the length is incomplete.
         """
         if pos + 1 < len(data) and data[pos + 1] < 128:
             return data[pos + 1], pos + 2
@@ -366,7 +368,7 @@ class Decoder:
         return 0, 0
 
     def _check_first(self, first: int) -> None:
-        """Refuse a packet for its first byte. Rule 3: this must not wait for the rest of it."""
+        """Validate a packet's first byte, before the rest of the packet is buffered."""
         if self._server and first >> 4 == CONNECT:
             raise ProtocolError("a second CONNECT", "MQTT-3.1.0-2")
         check_header(first, self.version, server=self._server)
@@ -379,7 +381,7 @@ class Decoder:
         return read_packet(first, body, self.version, self._names, server=self._server)
 
     def _read_connect(self, data: bytes, packets: list[Packet]) -> int:
-        """Read the packet that a client has to begin with; return how far `data` was read."""
+        """Decode the client's CONNECT, and return the number of bytes used (0 if incomplete)."""
         if not data:
             return 0
         if data[0] != CONNECT << 4 and not self._may_be_connect_3_1(data):
@@ -395,9 +397,9 @@ class Decoder:
         return stop
 
     def _may_be_connect_3_1(self, data: bytes) -> bool:
-        """Whether `data` begins like a CONNECT of MQTT 3.1, whose DUP, QoS and RETAIN do not count.
+        """Whether `data` begins like an MQTT 3.1 CONNECT, which may set DUP, QoS and RETAIN.
 
-        QoS 3 does not exist, and would be the first byte of TLS.
+        QoS 3 is excluded: that QoS does not exist, and 0x16 is the first byte of a TLS handshake.
         """
         if data[0] >> 4 != CONNECT or data[0] & 6 == 6:
             return False
@@ -430,8 +432,10 @@ def _first_bytes(data: bytes | bytearray) -> list[int]:
 
 
 def _read_pubacks(data: bytes, packets: list[Packet]) -> int:
-    """Read PUBACKs up to the first other packet; return where that begins. A client that gets many
-    messages acknowledges many at once."""
+    """Decode a run of PUBACKs, and return the index after that run.
+
+    This is a fast path for busy subscribers, which acknowledge many messages at once.
+    """
     append, new = packets.append, tuple.__new__
     pos, whole = 0, len(data) - len(data) % _ACK.size
     for head, packet_id in _ACK.iter_unpack(memoryview(data)[:whole]):

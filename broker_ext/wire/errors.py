@@ -4,11 +4,10 @@ MalformedPacket     a peer broke a rule: its connection has to be closed
 `- ProtocolError    the packet is well-formed, but not allowed here or now
 UnencodablePacket   a field does not fit into its packet: a bug of the caller
 
-The text of an error never contains what a peer sent.
-Clauses are those of MQTT 3.1.1; rules that only MQTT 5 has carry its clauses, with "MQTT5-" in
-front, because the two specifications number their rules apart. A rule that has no number of its
-own carries MQTT-4.8.0-1 (a protocol violation closes the connection), or in MQTT 5 the section
-that states it, as "MQTT5-2.2.2.2".
+The text of an error never contains what a peer sent. An error cites a clause of MQTT 3.1.1.
+Requirements that only MQTT 5 has get the prefix "MQTT5-", because the two specifications are
+numbered independently. An unnumbered requirement cites MQTT-4.8.0-1 (a protocol violation closes
+the connection), or its MQTT 5 section, such as "MQTT5-2.2.2.2".
 """
 
 from broker_ext.wire.reasons import Reason

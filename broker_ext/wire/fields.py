@@ -1,6 +1,6 @@
-"""The fields of packets (section 1.5): `Fields` reads them, a function for each kind writes one.
+"""The data types of MQTT (section 1.5). `Fields` decodes them, and the functions encode them.
 
-What cannot be read raises MalformedPacket, and what does not fit raises UnencodablePacket.
+Invalid input raises MalformedPacket, and a value that is out of range raises UnencodablePacket.
 """
 
 from struct import Struct

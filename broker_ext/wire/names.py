@@ -7,12 +7,13 @@ from broker_ext.wire.errors import MalformedPacket
 from broker_ext.wire.reasons import Reason
 
 NAMES_MAX: Final = 65_536
-"""Topic names kept; enough for a fleet with one topic per device, small enough to rebuild."""
+"""The limit of cached topic names: enough for one topic per device, and cheap to rebuild."""
 
 NAMES_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Bytes of topic names kept: one name may be 65,535 bytes, so a count alone bounds nothing."""
+"""The size limit of the cache. A name may have 65,535 bytes, so a count alone is not enough."""
 
-# as numbers: to look for bytes in bytes raises and clears a TypeError, which takes ten times longer
+# Integers, because `bytes in bytes` internally raises and clears a TypeError, and is ten times
+# slower.
 _PLUS, _HASH = b"+#"
 
 _CONTROL_CHARACTER: Final = re.compile(
@@ -31,7 +32,7 @@ def has_control_character(text: bytes) -> bool:
 
 
 def check_text(text: bytes) -> None:
-    """Raise MalformedPacket if `text` is no MQTT string: UTF-8 without surrogates and NUL."""
+    """Raise MalformedPacket unless `text` is UTF-8 without surrogates and NUL."""
     try:
         text.decode()
     except UnicodeDecodeError:
@@ -42,7 +43,7 @@ def check_text(text: bytes) -> None:
 
 
 def check_topic(topic: bytes) -> None:
-    """Raise MalformedPacket if `topic` is no topic name that can be published to."""
+    """Raise MalformedPacket unless `topic` is a valid topic name for a PUBLISH."""
     check_text(topic)
     if not topic:
         raise MalformedPacket("a topic name is empty", "MQTT-4.7.3-1", Reason.TOPIC_NAME_INVALID)
@@ -52,7 +53,7 @@ def check_topic(topic: bytes) -> None:
 
 
 def valid_filter(filter: bytes) -> bool:  # noqa: A002 - the specification's noun
-    """Whether the wildcards of a topic filter stand where they may; the decoder checked the rest.
+    """Whether a filter's wildcards are placed correctly. The decoder has checked the encoding.
 
     Source: [MQTT-4.7.1-2], [MQTT-4.7.1-3], [MQTT-4.7.3-1].
     """
@@ -67,7 +68,7 @@ def valid_filter(filter: bytes) -> bool:  # noqa: A002 - the specification's nou
 
 
 class TopicNames:
-    """Topic names that were found valid, one bytes object for each: one cache for each broker.
+    """A broker's cache of validated topic names.
 
     Equal topics come back as the same object, whose hash is already computed, so every look-up
     by topic behind the codec is cheaper; and a known topic is not checked again.
@@ -84,7 +85,7 @@ class TopicNames:
         self._bytes_max = bytes_max
 
     def admit(self, topic: bytes) -> bytes:
-        """Return the one object that stands for `topic`. Raises MalformedPacket."""
+        """Validate a topic, and return its cached bytes object. Raises MalformedPacket."""
         found = self.known.get(topic)
         if found is not None:
             return found

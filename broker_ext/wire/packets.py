@@ -188,7 +188,7 @@ class Unsubscribe(NamedTuple):
 
 
 class LongRequest(NamedTuple):
-    """A SUBSCRIBE or UNSUBSCRIBE with too many filters to read at once. `read_in_steps` reads on.
+    """A SUBSCRIBE or UNSUBSCRIBE with too many filters to read at once. See `read_in_steps`.
 
     head: the packet with its first filters.
     rest: the other filters as they came. They are not checked yet.

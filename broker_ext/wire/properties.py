@@ -1,10 +1,8 @@
-"""Properties of MQTT 5 packets (section 2.2.2): one table, and the code that follows it.
+"""Decodes and encodes the properties of MQTT 5 packets (section 2.2.2).
 
-Rule 1. A property that its packet may not carry, or that is not known, makes the packet malformed.
-Rule 2. A property comes once, unless the table says that it repeats.
-Rule 3. The order of properties is kept: user properties have one [MQTT5-3.3.2-18].
-Rule 4. A packet has PROPERTIES_MAX of them at most, and an empty one costs no more to read than a
-        small packet: a megabyte of them must not stop the broker.
+The enum `Property` says which packets may carry each property, and whether the property may repeat.
+An unknown or misplaced property makes a packet malformed. The order of properties is preserved, as
+required for User Properties [MQTT5-3.3.2-18].
 """
 
 from collections.abc import Callable, Iterable
@@ -21,7 +19,11 @@ from broker_ext.wire.reasons import REASONS, Reason
 PropertyValue: TypeAlias = int | bytes | tuple[bytes, bytes]
 
 PROPERTIES_MAX: Final = 1000
-"""Properties of one packet. A client sends a few; each takes some 200 bytes of memory."""
+"""The limit of properties per packet.
+
+Even an empty property takes some 200 bytes and about as much time as a small packet, so a megabyte
+of properties would stall the broker.
+"""
 
 
 class ValueType(NamedTuple):
@@ -91,7 +93,7 @@ class Property(IntEnum):
         zero: Reason | None = None,
         repeats: frozenset[int] = frozenset(),
     ) -> Self:
-        """Keep the row of the table on its identifier."""
+        """Create a member whose value is the identifier, with the other columns as attributes."""
         member = int.__new__(cls, ident)
         member._value_ = ident
         member.type, member.packets, member.zero, member.repeats = type, packets, zero, repeats
@@ -107,7 +109,7 @@ class Property(IntEnum):
     CONTENT_TYPE = 3, TEXT, _MESSAGE
     RESPONSE_TOPIC = 8, TOPIC, _MESSAGE
     CORRELATION_DATA = 9, BINARY, _MESSAGE
-    # of a PUBLISH one for each subscription that matched
+    # repeats in a PUBLISH, once for each matching subscription
     SUBSCRIPTION_IDENTIFIER = 11, VARIABLE, _SUBSCRIBED, Reason.PROTOCOL_ERROR, _PUBLISH
     SESSION_EXPIRY_INTERVAL = 17, FOUR, _OPENING | {kinds.DISCONNECT}
     ASSIGNED_CLIENT_IDENTIFIER = 18, TEXT, _CONNACK
@@ -156,7 +158,7 @@ Message Expiry is forwarded too, less the time that the message waited, so it is
 
 @dataclass(slots=True, repr=False)  # not frozen, which takes three times as long to make
 class Properties:
-    """The properties of one packet, in the order they were sent. None stands for "none at all".
+    """The properties of one packet, in their original order. A packet without any has None.
 
     pairs: (property id, value). A value is an int, bytes, or for a user property (name, value).
     onward: the result of `forwarded`, if the properties were read from a packet.
@@ -237,7 +239,7 @@ def _encode_pairs(pairs: Iterable[tuple[int, PropertyValue]]) -> bytes:
 def _read_pairs(raw: bytes, kind: int) -> Properties:
     pairs: list[tuple[int, PropertyValue]] = []
     seen: set[int] = set()
-    onward: list[bytes] = []  # forwarded with a message, up to `kept`
+    onward: list[bytes] = []  # the forwarded properties before index `kept`
     kept = at = 0
     end = len(raw)
     fields = Fields(raw)
@@ -245,7 +247,7 @@ def _read_pairs(raw: bytes, kind: int) -> Properties:
         if at == end:
             break
         ident = raw[at]
-        if ident == _USER_PROPERTY:  # there may be many, so these are read here
+        if ident == _USER_PROPERTY:  # a fast path, because there may be many
             pair, at = _read_user_property(raw, at + 1, end)
             pairs.append((_USER_PROPERTY, pair))
             continue

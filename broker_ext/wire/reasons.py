@@ -1,9 +1,7 @@
-"""Reason codes of MQTT 5 (section 2.4): those that this broker sends, their reason strings,
-and the packets that may carry each code.
+"""The reason codes of MQTT 5 (section 2.4), and the packets that may carry each code.
 
-The page ``mqtt`` of the manual has a table of them: when each is sent, and by which clause. MQTT
-3.1.1 is told the return codes of CONNACK and 0x80 in SUBACK; for everything else its connection is
-closed.
+The manual's page ``mqtt`` says when the broker sends each code. MQTT 3.1.1 has only the return
+codes of CONNACK, and 0x80 in SUBACK. For any other error, its connection is closed.
 """
 
 from __future__ import annotations
@@ -68,7 +66,7 @@ class Reason(IntEnum):
 
 
 class ReasonString(NamedTuple):
-    """What a client is told beside a reason code. It never quotes an exception or a packet.
+    """The explanation that accompanies a reason code. It never quotes an exception or a packet.
 
     text: the Reason String.
     pairs: the User Properties.
@@ -90,7 +88,7 @@ _UNAVAILABLE: Final = 3
 
 
 def return_code(reason: int) -> int:
-    """What MQTT 3.1.1 says in CONNACK (table 3.1) in place of a reason code from 0x80 on."""
+    """Return the MQTT 3.1.1 CONNACK return code (table 3.1) for a reason code of 0x80 or above."""
     return _RETURN_CODES.get(Reason(reason), _UNAVAILABLE)
 
 
