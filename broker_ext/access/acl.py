@@ -1,13 +1,14 @@
 """ACL files in Mosquitto's format, evaluated as Mosquitto 2.0 does.
 
-Rule 1. The user's ``topic`` lines are tried first, then the ``pattern`` lines. Within either group
-        ``deny`` wins. What no line allows is denied.
-Rule 2. ``topic`` lines above the first ``user`` line are for anonymous clients.
-Rule 3. Patterns grant nothing to a client with a wildcard in its user name or client id.
-Rule 4. Every ordinary subscription is granted; each message is checked when it is sent. Unlike in
-        Mosquitto, a shared subscription needs read access to some topic of its filter.
-        ``Permissions.claimed`` describes the only other exception.
-Rule 5. No line lets a client publish under $SYS, except the state of a bridge.
+The user's ``topic`` lines are tried first, and then the ``pattern`` lines. Within either group,
+``deny`` wins. A topic that no line allows is denied. The ``topic`` lines above the first ``user``
+line apply to anonymous clients.
+
+Subscriptions are normally granted, and each message is checked when it is sent. Unlike in
+Mosquitto, a shared subscription needs read access to some topic of its filter.
+``Permissions.claimed`` describes the only other exception.
+
+Regardless of the file, clients cannot publish under $SYS, except for the state of a bridge.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ ACCESS: Final = {"read": READ, "write": WRITE, "readwrite": READ | WRITE, "deny"
 
 CACHED_MAX: Final = 16
 CACHED_BYTES_MAX: Final = 1024
-"""Topics whose result is cached per client and direction, and their bytes."""
+"""The number and total size of the topics whose result is cached, per client and direction."""
 BRIDGE_STATE: Final = b"$SYS/broker/connection/+/state"
 
 _PLACEHOLDER: Final = re.compile(rb"%[uc]")
@@ -45,7 +46,7 @@ _GAP: Final = re.compile(r"[ \t]+")
 class Acl:
     """The rules of one file.
 
-    users: maps each user (b"" = anonymous) to topic filters and their access bits.
+    users: maps each user (b"" for anonymous clients) to topic filters and their access bits.
     patterns: the topic filter and the access bits of each ``pattern`` line.
     """
 
@@ -55,6 +56,9 @@ class Acl:
 
     def of(self, user: bytes, client_id: bytes, *, is_unverified: bool = False) -> Permissions:
         """Return the permissions of one client.
+
+        Patterns grant nothing if the user name or client id contains a wildcard, because the
+        wildcard would extend a pattern to the topics of other clients.
 
         is_unverified: the client only claims the name. The ``topic`` lines for anonymous clients
             then apply, too: in place of the user's lines if there are none, and otherwise last.
@@ -73,7 +77,7 @@ class Acl:
 class Permissions:
     """The ACL of one client.
 
-    own: the rules of the client's user, None = the user has no rules.
+    own: the rules of the client's user, or None if the user has no rules.
     patterns: the patterns, with the client's names filled in.
     fallback: the rules for topics that neither ``own`` nor ``patterns`` allow or deny.
     claimed: the permissions of a user name that the client sends, but does not get. A subscription

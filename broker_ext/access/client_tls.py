@@ -1,10 +1,9 @@
 """The TLS context for connections that the broker opens: webhooks, bridges, and a cluster's NATS.
 
-``ssl.create_default_context`` verifies differently since Python 3.13, so the rules are stated here.
-
-Rule 1. A certificate may lack extensions that RFC 5280 demands. Many private CAs have no key usage,
-        for example one that was made as mosquitto-tls(7) says.
-Rule 2. Every certificate in the CA file is a trust anchor, an intermediate CA too.
+Python 3.13 changed how ``ssl.create_default_context`` verifies, so the flags are set explicitly. A
+certificate may lack extensions that RFC 5280 demands, because many private CAs have no key usage,
+including CAs that follow mosquitto-tls(7). Every certificate in the CA file is a trust anchor, even
+an intermediate CA.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ def client_context(
 
     ca_file: the CAs to trust, in PEM. Without it and ca_path, the system's CAs are trusted.
     ca_path: a directory of CAs to trust, as `openssl rehash` prepares it.
-    cert_file: the client certificate in PEM, "" = none.
-    key_file: the certificate's key without a pass phrase, "" = the key is in cert_file.
+    cert_file: the client certificate in PEM, if any.
+    key_file: the certificate's key without a pass phrase. If empty, the key is in cert_file.
     check_hostname: whether the server's certificate must name the host that was dialled.
     alpn: the protocol names to offer.
     Raises ValueError, which names the option and the file that cannot be used.

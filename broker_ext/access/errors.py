@@ -1,4 +1,4 @@
-"""What a check of a login raises."""
+"""The exception that refuses a login with a specific reason."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from broker_ext.wire import Reason
 
 
 class LoginRefusedError(Exception):
-    """A login is refused, and there is more to say than that its password is wrong.
+    """A login is refused for a more specific reason than a wrong password.
 
     reason: the reason code of the CONNACK.
-    text: for the client and the operator. It has nothing that the client sent (P13).
+    text: the explanation for the client and the operator. It never quotes the client's input (P13).
     user: the verified user, if any. A token or certificate can name another user than CONNECT does.
     """
 

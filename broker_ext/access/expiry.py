@@ -1,4 +1,4 @@
-"""When the certificate and the CRLs of a listener expire."""
+"""Finds out when a listener's certificate and CRLs expire, so that operators are warned in time."""
 
 from __future__ import annotations
 

@@ -10,8 +10,10 @@ from yarl import URL
 from broker_ext.config.sinks import read_secret
 
 IDLE_S: Final = 15.0
-"""Common servers keep an unused connection longer. If the server closes it while a request begins,
-nobody knows whether the message arrived."""
+"""How long an idle connection is kept, which is shorter than the timeout of common servers.
+
+If a server closed the connection just as a request began, the request's outcome would be unknown.
+"""
 
 
 def new_session(*, connections: int, timeout_s: float) -> aiohttp.ClientSession:
@@ -44,7 +46,7 @@ def proxy_url(proxy: str, proxy_auth_file: str) -> URL | None:
 
 
 def connection_failure(error: Exception) -> str:
-    """Return why there is no connection."""
+    """Return a short description of why a connection attempt failed."""
     if isinstance(error, aiohttp.ClientHttpProxyError):
         return f"the proxy answered HTTP {error.status}"
     if isinstance(error, aiohttp.ClientProxyConnectionError):

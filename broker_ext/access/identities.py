@@ -92,7 +92,7 @@ def read_denied_users(file: Path) -> dict[bytes, int]:
 def may_use_client_id(client_ids: Mapping[str, Sequence[str]], user: str, client_id: str) -> bool:
     """Whether the option ``client_ids`` lets a user connect with a client id.
 
-    user: "" = an anonymous client, which no pattern with ``%u`` matches.
+    user: empty for an anonymous client, which no pattern with ``%u`` matches.
     """
     if not client_ids:
         return True

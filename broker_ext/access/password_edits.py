@@ -1,8 +1,7 @@
 """Adds, changes and deletes the users of a password file, for `passwd` and the admin API.
 
-Rule 1. One process edits a file at a time. The lines of other users, and comments, stay.
-Rule 2. The file is replaced as a whole. Only if that is impossible is it written in place: it may
-        be mounted alone into a container, or lie in a directory that this user cannot write.
+A lock lets only one process edit a file at a time. Comments and the lines of other users are kept.
+The file is replaced atomically where possible.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from storage.system.files import sync_file, write_file
 from storage.system.platform import native
 
 GENERATED_BYTES: Final = 16
-"""128 random bits, which no speed of the hash makes guessable."""
+"""A generated password has 128 random bits, so it cannot be guessed even with a fast hash."""
 FIELD_BYTES_MAX: Final = 65_535
 """The longest user name or password in a CONNECT."""
 
@@ -49,7 +48,7 @@ def generate_password() -> tuple[str, str]:
 
 
 def slow_hash(password: str) -> str:
-    """Return the hash of a password that somebody has chosen."""
+    """Return an Argon2 hash, which also protects a password that a person has chosen."""
     return Argon2Hasher().hash(password)
 
 
@@ -59,7 +58,7 @@ class PasswordLines:
     def __init__(self, text: str) -> None:
         self._lines = text.splitlines()
         self._hashes: dict[str, str | None] = {}
-        """The users that have changed; None = deleted."""
+        """The new hash of each changed user, or None for a deleted user."""
         self._users = set(map(_user_of, self._lines))
 
     def __contains__(self, user: str) -> bool:
@@ -70,14 +69,14 @@ class PasswordLines:
         self._hashes[user] = hashed
 
     def delete(self, user: str) -> bool:
-        """Take a user out. Returns whether there was one."""
+        """Delete a user, and return whether the user existed."""
         if user not in self:
             return False
         self._hashes[user] = None
         return True
 
     def changed_text(self) -> str | None:
-        """Return the new content of the file, None = nothing has changed."""
+        """Return the new content of the file, or None if nothing has changed."""
         if not self._hashes:
             return None
         lines = [line for line in self._lines if _user_of(line) not in self._hashes]
@@ -96,7 +95,7 @@ def editing(file: Path) -> Iterator[PasswordLines]:
 
     A missing file is created. Raises ValueError, which names the file.
     """
-    file = file.resolve()  # a link stays one
+    file = file.resolve()  # replace the target of a symbolic link, not the link
     try:
         with native.edit_lock(file):
             lines = PasswordLines(read_text(file) if file.exists() else "")
@@ -117,10 +116,13 @@ def _save(file: Path, content: bytes) -> None:
 
 
 def _overwrite(file: Path, content: bytes) -> None:
-    """Write a file in place, so that a reader never finds it empty.
+    """Write a file in place, in such a way that a reader never finds it empty.
 
-    Blank lines take the place of any difference in size. They come first if the file grows, so a
-    full disk leaves the old users.
+    This is the fallback for a file that cannot be replaced, because it is mounted into a container
+    on its own, or because its directory is not writable.
+
+    Blank lines fill any difference in size. A growing file is padded before it is overwritten, so a
+    full disk leaves the old users intact.
     """
     with file.open("r+b") as opened:
         size = opened.seek(0, os.SEEK_END)

@@ -1,11 +1,11 @@
-"""Password files: one line ``user:hash`` per user.
+"""Verifies logins against a password file, which has one line ``user:hash`` per user.
 
-Rule 1. AT_ONCE_MAX threads verify slow hashes. Argon2 takes 0.3 s, and would block the event loop.
-Rule 2. A verified password is remembered in memory, as a keyed hash, until its user's hash in the
-        file changes. So a reconnect costs nothing.
-Rule 3. An unknown user takes as much time as the first user of the file.
-Rule 4. The file is reloaded at the first login after it has changed. A broken file changes nothing.
-Rule 5. An error names file and line, but never quotes the line, which may be a password (P13).
+An Argon2 hash takes 0.3 s and would block the event loop, so up to AT_ONCE_MAX threads verify slow
+hashes. To make reconnects cheap, a verified password is remembered in memory as a keyed hash, until
+the user's hash in the file changes.
+
+The file is reloaded at the first login after a change. If the new content is invalid, the previous
+users stay in force.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ log = logging.getLogger("amqtt_durable.access")
 
 HASH_BYTES: Final = 64 << 20
 HASH_CORES: Final = 4
-"""What one verification uses with the usual parameters of Argon2."""
+"""The memory and cores that one verification uses with Argon2's usual parameters."""
 HASHES_BYTES_MAX: Final = 512 << 20
 """The most memory for all verifications. They also get at most a quarter of a container's limit."""
 NICENESS: Final = 10
-"""Priority of these threads, lower than that of the event loop."""
+"""The hashing threads run at a lower priority than the event loop."""
 
 
 def hashes_at_once(cores: int, memory_bytes: int | None) -> int:
@@ -64,7 +64,8 @@ class _Refuse(Enum):
 def _read(file: Path, hashes: Hashes, refuse: _Refuse) -> tuple[dict[str, str], list[str]]:
     """Return the users and the problems of a file.
 
-    Raises ValueError if the file cannot be read, and for the first problem that is refused.
+    A problem names the file and the line, but never quotes the line, which may be a password (P13).
+    Raises ValueError if the file cannot be read, or has a problem that ``refuse`` covers.
     """
     users: dict[str, str] = {}
     problems = []
@@ -109,17 +110,21 @@ class PasswordFile:
         self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         self._threads = LastingExecutor(AT_ONCE_MAX, "password", _lower_priority)
         self._admitted: set[str] = set()
-        """Users who have logged in. They may stay connected through a reload that lacks them."""
+        """The users who have logged in, and so may still be connected when a reload removes them.
+        """
         self.deleted: set[str] = set()
         """Users who have logged in, and are no longer in the file."""
         self._use(*_read(self.path, hashes, self._refuse))
 
     def close(self) -> None:
-        """Let the threads end. The next slow hash starts new ones."""
+        """Stop the hashing threads. The next slow hash starts new threads."""
         self._threads.shutdown(wait=False)
 
     async def verify(self, user: str, password: bytes, in_turn: Callable[[], None]) -> bool:
         """Whether the file has this user with this password.
+
+        For an unknown user, the first user's hash is computed, so that the response time does not
+        reveal which users exist.
 
         in_turn: is called before a slow hash is computed, and raises if the result is not needed.
         """
@@ -160,7 +165,7 @@ class PasswordFile:
         return hmac.digest(self._key, stored.encode() + b"\0" + password, "sha256")
 
     async def refresh(self) -> None:
-        """Reload the file if it has changed. What is wrong with it is logged."""
+        """Reload the file if it has changed. An error is logged instead of raised."""
         async with self._reading:  # a login waits while the file is read
             while self._stamp() != self._seen:
                 try:
@@ -183,7 +188,7 @@ class PasswordFile:
         except ValueError as error:
             self._seen = stamp
             raise ValueError(f"{error}; its users stay as they were") from None
-        self._seen = stamp  # not before: the login that waits here may be cancelled
+        self._seen = stamp  # set only after reading, because the waiting login may be cancelled
         log.info("%s is read again: it has %d users", self.path, len(self.users))
         if self.problems:
             log.warning("%s", self.problems[0])
@@ -195,7 +200,7 @@ class PasswordFile:
         self._verified = {user: known for user, known in self._verified.items() if user in users}
 
     def _stamp(self) -> tuple[int, ...] | None:
-        """Return numbers that change with the file, None = there is no file."""
+        """Return metadata that changes whenever the file does, or None if the file is missing."""
         try:
             found = self.path.stat()
         except OSError:
@@ -207,5 +212,5 @@ class PasswordFile:
 def _lower_priority() -> None:
     if sys.platform == "linux":  # elsewhere the priority is that of the whole process
         thread = threading.get_native_id()
-        current = os.getpriority(os.PRIO_PROCESS, thread)  # only root may go below it
+        current = os.getpriority(os.PRIO_PROCESS, thread)  # only root may raise the priority
         os.setpriority(os.PRIO_PROCESS, thread, max(current, NICENESS))

@@ -20,13 +20,16 @@ log = logging.getLogger("amqtt_durable.connection")
 BURST_S: Final = 2.0
 """A bucket has the tokens of this many seconds."""
 KNOWN_MAX: Final = 100_000
-"""Buckets that are remembered. Beyond it the oldest are forgotten (P12)."""
+"""The most buckets that are remembered. Beyond this limit, the oldest are forgotten (P12)."""
 ROUNDING_S: Final = 1e-6
 """A shorter wait is a rounding error."""
 PERIOD_S: Final = 60.0
 """The period in which failed logins are counted."""
 ADVANCE_S: Final = 300.0
-"""A client id may publish beyond its rate, at the end of a connection, once in this time."""
+"""The minimum time between two *advances* of a client id.
+
+An advance lets a client publish beyond its rate at the end of a connection.
+"""
 NETWORK_BYTES: Final = 8
 """The length of the IPv6 prefix that a provider gives to one customer."""
 
@@ -70,7 +73,7 @@ class RateLimit:
 
 
 class PublishBudget:
-    """The buckets for messages and bytes of all client ids that have one rate."""
+    """The token buckets for messages and bytes, for all client ids with the same publish rate."""
 
     def __init__(self, rate: PublishRate) -> None:
         self.rate = rate
@@ -79,7 +82,7 @@ class PublishBudget:
         self._advances = RateLimit(1 / ADVANCE_S, ADVANCE_S)
 
     def debt_s(self, client_id: bytes, now_s: float, messages: int = 0, size: int = 0) -> float:
-        """Return how long a client would be in debt, after so many messages and bytes more."""
+        """Return how many seconds a client must wait after ``messages`` more, of ``size`` bytes."""
         return max(
             0.0 if self._messages is None else self._messages.wait_s(client_id, now_s, messages),
             0.0 if self._bytes is None else self._bytes.wait_s(client_id, now_s, size),
@@ -93,11 +96,11 @@ class PublishBudget:
             self._bytes.take(client_id, now_s, size)
 
     def may_advance(self, client_id: bytes, now_s: float) -> bool:
-        """Return whether a client has had no advance for ADVANCE_S."""
+        """Whether a client may exceed its rate, because it has not done so for ADVANCE_S."""
         return not self._advances.wait_s(client_id, now_s)
 
     def advance(self, client_id: bytes, now_s: float) -> None:
-        """Note that a message has passed without being charged."""
+        """Record that a client has used its advance: a message has passed without being charged."""
         if self.may_advance(client_id, now_s):
             self._advances.take(client_id, now_s)
 
@@ -107,19 +110,15 @@ class NotVerifiedError(Exception):
 
 
 class FailedLogins:
-    """Failed logins of each address.
+    """Limits password guessing by counting the failed logins of each address.
 
-    Rule 1. After too many failures the broker verifies no new password from that address for a
-            while. A password that was verified before is still accepted, because many devices may
-            share one address.
-    Rule 2. A device that repeats a failed login guesses nothing new. Repeats have a limit of their
-            own, so they do not lock out the device's neighbours behind NAT.
-    Rule 3. An address that reaches a limit is logged, once in PERIOD_S.
-    Rule 4. An unknown address ("") is not counted.
+    After too many failures, the broker verifies no new password from that address for a while. A
+    password that was verified before is still accepted, because many devices may share one address.
 
-    each_max: the new failures that an address may have in a minute, and as many repeats. 0 = any
-        number.
-    clock: gives the monotonic time.
+    A device that repeats the same failed login is not guessing. Repeats therefore have their own
+    limit, so that they do not lock out other devices behind the same NAT.
+
+    ``each_max`` is the limit per minute for new failures, and also for repeats. 0 disables both.
     """
 
     def __init__(self, each_max: int, clock: Clock) -> None:
@@ -134,7 +133,10 @@ class FailedLogins:
         """Keyed hashes of the KNOWN_MAX logins that failed last."""
 
     def count(self, address: str, connect: Connect) -> None:
-        """Count a failed login."""
+        """Count a failed login, unless the address is unknown (empty).
+
+        An address that reaches a limit is logged once in PERIOD_S.
+        """
         if not (self._each_max and address) or self.are_too_many(address, connect):
             return
         origin, now_s = _origin(address), self._clock.monotonic()

@@ -1,12 +1,8 @@
-"""The public keys that verify tokens, from a file or a JWKS address, kept up to date.
+"""Loads the public keys that verify tokens from a file or a JWKS URL, and keeps them up to date.
 
-Rule 1. The algorithms of a key follow from its type, and from ``alg`` in a JWK. A token cannot
-        choose any other algorithm.
-Rule 2. The keys are read every ``refresh``, and when a token needs a key that is not there. Two
-        readings are PAUSE_S apart at least, whatever clients send.
-Rule 3. A reading that fails, or finds no usable key, changes nothing.
-Rule 4. A token causes no request while the key server fails, nor for UNKNOWN_S after a request for
-        the same key id was in vain.
+Issuers rotate their keys, so the keys are reloaded every ``refresh`` seconds, and when a token
+needs an unknown key. Reloads are at least PAUSE_S apart, so that clients cannot flood the key
+server. If a reload fails or finds no usable key, the previous keys stay in force.
 """
 
 from __future__ import annotations
@@ -43,7 +39,7 @@ PublicKey: TypeAlias = (
 
 PAUSE_S: Final = 1.0
 RETRY_S: Final = 10.0
-"""The time between failed readings doubles up to this limit."""
+"""The delay after a failed reload doubles up to this limit."""
 TIMEOUT_S: Final = 30.0
 """Time for the key server's answer. A name server that is down adds five seconds to each lookup."""
 LOGIN_WAIT_S: Final = 8.0
@@ -53,7 +49,7 @@ UNKNOWN_MAX: Final = 1024
 """How long, and for how many key ids, the broker remembers that the key server lacks a key."""
 ANSWER_BYTES_MAX: Final = 1 << 20
 KEYS_MAX: Final = 64
-"""A token without a key id is tried with each key."""
+"""The number of keys is limited, because a token without a key id is tried with each key."""
 RSA_BITS_MIN: Final = 2048
 """RFC 7518, section 3.3."""
 
@@ -74,7 +70,8 @@ _PEM: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")
 class SigningKey(NamedTuple):
     """A public key of the issuer.
 
-    key_id: the ``kid``, None = the key has none, as in PEM.
+    The key's type, and ``alg`` in a JWK, determine the ``algorithms``. A token cannot choose any
+    other algorithm. ``key_id`` is the ``kid``, or None for a key without an id, as in PEM.
     """
 
     public: PublicKey
@@ -85,8 +82,8 @@ class SigningKey(NamedTuple):
 def parse_keys(text: str, *, is_served: bool = False) -> tuple[SigningKey, ...]:
     """Read a JWKS, one JWK, or public keys and certificates in PEM. Raises ValueError.
 
-    is_served: the text is a key server's, which may list keys for others (RFC 7517, section 5). In
-        a file, a key for signatures that cannot be used is a mistake.
+    is_served: the text comes from a key server, so unsupported keys are skipped (RFC 7517, section
+        5). In a file, an unsupported signing key is an error.
     """
     keys = tuple(_jwks(text, is_served) if text.lstrip().startswith("{") else _pem(text))
     if not keys:
@@ -160,8 +157,8 @@ def _signing_key(public: object) -> SigningKey | None:
 class SigningKeys:
     """The keys of one issuer. Raises ValueError if a file cannot be used.
 
-    current: the keys of the last good reading; none until the key server has answered once.
-    failure: why the last reading has failed, "" = it has not.
+    current: the keys of the last successful reload. Empty until the key server has answered once.
+    failure: why the last reload failed. Empty after a success.
     """
 
     def __init__(self, options: JwtOptions) -> None:
@@ -169,26 +166,29 @@ class SigningKeys:
         self._tls = client_context(ca_file=options.ca_file) if options.jwks_url else None
         self._proxy = proxy_url(options.proxy, options.proxy_auth_file)
         self._unknown_until_s: dict[int, float] = {}
-        """By the hash of a key id, because a client chooses the length of the id."""
+        """Until when each key id counts as unknown.
+
+        Ids are hashed, because they can be very long.
+        """
         self.current = self._read_file() if options.key_file else ()
         self.failure = ""
         self._on_withdrawn: Callable[[], None] = lambda: None
         self._tasks = Tasks()
         self._begun = self._ended = 0
-        """Numbers of readings."""
+        """How many reloads have begun, and how many have ended."""
         self._wanted = asyncio.Event()
         self._reading_ended = asyncio.Event()
 
     def start(self, on_withdrawn: Callable[[], None]) -> None:
-        """Begin to read the keys, now and from time to time.
+        """Load the keys in the background, now and then periodically.
 
-        on_withdrawn: is called when a key is gone.
+        on_withdrawn: is called when the issuer has removed a key.
         """
         self._on_withdrawn = on_withdrawn
         self._tasks.spawn(self._follow())
 
     def close(self) -> None:
-        """Read no more, and let no login wait."""
+        """Stop reloading, and wake the logins that wait for keys."""
         self._tasks.cancel_nowait()
         self.failure = "the broker stops"
         self._reading_ended.set()
@@ -198,10 +198,13 @@ class SigningKeys:
         return any(one.public == key.public for one in self.current)
 
     async def renew_for(self, key_id: str | None, attempt: Callable[[], T | None]) -> T | None:
-        """Read the keys for a token that no known key has signed, and repeat its verification.
+        """Reload the keys for a token that no known key has signed, and repeat its verification.
+
+        No request is sent while the key server is failing, or for UNKNOWN_S after a request has not
+        found the same key id.
 
         Returns the result of ``attempt``, or None if the issuer has no such key or if there is a
-        ``failure``. Raises TimeoutError after LOGIN_WAIT_S, while the reading continues.
+        ``failure``. Raises TimeoutError after LOGIN_WAIT_S, while the reload continues.
         """
         unknown, now_s = self._unknown_until_s, asyncio.get_running_loop().time()
         if self._options.jwks_url and (self.failure or now_s < unknown.get(hash(key_id), now_s)):
@@ -273,7 +276,7 @@ class SigningKeys:
             raise ValueError(f"{file}: {error}") from None
 
     async def _fetch(self) -> tuple[SigningKey, ...]:
-        """Raises ValueError, without the address: it may have a secret in it."""
+        """Download and parse the keys. A ValueError omits the URL, which may contain a secret."""
         try:
             answer = await self._download()
             return parse_keys(answer.decode("utf-8-sig", "replace"), is_served=True)

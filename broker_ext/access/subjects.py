@@ -96,7 +96,7 @@ def _dotted(content: bytes) -> str:
 
 
 def _short_name(oid: str) -> str | None:
-    """Return OpenSSL's name of an attribute, None = OpenSSL does not know the attribute."""
+    """Return OpenSSL's name of an attribute, or None if OpenSSL does not know the attribute."""
     try:
         # the base class of ssl.Purpose is the only way to OpenSSL's table of names
         return ssl._ASN1Object(oid).shortname  # noqa: SLF001

@@ -1,12 +1,7 @@
-"""Client certificates: which are accepted, which are revoked, and whom they name.
+"""Configures how a listener verifies client certificates, and reads the user from a certificate.
 
-Rule 1. A listener asks for a certificate only if something needs one. Chromium gives up a WebSocket
-        whose server asks, and a device would send a certificate that is meant for another server.
-Rule 2. Every Python verifies as OpenSSL and Mosquitto do by default: a chain ends at a root in the
-        listener's CAs, and a certificate may lack extensions that RFC 5280 demands.
-Rule 3. With TLS 1.2 a server picks from the groups of a client in its own order. That is best while
-        OpenSSL's order begins with a cheap group, because many devices offer P-521 first. Python
-        cannot set that order, so on a host with another one the client's order holds.
+A listener requests a certificate only if something needs it. Chromium aborts a WebSocket connection
+at such a request, and a device might send a certificate that is meant for another server.
 """
 
 from __future__ import annotations
@@ -33,10 +28,15 @@ _CHEAP_GROUP_FIRST: Final = re.compile(rb"\x00\x0a\x00.\x00.\x00[\x1d\x17]", re.
 
 
 def _prefers_cheap_group() -> bool:
-    """Whether the host's order of groups begins with a cheap one. A ClientHello shows the order."""
+    """Whether this host's OpenSSL lists a cheap key exchange group first, as a ClientHello shows.
+
+    With TLS 1.2, a server chooses among the client's groups in the server's order. That is best if
+    the order begins with a cheap group, because many devices offer the expensive P-521 first.
+    Python cannot set the order, so on other hosts the listener follows the client's order.
+    """
     context, sent = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
     context.check_hostname, context.maximum_version = False, ssl.TLSVersion.TLSv1_2
-    with suppress(ssl.SSLError):  # it waits for an answer, or the host forbids TLS 1.2
+    with suppress(ssl.SSLError):  # the handshake waits for an answer, or TLS 1.2 is disabled
         context.wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
     return _CHEAP_GROUP_FIRST.search(sent.read(), _RANDOM_ENDS_AT) is not None
 
@@ -60,9 +60,10 @@ class Tls:
         self._revoked: set[tuple[x509.Name, int]] = set()
         if options.require_certificate:
             context.verify_mode = ssl.CERT_REQUIRED
-        elif context.verify_mode != ssl.CERT_REQUIRED:  # a subclass of amqtt's Broker may require
+        elif context.verify_mode != ssl.CERT_REQUIRED:  # a Broker subclass may have set this mode
             context.verify_mode = ssl.CERT_OPTIONAL if requests_certificate else ssl.CERT_NONE
-        # Python 3.13 turns both on
+        # Python 3.13 turns both flags on. Verify as OpenSSL and Mosquitto do by default: a chain
+        # must end at a root CA, and a certificate may lack extensions that RFC 5280 demands.
         context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
         if options.ciphers:
             self._set_ciphers(options.ciphers)
@@ -125,7 +126,7 @@ class Tls:
 
 
 def user_of(peer: ssl.SSLObject, field: str) -> str:
-    """Return the user name in a verified client certificate, "" = the certificate has none.
+    """Return the user name in a verified client certificate, or "" if there is no such name.
 
     peer: the client's TLS connection.
     field: the option ``user_from``. The first name of that kind counts.

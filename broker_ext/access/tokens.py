@@ -1,9 +1,6 @@
-"""JSON Web Tokens as passwords.
+"""Verifies JSON Web Tokens that clients send as their password.
 
-Rule 1. A password is a token if it has the header of one. Then nobody else is asked about it.
-Rule 2. A token is called bad for want of a key only after the keys were read recently. If they
-        cannot be read, the server is unavailable, and the client tries again.
-Rule 3. A client is told what is wrong with its claims only if its signature is right.
+A password counts as a token if it has a JWT header. No password file or plugin is then asked.
 """
 
 from __future__ import annotations
@@ -21,9 +18,9 @@ from broker_ext.wire import Reason
 from storage.system.clock import Clock
 
 EARLY_S: Final = 60
-"""A token may come so long before its ``nbf``, because the issuer's clock may be ahead."""
+"""A token is accepted this long before its ``nbf``, because the issuer's clock may be ahead."""
 LIFETIME_MS_MAX: Final = 100 * 365 * 86_400_000
-"""JSON has numbers of any size."""
+"""Caps the claim ``exp``, because a JSON number can have any size."""
 USER_BYTES_MAX: Final = 65_535
 
 _EXPIRED: Final = "the token has expired"
@@ -35,10 +32,10 @@ _FAULTS: Final[dict[type[jwt.PyJWTError], str]] = {
 
 
 class Token(NamedTuple):
-    """What a valid token says.
+    """The content of a verified token.
 
-    expires_ms: when it expires, by the wall clock.
-    key: the key that has signed it.
+    expires_ms: when the token expires, by the wall clock.
+    key: the key that has signed the token.
     """
 
     user: bytes
@@ -55,7 +52,12 @@ class Tokens:
         self.keys = SigningKeys(options)
 
     async def verify(self, password: bytes) -> Token | None:
-        """Return what a token says, None = the password is no token. Raises LoginRefusedError."""
+        """Return the verified token, or None if the password is not a token.
+
+        Raises LoginRefusedError. A token with an unknown key counts as a bad password only if the
+        keys were reloaded recently. If the keys cannot be loaded, the reason code is Server
+        Unavailable, so that the client tries again.
+        """
         header = _header(password)
         if header is None:
             return None
@@ -73,14 +75,14 @@ class Tokens:
         raise _bad("the token is not signed by a key of the issuer")
 
     def is_valid(self, password: bytes) -> bool:
-        """Whether a password is a token that is valid with the keys at hand."""
+        """Whether a password is a valid token, without reloading the keys."""
         header = _header(password)
         with suppress(LoginRefusedError):
             return header is not None and self._decode(password, header) is not None
         return False
 
     def _decode(self, password: bytes, header: dict[str, Any]) -> Token | None:
-        """Return what a token says, None = no key at hand has signed it.
+        """Return the verified token, or None if no current key has signed the token.
 
         Raises LoginRefusedError.
         """
@@ -95,7 +97,11 @@ class Tokens:
         return None
 
     def _claims(self, password: bytes, key: SigningKey) -> dict[str, Any] | None:
-        """Return the claims, None = this key has not signed them. Raises LoginRefusedError."""
+        """Return the claims, or None if this key has not signed the token.
+
+        Raises LoginRefusedError. A client learns what is wrong with its claims only if the
+        signature is valid.
+        """
         try:
             return jwt.decode(
                 password.strip(),
@@ -125,7 +131,7 @@ class Tokens:
             raise _bad("the token is for another audience")
 
     def _user(self, claims: dict[str, Any]) -> bytes:
-        """Raises LoginRefusedError unless the claim could also stand in a CONNECT."""
+        """Return the user claim. Raises LoginRefusedError unless it is a valid MQTT user name."""
         name = claims.get(self._options.user_claim)
         if type(name) is int:
             name = str(name)
@@ -136,7 +142,7 @@ class Tokens:
         raise _bad(f"the token has no user name in its claim {self._options.user_claim}")
 
     def _expires_ms(self, claims: dict[str, Any]) -> int:
-        """Raises LoginRefusedError: the leeway is not for the expiry."""
+        """Return when the token expires. Raises LoginRefusedError if it has, with no leeway."""
         expires_ms, now_ms = int(claims["exp"]) * 1000, self._clock.wall_ms()
         if expires_ms <= now_ms:
             raise _bad(_EXPIRED)
@@ -144,7 +150,7 @@ class Tokens:
 
 
 def _header(password: bytes) -> dict[str, Any] | None:
-    """Return the header of a token, None = the password is no token."""
+    """Return the JWT header, or None if the password is not a token."""
     try:
         header = jwt.get_unverified_header(password.strip())
     except jwt.PyJWTError:

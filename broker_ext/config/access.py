@@ -74,7 +74,7 @@ class JwtOptions:
 
 
 def _is_trustworthy(url: str) -> bool:
-    """Whether nobody on the network can change what an address serves."""
+    """Whether a URL is safe from tampering on the network: HTTPS, or HTTP on loopback."""
     try:
         parts = urlsplit(url)
         if not parts.hostname or parts.port == 0:
@@ -153,7 +153,7 @@ class ListenerAccess:
 
     @property
     def admits_anonymous(self) -> bool | None:
-        """Return ``allow_anonymous`` or its default, None = amqtt's plugins decide."""
+        """Return ``allow_anonymous`` or its default. None means that amqtt's plugins decide."""
         has_passwords = self.password_file or self.jwt
         return bool(self.allow_anonymous) if has_passwords else self.allow_anonymous
 

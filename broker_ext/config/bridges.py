@@ -1,7 +1,7 @@
-"""The ``bridges`` section of the YAML, checked: one frozen value for each bridge.
+"""Validates the ``bridges`` section of the YAML, and returns the frozen options of each bridge.
 
-The rules of the ``sinks`` section apply: unknown options are refused, secrets are in files, and of
-an address only scheme, host and port are shown.
+As for sinks, unknown options are refused and secrets are read from files. Only the scheme, host and
+port of an address are ever displayed, because the rest may be secret.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from broker_ext.wire import valid_filter
 from storage.api.reports import BRIDGE
 
 BRIDGE_PREFIX: Final = BRIDGE
-"""Begins the id of a bridge's session. No MQTT client id has a NUL [MQTT-1.5.3-2]."""
+"""The prefix of a bridge's session id. It contains NUL, which client ids cannot [MQTT-1.5.3-2]."""
 TEXT_BYTES_MAX: Final = 16_384
 """Longest filter, topic, client id and user name of a bridge."""
 MOSQUITTO_INFLIGHT: Final = 20
-"""The default of its max_inflight_messages, which it cannot announce before MQTT 5."""
+"""Mosquitto's default for max_inflight_messages, which it cannot announce before MQTT 5."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _GROUP: Final = re.compile(r"\$share/[^/+#]+/")
@@ -48,7 +48,7 @@ _RANGES: Final = {
     "reconnect_delay": (0.01, 86_400),
     "max_reconnect_delay": (0.01, 86_400),
 }
-"""Option -> the lowest and the highest value."""
+"""The lowest and the highest value of each numeric option."""
 
 
 class RemoteAddress(NamedTuple):
@@ -121,7 +121,7 @@ class BridgeTopic:
 
     @property
     def group(self) -> str:
-        """The ``$share/GROUP/`` of a shared subscription at the remote broker, "" = it is none."""
+        """The pattern's ``$share/GROUP/`` prefix, or "" if the subscription is not shared."""
         found = _GROUP.match(self.pattern)
         return found[0] if found else ""
 
@@ -245,18 +245,18 @@ class BridgeOptions:
         return any(topic.qos == 2 for topic in self.outbound)
 
     def local_filters(self) -> dict[bytes, int]:
-        """Return the subscriptions on this broker: filter -> QoS."""
+        """Return the QoS of each filter that the bridge subscribes to on this broker."""
         by_qos = sorted(self.outbound, key=lambda topic: topic.qos)
         return {topic.local_filter: topic.qos for topic in by_qos}
 
     def remote_filters(self) -> dict[bytes, int]:
-        """Return the subscriptions on the remote broker: filter -> QoS."""
+        """Return the QoS of each filter that the bridge subscribes to on the remote broker."""
         by_qos = sorted(self.inbound, key=lambda topic: topic.qos)
         return {topic.remote_filter: topic.qos for topic in by_qos}
 
 
 def bridges_settings(configured: Mapping[str, Any]) -> tuple[BridgeOptions, ...]:
-    """Read the ``bridges`` section: name -> options. Raises ValueError."""
+    """Read the ``bridges`` section, which maps names to options. Raises ValueError."""
     bridges = []
     for name, options in configured.items():
         try:

@@ -95,7 +95,7 @@ def _is_url(server: str) -> bool:
     try:
         url = urlsplit(server)
         return bool(url.hostname) and url.port != 0 and url.scheme in ("nats", "tls")
-    except ValueError:  # its text may hold a part of the password
+    except ValueError:  # the error's text may contain a part of the password
         return False
 
 

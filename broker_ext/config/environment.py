@@ -1,10 +1,6 @@
-"""References to environment variables in the values of the YAML: ``${NAME}``, ``${NAME:-DEFAULT}``.
+"""Expands ``${NAME}`` and ``${NAME:-DEFAULT}`` in YAML values from environment variables.
 
-Rule 1. References are replaced after the file is parsed, so a variable cannot add an option.
-Rule 2. A variable without a default must be set and not empty: an empty ``acl_file`` would
-        silently mean no ACL.
-Rule 3. An error names the variable, and never its value (P13).
-Rule 4. A line end behind a value is left out, as in a file of secrets: ``echo`` adds one.
+References are replaced after the file is parsed, so a variable cannot add an option.
 """
 
 from __future__ import annotations
@@ -21,7 +17,13 @@ _TOKEN: Final = re.compile(rf"{REFERENCE.pattern}|\$?\$\{{")
 
 
 def expand(text: str, environment: Mapping[str, str]) -> str:
-    """Replace each reference in a text, and ``$${`` with ``${``. Raises ValueError."""
+    """Replace each reference in a text, and ``$${`` with ``${``.
+
+    A trailing newline in a variable is ignored, because ``echo`` adds one.
+
+    Raises ValueError if a variable without a default is unset or empty: an empty ``acl_file`` would
+    silently mean no ACL. The error names the variable, but never its value (P13).
+    """
 
     def replacement(found: re.Match[str]) -> str:
         name, default = found[1], found[2]

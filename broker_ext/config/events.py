@@ -1,4 +1,4 @@
-"""The option ``receipts``. ``broker_ext.events`` publishes them."""
+"""Validates the option ``receipts``. ``broker_ext.events`` publishes the receipts."""
 
 from __future__ import annotations
 

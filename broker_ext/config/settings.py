@@ -1,8 +1,8 @@
-"""Every option once: its type, its range, its default and its meaning.
+"""Declares each option of the plugin, with its type, range, default and meaning.
 
-An option of the YAML is the field of the same name, and a time is a field with ``_s``. The manual's
-page ``options`` is generated from these fields, and from the docstrings of the nested sections:
-run `python -m interop.website.options` after a change.
+Each YAML option is a field of ``Settings`` with the same name, plus ``_s`` for a time. The manual's
+page ``options`` is generated from these fields, and from the docstrings of the nested sections: run
+`python -m interop.website.options` after a change.
 """
 
 from __future__ import annotations
@@ -443,10 +443,13 @@ class Settings:
     # Not an option
     prune_interval_s: Seconds = 1.0
     pinned_defaults: tuple[str, ...] = ()
-    """The limits that depend on the store, and that the YAML sets explicitly to their default."""
+    """The limits that the YAML sets explicitly to their default, so they must not be adjusted."""
 
     def raised_by(self, headroom: Headroom) -> dict[str, int]:
-        """Return the limits that are not configured and that a store needs higher, by option."""
+        """Return higher defaults, by option, for the limits that an upgraded store needs raised.
+
+        Limits that the YAML sets explicitly are left out.
+        """
         return {
             name: needed
             for name, needed in headroom._asdict().items()
@@ -455,7 +458,7 @@ class Settings:
         }
 
     def fitted_to(self, bytes_max: int) -> dict[str, int]:
-        """Return the limits that are not configured and that a small disk needs lower, by option.
+        """Return lower defaults for a small disk, by option, except for explicitly set limits.
 
         bytes_max: the default limit of the history on this disk, 0 if there is none.
         """
@@ -467,7 +470,7 @@ class Settings:
         }
 
     def of_shard(self) -> Settings:
-        """Return the options without those that only shard 0 acts on, if this is another shard.
+        """Return the options for this shard. Only shard 0 keeps the sinks and history filters.
 
         The bridges stay, because their patterns open reserved topics to the clients of all shards.
         """
@@ -475,12 +478,11 @@ class Settings:
 
     @property
     def is_further_shard(self) -> bool:
-        """Whether the broker is a shard other than shard 0, which has all that exists only once."""
+        """Whether the broker is a shard other than shard 0, which alone runs sinks and bridges."""
         return self.shards is not None and bool(self.shards.index)
 
     def allows_name(self, name: bytes) -> bool:
-        """Whether a topic name or a topic filter is within the limits, and has no character that is
-        refused."""
+        """Whether a topic name or filter is within the limits, and has no forbidden character."""
         return (
             len(name) <= self.max_topic_bytes
             and name.count(b"/") < self.max_topic_levels
@@ -500,12 +502,12 @@ PARTS_OF_DISK: Final = {
     "max_delayed_will_bytes": 8,
     "max_dead_bytes": 4,
 }
-"""Option -> its default is at most one part in so many of the default of ``max_bytes``."""
+"""The default of each option is at most the default of ``max_bytes`` divided by this number."""
 
 OPTIONS: Final[dict[str, Field[Any]]] = {
     one.name.removesuffix("_s"): one for one in fields(Settings) if one.metadata
 }
-"""Name in the YAML -> its field."""
+"""The field of each option, by the option's name in the YAML."""
 _FIELD_TYPES: Final = option_types(Settings)
 _TYPES: Final = {name: _FIELD_TYPES[one.name] for name, one in OPTIONS.items()}
 PLACES: Final = {
@@ -560,8 +562,10 @@ def _read_settings(given: object) -> Settings:
 
 
 def _refuse_a_key(is_given: bool, file: object, variable: object) -> None:
-    """Refuse a key in the configuration, which many people read and copy. The error does not repeat
-    it (P13)."""
+    """Refuse an encryption key that is written in the configuration, and check the key options.
+
+    Many people read and copy a configuration file. The error does not quote the key (P13).
+    """
     if is_given or looks_like_a_key(str(file or "")) or looks_like_a_key(str(variable or "")):
         raise ValueError(
             "an encryption key must not be written in the configuration file. Treat this "

@@ -17,7 +17,7 @@ from broker_ext.config.validation import (
 SHARDS_MAX: Final = 64
 LOG_BYTES_MIN: Final = 1 << 20
 TOPIC_BYTES_MAX: Final = 65_000
-"""The private copies of groups have a prefix before their topics."""
+"""Below MQTT's limit, to leave room for the prefix on a group's private copy of a message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +31,9 @@ class ShardSettings:
         must be at least `count` times `max_packet_bytes`. If the disk is too small at startup, the
         log gets a quarter of the available space. A lowered value takes effect once the log's
         content fits into half of the new size.
-    index: the shard that this process is. None = it is the supervisor, which sets this for each.
-    servers: the URLs of NATS, which the supervisor sets. In a cluster, ``cluster.servers`` count. A
-        URL may contain a password, so the repr leaves them out.
+    index: the number of this shard, which the supervisor sets. None in the supervisor itself.
+    servers: the URLs of NATS, which the supervisor sets. In a cluster, ``cluster.servers`` is used
+        instead. A URL may contain a password, so the repr leaves them out.
     give_up_after: when the log is full, a shard that has stored nothing for this long is given up.
         With 0, all publishers wait for that shard instead.
     """
@@ -55,7 +55,7 @@ class ShardSettings:
             check_number("index", self.index, 0, self.count - 1)
 
     def check_limits(self, packet_bytes_max: int, topic_bytes_max: int) -> None:
-        """Raise ValueError unless shards can keep the largest messages of other options."""
+        """Raise ValueError if the packet or topic size limit is too large for these shards."""
         if self.log_max_bytes < (least := self.count * packet_bytes_max):
             raise ValueError(
                 f"shards: log_max_bytes must be at least {least}, max_packet_bytes for each shard"

@@ -1,8 +1,7 @@
-"""The ``sinks`` section of the YAML, checked: one frozen value for each sink.
+"""Validates the ``sinks`` section of the YAML, and returns the frozen options of each sink.
 
-Rule 1. An unknown option is refused by its name.
-Rule 2. Secrets are not in the YAML: ``*_file`` names a file, which is read at each start.
-Rule 3. Of a destination only scheme, host and port are shown: a path or a query may be secret.
+Unknown options are refused. Secrets stay out of the YAML: a ``*_file`` option names a file, which
+is read at each start and reload.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ _RANGES: Final = {
     "keep_alive": (1, 65_535),
     "inflight": (1, 10_000),
 }
-"""Option of some sink -> the lowest and the highest value."""
+"""The lowest and the highest value of each numeric option, for all types of sink."""
 
 SECRET_BYTES_MAX: Final = 65_535
 """The longest password of MQTT."""
@@ -136,7 +135,7 @@ class SinkSettings(ABC):
     @property
     @abstractmethod
     def destination(self) -> str:
-        """Scheme, host and port."""
+        """The scheme, host and port, for display. A path or a query may be secret."""
 
     def bad(self, what: str) -> ValueError:
         """Make the error for an option of this sink."""
@@ -253,8 +252,11 @@ class BridgeSettings(SinkSettings):
 
     @property
     def window(self) -> int:
-        """``inflight``, or its default. An MQTT 3.1.1 broker cannot announce its limit, and
-        Mosquitto acknowledges and then discards the QoS 2 messages beyond it."""
+        """``inflight``, or its default.
+
+        The default is 1 for QoS 2 over MQTT 3.1.1. The remote broker cannot announce its limit
+        there, and Mosquitto acknowledges and then discards the QoS 2 messages beyond its limit.
+        """
         return self.inflight or (1 if (self.version, self.qos) == (4, 2) else 100)
 
     @property
@@ -271,7 +273,7 @@ _TYPES: Final[dict[str, type[WebhookSettings | BridgeSettings]]] = {
 
 
 def sinks_settings(configured: Mapping[str, Any]) -> tuple[SinkSettings, ...]:
-    """Read the ``sinks`` section: name -> options. Raises ValueError."""
+    """Read the ``sinks`` section, which maps names to options. Raises ValueError."""
     return tuple(_sink(str(name), options) for name, options in configured.items())
 
 
@@ -322,8 +324,11 @@ def checked_http_url(option: str, text: str, login_hint: str) -> SplitResult:
 
 
 def read_secret(option: str, path: str) -> bytes:
-    """Read the file of an option. Text loses its byte order mark and the white space around it,
-    other content only a final line end. Raises ValueError, which names option and file."""
+    """Read the secret in the file that an option names.
+
+    Text is stripped of its byte order mark and surrounding white space. Binary content loses only
+    trailing newlines. Raises ValueError, which names the option and the file.
+    """
     file = Path(path).expanduser()
     try:
         secret = read_text(file).strip(f"{BLANKS}\r\n").encode()

@@ -1,5 +1,7 @@
-"""Reads the text files that operators edit. A byte order mark, CRLF and spaces around a line make
-no difference, and neither does the encoding of a comment."""
+"""Reads the text files that operators edit, whichever editor has saved them.
+
+Byte order marks, CRLF and spaces around a line are ignored, and comments may have any encoding.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Checks the values of the YAML. An error names the option, its value, and what it must be.
+"""Checks YAML values against the type annotations of their options, and converts times and sizes.
 
-Rule 1. An error never repeats the inside of a list or a mapping, text that looks like a key, or the
-        value of an unknown option, because these may be secrets (P13).
-Rule 2. Every error is a ValueError.
+Every error is a ValueError, even for a wrong type, and names the option, its value and the valid
+values. The value of an unknown option is never quoted, because it may be a secret (P13).
 """
 
 from __future__ import annotations
@@ -113,8 +112,11 @@ class BindAddress(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def for_amqtt(self) -> str:
-        """Return the address for amqtt 0.12, which needs IPv6 without brackets: it hands them to
-        the resolver, which then fails, and it splits at the last colon anyway."""
+        """Return the address for amqtt 0.12, with IPv6 not in brackets.
+
+        amqtt would pass the brackets to the resolver, which then fails. The result is unambiguous,
+        because amqtt splits at the last colon.
+        """
         return f"{self.host}:{self.port}"
 
     def is_loopback(self) -> bool:
@@ -174,7 +176,10 @@ def _is_loopback_address(host: str) -> bool:
 
 
 def shown(value: object) -> str:
-    """Return a value as an error may repeat it."""
+    """Describe a value for an error message, without revealing a possible secret (P13).
+
+    The contents of lists and mappings, long text, and text that looks like a key are not quoted.
+    """
     if value is None:
         return "empty"
     if isinstance(value, Mapping):
@@ -222,7 +227,7 @@ def amount(text: str, unit: Unit) -> float | None:
     factor = _FACTORS[unit].get(found[2].lower()) if found else None
     if found is None or factor is None:
         return None
-    if found[2] == "M":  # months to some, minutes to others
+    if found[2] == "M":  # ambiguous between months and minutes
         return None
     exact = Decimal(found[1]) * factor
     return int(exact) if unit is Unit.BYTES or exact == int(exact) else float(exact)
@@ -237,8 +242,7 @@ def option_types(section: type) -> dict[str, object]:
 def read_values(
     options: Mapping[str, object], given: Mapping[str, Any], whose: str = ""
 ) -> dict[str, Any]:
-    """Return the values as their options need them: lists as tuples, times in seconds, sizes in
-    bytes.
+    """Validate a section. Converts lists to tuples, times to seconds, and sizes to bytes.
 
     options: the type of each option, as ``option_types`` returns them.
     given: the values of the YAML.
@@ -269,8 +273,7 @@ def _read_value(name: str, given: object, kind: object) -> object:
 
 
 def _format_of(kind: object) -> ValueFormat:
-    """Return the format of a type. A type that is written in a way of its own is ``Annotated``
-    with its format."""
+    """Return the YAML format of a type. A type can declare its own format with ``Annotated``."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is Annotated:
         declared: ValueFormat = arguments[1]

@@ -1,4 +1,7 @@
-"""Reads the YAML file of a broker, and refuses what PyYAML would silently read another way."""
+"""Reads a broker's YAML file, and refuses mistakes that PyYAML would silently accept.
+
+Examples are duplicate keys, and values that YAML reads as octal or base 60 numbers.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,13 @@ def read_config(
     *,
     expands: bool = True,
 ) -> dict[str, Any]:
-    """Read a configuration. With ``expand_env``, the result has the values of the environment, and
-    that option is false in it.
+    """Read a configuration file.
+
+    With ``expand_env``, references to environment variables are replaced. That option is then false
+    in the result, so that no value is expanded twice.
 
     expands: False leaves the references as they are.
+
     Raises ValueError, also for an empty file, which has probably lost its content.
     """
     text = read_text(file)
@@ -91,7 +97,7 @@ def _fails_at_a_reference(text: str, mark: Any) -> bool:
 
 
 def _values_with_references(root: yaml.Node) -> list[tuple[yaml.Node, yaml.ScalarNode]]:
-    """List the texts that contain ``${``, each with the list or mapping that it is a value of."""
+    """Return each text node that contains ``${``, together with its parent list or mapping."""
     found = []
     collections, visited = [root], {root}
     for parent in collections:
@@ -109,10 +115,10 @@ def _values_with_references(root: yaml.Node) -> list[tuple[yaml.Node, yaml.Scala
 def _expand(
     file: Path, reader: yaml.resolver.BaseResolver, parent: yaml.Node, node: yaml.ScalarNode
 ) -> None:
-    """Replace a node in its parent. The node itself stays as it is, since aliases may share it.
+    """Replace a node in its parent with an expanded copy. Aliases may share the original node.
 
-    A value that is one reference without quotes is read as if the variable's value stood there, but
-    only as a number, a boolean or text. If its default is empty, the value is left out.
+    A value that is a single unquoted reference is parsed as if the variable's value were written
+    there, but only as a number, a boolean or text. If the result is empty, the value is left out.
     """
     try:
         text = environment.expand(node.value, os.environ)
@@ -136,10 +142,11 @@ def _place(file: Path, node: yaml.Node) -> str:
 
 
 class _Checker:
-    """Walks the nodes of a file. The methods raise ValueError with file and line.
+    """Finds duplicate keys and misread values. The methods raise ValueError with file and line.
 
-    is_expanded: the file has been checked, so a number that YAML would misread is the value of a
-        variable, such as a serial number. It becomes text.
+    is_expanded: this is the second check, after references were expanded. So a number that YAML
+        would misread is the value of a variable, such as a serial number. Such a number is turned
+        into text.
     """
 
     def __init__(self, file: Path, *, is_expanded: bool = False) -> None:

@@ -1,7 +1,7 @@
-"""The password files, keys for tokens, ACLs and certificates of one broker, and their reload.
+"""Loads and reloads the password files, token keys, ACLs and certificates of one broker.
 
-They are loaded before the store is opened: a bad file stops the start, and a standby of a cluster
-can reload them as the owner does.
+The files are loaded before the store is opened. So an invalid file stops the start, and a cluster's
+standby can reload its files just as the owner does.
 """
 
 from __future__ import annotations
@@ -44,8 +44,7 @@ log = logging.getLogger("amqtt_durable.access")
 
 
 class AccessControl:
-    """Reads all files, and registers the ACLs with ``plugins``. Raises IncompatibleAmqttError,
-    ValueError.
+    """Loads the access files, and registers the ACLs. Raises IncompatibleAmqttError, ValueError.
 
     options: the access options of each listener, by its name.
     tls: the certificates of each listener that has TLS, by its name.
@@ -166,9 +165,9 @@ class AccessControl:
             yield file, listeners
 
     def reading_logins(self, member: MemberIdentity, topic: bytes) -> set[Hashable]:
-        """Return the ways to log in with which the ACL files let a client read a topic.
+        """Return the listeners on which the ACL files would let a group member read a topic.
 
-        A stored session does not name its listener, so each listener is such a way.
+        A stored session does not record its listener, so every listener is considered.
         """
         is_unverified = self.logins.has_anonymous_rights(member.user)
         allowing: set[Hashable] = set(self._listeners)
@@ -192,9 +191,9 @@ class AccessControl:
         return [users.file for users in self._users]
 
     def start(self, on_withdrawn: Callable[[], None]) -> None:
-        """Begin to keep the keys for tokens up to date.
+        """Start refreshing the signing keys for tokens in the background.
 
-        on_withdrawn: is called when a key is gone, so that ``keeps`` has other answers.
+        on_withdrawn: is called when an issuer removes a key, so that connections can be rechecked.
         """
         for keys in self.signing_keys:
             keys.start(on_withdrawn)
@@ -229,7 +228,7 @@ class AccessControl:
 
     @property
     def _searched(self) -> str:
-        """What the denied users were compared with."""
+        """The phrase that tells an operator where the denied user names were looked up."""
         if self._has_searched_sessions:
             return "known user or session"
         return "user of a password or ACL file"
@@ -246,9 +245,11 @@ class AccessControl:
                 file.unmatched.difference_update(acl.acl.users)
 
     async def review_denied(self, store: Store | None) -> None:
-        """Warn of denied users that are unknown. ``keeps`` has already matched the online clients.
+        """Warn about denied user names that match no known user, and may therefore be mistyped.
 
-        store: has the offline sessions. None = this node is a standby.
+        ``keeps`` has already compared the names with the online clients.
+
+        store: provides the owners of offline sessions. A standby passes None.
         """
         self._match_listed_users()
         self._has_searched_sessions = store is not None and await self._match_owners(store)
@@ -268,7 +269,7 @@ class AccessControl:
         return True
 
     def config_warnings(self) -> Iterator[str]:
-        """Describe what does not stop the start, but locks clients out."""
+        """Yield a warning for each mistake that locks clients out but does not stop the start."""
         for users in self._users:
             yield from users.file.problems[:1]
         yield from filter(None, map(_ignored_algorithm, self._plugins.all))
@@ -280,7 +281,7 @@ class AccessControl:
                 )
 
     async def reload(self) -> list[str]:
-        """Read all files again. Returns what is wrong with those that stay as they were."""
+        """Reload all files, and return the errors. An invalid file keeps its previous content."""
         failures = []
         for name in self.tls:
             try:
@@ -308,8 +309,11 @@ class AccessControl:
         return failures
 
     def keeps(self, view: SessionView) -> bool:
-        """Whether a client may stay: its user was not deleted or denied, its certificate not
-        revoked, and the key of its token not withdrawn."""
+        """Whether a client may stay connected after a reload.
+
+        A client must leave if its user was deleted or denied, its certificate was revoked, or the
+        key that signed its token was withdrawn.
+        """
         if not self.logins.keeps(view):
             return False
         if view.token and not self._tokens[view.listener].keys.has(view.token.key):
@@ -320,7 +324,7 @@ class AccessControl:
         return not any(users.has_deleted(view) for users in self._users)
 
     def close(self) -> None:
-        """Let the threads of the password files end, and read no more keys."""
+        """Stop refreshing the signing keys, and stop the threads that verify passwords."""
         for keys in self.signing_keys:
             keys.close()
         for users in self._users:
@@ -336,7 +340,7 @@ def _declared(plugin: object, name: str) -> Any:
 
 
 def _ignored_algorithm(plugin: Any) -> str:
-    """Describe the mistake if one of amqtt's JWT plugins is to verify anything but HS256."""
+    """Return a warning if an amqtt JWT plugin is set to an algorithm other than HS256, or ""."""
     check = _declared(plugin, "authenticate") or _declared(plugin, "topic_filtering")
     if getattr(check, "__module__", "") != JWT_PLUGIN:
         return ""
@@ -353,5 +357,8 @@ def _ignored_algorithm(plugin: Any) -> str:
 def _permissions(
     file: AclFile, listeners: Collection[str], view: SessionView
 ) -> Permissions | None:
-    """A stored will does not name its listener, so every file has to permit it."""
+    """Return a client's permissions, or None if the file does not apply to the client's listener.
+
+    A stored will does not record its listener, so every ACL file applies to such a will.
+    """
     return permissions_of(file, view) if not view.listener or view.listener in listeners else None

@@ -1,6 +1,7 @@
-"""Tells a failure of the server behind amqtt's HTTP plugins from a denial.
+"""Distinguishes an outage of the server behind amqtt's HTTP plugins from a denial.
 
-A plugin answers False to a 403 and to a 503 alike, so its requests are traced for their status.
+These plugins return False for both a 403 and a 503, so an outage would look like a denial and drop
+messages. This module traces the plugins' HTTP requests to learn the status.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ WARN_EVERY_S: Final = 60.0
 _COME_AGAIN: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 
 _failure: Final = ContextVar("failure", default="")
-"""Why the last request of this task got no verdict, "" = it got one."""
+"""Why the current task's last request failed. Empty if the server allowed or denied the request."""
 
 
 def is_http_plugin(plugin: object) -> bool:
-    """Whether a plugin is amqtt's HTTP plugin or a subclass, without importing that."""
+    """Whether a plugin is amqtt's HTTP plugin or a subclass. Does not import amqtt's module."""
     modules = {kind.__module__ for kind in type(plugin).__mro__}
     return "amqtt.contrib.http" in modules and hasattr(plugin, "http")
 
 
 class AccessServer:
-    """Asks one HTTP plugin."""
+    """Wraps one HTTP plugin, and reports failures of its server separately from denials."""
 
     def __init__(self, plugin: Any) -> None:
         self._plugin = plugin
@@ -42,7 +43,7 @@ class AccessServer:
             plugin.http.trace_configs.append(_trace())
 
     async def ask(self, **question: Any) -> bool | None:
-        """Return the verdict on a topic, None = the server has failed."""
+        """Return whether the server allows an action on a topic, or None if the server failed."""
         answer = await self._request(
             self._plugin.topic_filtering(**question), "messages wait for it"
         )

@@ -21,7 +21,7 @@ _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not
 
 
 def ports(amqtt_broker: Any) -> dict[str, tuple[str | None, int]]:
-    """Return name -> host and port of the listeners that open a port."""
+    """Return the host and port of each listener that opens a port, by listener name."""
     return {
         name: amqtt_broker._split_bindaddr_port(listener.bind, DEFAULT_PORTS[listener.type])
         for name, listener in amqtt_broker.listeners_config.items()
@@ -30,11 +30,11 @@ def ports(amqtt_broker: Any) -> dict[str, tuple[str | None, int]]:
 
 
 def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> None:
-    """Give each listener the values that its section states.
+    """Restore the values that each listener's section in the configuration file sets explicitly.
 
-    amqtt takes ``type: tcp``, ``ssl: false`` and every other value that equals a default for unset,
-    and overwrites it with that of the listener ``default``. It also knows no ``${NAME}`` in
-    ``bind``.
+    amqtt treats a value that equals its default, such as ``type: tcp`` or ``ssl: false``, as unset,
+    and overwrites it with the value of the listener named ``default``. amqtt also does not expand
+    ``${NAME}`` in ``bind``.
     """
     for name, section in stated.items():
         listener = amqtt_broker.listeners_config[name]
@@ -48,12 +48,12 @@ def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]])
 
 
 def expanded_options(given: object, file: Path | None) -> object:
-    """Return the plugin's options with the values of the environment, if ``expand_env`` is set.
+    """Return the plugin's options with ``${NAME}`` references expanded, if ``expand_env`` is set.
 
     given: the options as amqtt has read them.
     file: the file of `amqtt -c`, if this process has one.
 
-    Raises ValueError, also for a reference that amqtt or another plugin would take for text.
+    Raises ValueError, also for a reference that amqtt or another plugin would read literally.
     """
     if not isinstance(given, dict) or given.get(environment.OPTION) is not True:
         return given
@@ -80,7 +80,10 @@ def expanded_options(given: object, file: Path | None) -> object:
 
 
 def inherited_transports(amqtt_broker: Any) -> Iterator[str]:
-    """Describe what amqtt may have overwritten, where the sections as written are unknown."""
+    """Yield a warning for each listener that may have inherited its type or TLS from ``default``.
+
+    An embedded broker cannot use ``honour_listeners``, because the original sections are unknown.
+    """
     default = amqtt_broker.listeners_config["default"]
     for name, listener in amqtt_broker.listeners_config.items():
         if listener is default or not listener.bind:

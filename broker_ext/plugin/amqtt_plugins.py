@@ -33,16 +33,15 @@ _ABOUT_A_CLIENT: Final = (
 
 
 class Plugins:
-    """All plugins of one broker, except ours. Make this object when amqtt has made them all.
+    """The other plugins of one broker. Create this object after amqtt has loaded all plugins.
 
     authenticators: the authentication plugins, which ``Logins`` asks.
-    are_slow: packets have to wait in the inbox, because some plugin is awaited for topics, or gets
-        packets or messages.
+    are_slow: received packets must be queued instead of handled at once, because a topic plugin
+        must be awaited, or because a plugin handles packet or message events.
     """
 
     def __init__(self, amqtt_broker: Any, *, has_shards: bool) -> None:
-        """Raises IncompatibleAmqttError if this is not the amqtt we know, ValueError for a bad
-        combination."""
+        """Raises IncompatibleAmqttError, or ValueError for plugins that cannot be combined."""
         manager = self._manager = amqtt_broker.plugins_manager
         self._tasks = Tasks()
         self._departures: dict[bytes, asyncio.Task[None]] = {}
@@ -69,7 +68,7 @@ class Plugins:
         return bool(self.topics.factories or self.topics.awaited)
 
     def add_acl(self, factory: AclFactory) -> None:
-        """Restrict the clients that connect from now on."""
+        """Add an ACL, which applies to clients that connect from now on."""
         self.topics.factories.append(factory)
 
     def take_topic(self, topic: bytes) -> bool:
@@ -125,7 +124,7 @@ class Plugins:
                 self.spawn(_tell_reset(plugin, client_id=client_id.decode(), **about))
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Run a coroutine that nobody waits for."""
+        """Run a coroutine in a background task."""
         self._tasks.spawn(coroutine)
 
 
@@ -133,5 +132,5 @@ async def _tell_reset(plugin: Any, **about: object) -> None:
     try:
         await plugin.on_durable_session_reset(**about)
     except Exception:
-        # a plugin of somebody else must not stop the broker
+        # a third-party plugin must not stop the broker
         log.exception("on_durable_session_reset failed")

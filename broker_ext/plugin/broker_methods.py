@@ -83,7 +83,7 @@ REPLACED: Final = {
     "_cleanup_session": _DISCONNECT,
     "_session_monitor": _DELETE,
 }
-"""Method -> what to use instead of an override. ``Context`` and ``Listeners`` replace them."""
+"""The alternative to overriding each method. ``Context`` and ``Listeners`` replace the methods."""
 
 DISABLED: Final = {
     "_initialize_client_session": _CONNECT,
@@ -101,7 +101,7 @@ DISABLED: Final = {
     "_delete_session": _DELETE,
     "_handle_disconnect": _DISCONNECT,
 }
-"""Method -> what to use instead of a call or an override."""
+"""The alternative to calling or overriding each method."""
 
 TEARDOWN: Final = (
     "_stop_handler",
@@ -133,7 +133,7 @@ _MANAGER_CHECKS: Final = {
     "map_plugin_auth": "an authentication plugin, or an override of Broker._authenticate()",
     "map_plugin_topic": "a topic plugin, or an override of Broker._topic_filtering()",
 }
-"""Method of ``PluginManager`` -> what to use instead of an override. We ask plugins directly."""
+"""The alternative to overriding each ``PluginManager`` method. Our engine asks plugins directly."""
 
 _NOT_THE_HOST: Final = ("amqtt.broker", "amqtt.plugins.", "broker_ext.plugin.")
 
@@ -206,7 +206,7 @@ def check_overrides(amqtt_broker: Any) -> None:
 
 
 class ChecksAtStart:
-    """The host program's access checks as our engine has read them at the start."""
+    """Detects that the host program has changed its access checks after the start."""
 
     def __init__(self, amqtt_broker: Any) -> None:
         self._amqtt_broker = amqtt_broker

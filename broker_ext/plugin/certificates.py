@@ -54,7 +54,7 @@ def _has_ca(listener: ListenerConfig) -> bool:
 
 
 def certificate_reader(plugins: Iterable[object]) -> str:
-    """Return the name of a plugin that may read client certificates, "" = there is none.
+    """Return the name of a plugin that may read client certificates, or "" if there is none.
 
     A plugin does not declare what it reads, so every plugin of an unknown package counts.
     """
@@ -79,7 +79,7 @@ def load_tls(
     create: amqtt's function that makes a context, which a subclass of its Broker may override.
     listener: amqtt's options of the listener.
     options: the listener's access options.
-    reader: a plugin that may read client certificates, "" = there is none.
+    reader: the name of a plugin that may read client certificates, if any.
     Raises ValueError, which names the file.
     """
     certfile, keyfile = listener.certfile, listener.keyfile
@@ -141,7 +141,7 @@ def _warn_of_surprises(
 
 
 def _trusting(listener: ListenerConfig) -> ssl.SSLContext:
-    """Make a context that trusts the CAs of a listener, and none of the system."""
+    """Create a TLS context that trusts the listener's CAs, but not the system's CAs."""
     where = listener.cafile or listener.capath or "cadata"
     try:
         context = ssl.create_default_context(

@@ -1,8 +1,12 @@
-"""Behind amqtt's ``BrokerContext``. What a plugin publishes, retains or subscribes is as durable as
-what a client does; sessions, subscriptions and retained messages that it looks at are ours.
+"""Implements amqtt's ``BrokerContext``, through which other plugins use the broker.
 
-Of offline clients only those are shown that amqtt would keep: persistent sessions of named users.
-The others are removed within a second. Nothing here looks through all clients.
+The context normally works on amqtt's in-memory tables, which our engine does not use. This module
+redirects its calls, so that a plugin's messages and subscriptions are as durable as a client's. It
+also mirrors our sessions and subscriptions into amqtt's tables for plugins to read. A session is
+*shown* while it is in those tables.
+
+An offline session stays shown only if amqtt would keep it, that is, if it is the persistent session
+of a named user. Other sessions are removed within a second. No operation scans all clients.
 """
 
 from __future__ import annotations
@@ -35,14 +39,16 @@ from storage.api import Entry
 log = logging.getLogger("amqtt_durable.seam")
 
 OFFLINE_SHOWN_MAX: Final = 100
-"""Offline sessions that ``context.sessions`` keeps showing, about 1 kB each; the stored ones are
-not limited by it. amqtt shows all of them for ever, which costs memory for each."""
+"""How many offline sessions ``context.sessions`` shows, because each costs about 1 kB of memory.
+
+This does not limit the stored sessions.
+"""
 
 _NO_HANDLER: Final = HandlerView(None)
 
 
 class Context:
-    """Replaces what the plugin contexts of one broker call and read."""
+    """Replaces the methods and tables of amqtt's broker that plugin contexts use."""
 
     def __init__(self, amqtt_broker: Any, broker: Broker, plugins: Plugins) -> None:
         self._amqtt_broker = amqtt_broker
@@ -50,7 +56,8 @@ class Context:
         self._plugins = plugins
         self._offline: OrderedDict[str, SessionView] = OrderedDict()
         self.on_queue_taken: Callable[[str], object] | None = None
-        """Called with the id of a client whose session has taken what plugins queued for it."""
+        """Called with a client id after its session has received the messages that plugins queued.
+        """
         self._serials = count(1)
         self._left: list[SessionView] = []
         """Clients that have disconnected since the last sweep."""
@@ -94,7 +101,7 @@ class Context:
     ) -> None:
         """Implement ``Broker._broadcast_message``, and with it ``context.broadcast_message``.
 
-        force_qos: None = each subscriber gets its granted QoS, but ``$SYS`` has QoS 0.
+        force_qos: if None, each subscriber gets its granted QoS, except that ``$SYS`` uses QoS 0.
         Raises ValueError, and RuntimeError as ``_not_serving`` does.
         """
         del session
@@ -109,7 +116,7 @@ class Context:
         await self._wait_until_stored(storing, force_qos)
 
     async def _wait_until_stored(self, storing: Awaitable[object], qos: int | None) -> None:
-        """If the broker stops first, raise only for QoS 1 and 2, as ``_not_serving`` does."""
+        """Wait for a message's commit. If the broker stops first, raise only for QoS 1 and 2."""
         try:
             await self._broker.waiting_calls.wait(storing)
         except StoppedBeforeCommit:
@@ -146,8 +153,8 @@ class Context:
     async def _add_subscription(self, subscription: tuple[str, int], session: SessionView) -> int:
         """Implement ``context.add_subscription``. Returns the SUBACK return code.
 
-        An offline client is subscribed in a durable session. If it has none, one is made, which
-        belongs to the user who connects first.
+        An offline client is subscribed in a durable session. If the client has no session, a new
+        session is created, which belongs to the user who connects first.
         """
         topic_filter, qos = subscription[0].encode(), subscription[1]
         client_id = str(session.client_id).encode()
@@ -174,7 +181,7 @@ class Context:
     # ------------------------------------------------------------------------------- sessions
 
     def session_of(self, client_id: str) -> AmqttSession | None:
-        """Return the session that is shown of a client."""
+        """Return a client's entry in ``context.sessions``, or None if the client is not shown."""
         shown: tuple[AmqttSession | None, Any] = self._amqtt_broker._sessions.get(
             client_id, (None, None)
         )
@@ -185,8 +192,8 @@ class Context:
     ) -> list[RetainedApplicationMessage]:
         """Show an online client in ``context.sessions``.
 
-        Returns what plugins had put into the queue of its offline session (``retained_messages``,
-        as amqtt's SessionDBPlugin does).
+        Returns the messages that plugins had put into the queue of its offline session
+        (``retained_messages``, as amqtt's SessionDBPlugin does).
         """
         client_id = str(view.client_id)
         queued: list[RetainedApplicationMessage] = []
@@ -200,8 +207,8 @@ class Context:
     def show_offline(self, view: SessionView, *, kept: bool) -> None:
         """Show that a client has gone offline.
 
-        kept: the session may be a durable one of a named user. Such a session is shown until
-            OFFLINE_SHOWN_MAX others have gone offline after it.
+        kept: the session outlives its connection. A named user's session then stays shown until
+            OFFLINE_SHOWN_MAX other sessions have gone offline.
         """
         client_id = str(view.client_id)
         shown = self.session_of(client_id)
@@ -254,7 +261,7 @@ class Context:
             self._hide_session(view)
 
     def _hide_session(self, view: SessionView) -> None:
-        """Show a session no longer, nor its subscriptions."""
+        """Remove a session and its subscriptions from the tables that plugins read."""
         client_id = str(view.client_id)
         if self.session_of(client_id) is view:
             del self._amqtt_broker._sessions[client_id]
@@ -290,7 +297,7 @@ class Context:
 def refuse_messages(amqtt_broker: Any, broker: Broker) -> None:
     """Refuse the messages of plugins until there is a ``Context``, which a standby does not have.
 
-    amqtt would keep them in memory for as long as the node is a standby.
+    amqtt would keep these messages in memory for as long as the node is a standby.
     """
 
     async def broadcast(
@@ -322,7 +329,7 @@ def _not_serving(broker: Broker, topic: str, qos: int | None) -> None:
 def _index(
     shown: list[tuple[AmqttSession, int]], topic_filter: str, view: SessionView
 ) -> int | None:
-    """Return where a client is among the subscribers of a filter. None = it is not among them.
+    """Return a client's index among the subscribers of a filter, or None if it is not listed.
 
     The subscribers are in the order of their serial numbers, so a whole fleet on one filter needs
     no scan.
@@ -330,7 +337,7 @@ def _index(
     serial = view.shown.get(topic_filter)
     if serial is None or not shown:
         return None
-    if shown[-1][0] is view:  # the only one, or it has just connected
+    if shown[-1][0] is view:  # the client is the only subscriber, or the newest
         return len(shown) - 1
     index = bisect_left(
         shown, serial, key=lambda one: getattr(one[0], "shown", {}).get(topic_filter, 0)
@@ -342,7 +349,7 @@ def _index(
 
 
 class _RetainedMessages(MutableMapping[str, RetainedApplicationMessage]):
-    """``context.retained_messages``. What a plugin sets or deletes is retained or removed."""
+    """Implements ``context.retained_messages``. Changes apply to the broker's retained messages."""
 
     def __init__(self, context: Context, broker: Broker) -> None:
         self._context = context
@@ -376,7 +383,8 @@ def _check(topic: str, qos: int) -> None:
         check_topic(topic.encode())
     except MalformedPacket as error:
         raise ValueError(str(error)) from error
-    if len(topic.encode()) > STRING_BYTES_MAX:  # it could not be stored, and all would wait for it
+    # such a topic cannot be stored, and would block every later write
+    if len(topic.encode()) > STRING_BYTES_MAX:
         raise ValueError("the topic name exceeds MQTT's limit of 65,535 bytes")
     if qos not in (0, 1, 2):
         raise ValueError(f"QoS {qos!r} is none")

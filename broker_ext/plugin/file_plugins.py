@@ -1,7 +1,7 @@
 """Password and ACL files as plugins of amqtt, for configurations that name them under ``plugins``.
 
-They apply to all listeners. Beside DurableSessionPlugin they are reloaded like the files of its
-``access`` options.
+These files apply to all listeners. If the broker also has DurableSessionPlugin, the files are
+reloaded together with the files of the ``access`` options.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class PasswordFilePlugin(BaseAuthPlugin):
 
     @dataclass
     class Config:
-        """Its options."""
+        """The plugin's options."""
 
         password_file: str
 
@@ -45,7 +45,7 @@ class AclFilePlugin(BaseTopicPlugin):
 
     @dataclass
     class Config:
-        """Its options."""
+        """The plugin's options."""
 
         acl_file: str
 
@@ -73,7 +73,7 @@ class AclFilePlugin(BaseTopicPlugin):
 
 
 def permissions_of(file: AclFile, view: SessionView) -> Permissions:
-    """Return what a file permits a client."""
+    """Return the permissions that an ACL file gives a client."""
     client_id = str(view.client_id).encode()
     if file.trusts_names:
         return file.acl.of((view.username or "").encode(), client_id)

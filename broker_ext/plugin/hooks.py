@@ -1,4 +1,8 @@
-"""Asks and informs amqtt's plugins, for one connection."""
+"""Connects one client connection to amqtt's plugins.
+
+A connection knows nothing of amqtt, and calls ``PluginHooks`` instead. These hooks authenticate the
+client, check its topics and its will, and fire amqtt's events with the objects that plugins expect.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ class AmqttHooks:
     ) -> None:
         self.view = view
         self.will_view = view
-        """The client with its credentials, which ``view`` loses when it disconnects."""
+        """The view for checking the will. Unlike ``view``, it keeps the client's credentials."""
         self.is_will_allowed = False
         """The awaited topic plugins have allowed the will, before the disconnect event."""
         self.slow = plugins.are_slow
@@ -77,11 +81,12 @@ class AmqttHooks:
         self._connection = connection
 
     async def authenticate(self, connect: Connect) -> bytes | None:
-        """Return the user name of an accepted client (b"" = anonymous), None = it is refused.
+        """Return the client's user name, b"" for an anonymous client, or None for a refusal.
 
         Raises LoginRefusedError.
         """
-        await self._plugins.departed(connect.client_id)  # or a plugin would forget the new login
+        # a late disconnect event of the previous connection would make a plugin forget this login
+        await self._plugins.departed(connect.client_id)
         self._show(connect)
         view = self.view
         view.is_awaited, view.password_bytes = partial(self._is_awaited, connect), connect.password
@@ -139,11 +144,11 @@ class AmqttHooks:
                 self._connection.acl = self._acl
 
     async def _authorize_will(self, topic: bytes) -> None:
-        """Decide now on a will that is allowed only by something that is never stored.
+        """Authorize a will at CONNECT if its permission depends on credentials that are not stored.
 
-        That is a password that topic plugins take as a token, or the name that an anonymous client
-        claims. By the time the will is published, a token may have expired, and after a delay or a
-        restart both are gone. Other wills are checked when they are published.
+        Such credentials are a password that topic plugins use as a token, or the user name that an
+        anonymous client claims. When the will is published, the token may have expired, and after a
+        delay or a restart both are unavailable. Other wills are checked when they are published.
         """
         view = self.view
         has_token = view.password and self._plugins.topics.awaited
@@ -156,7 +161,10 @@ class AmqttHooks:
             self._connection.will_flags = AUTHORIZED
 
     async def _allows_will(self, view: SessionView, topic: bytes) -> bool | None:
-        """Ask what AUTHORIZED stands for: the awaited plugins and, without a user, the ACLs."""
+        """Run the checks that a will with the AUTHORIZED flag skips when it is published.
+
+        These checks are the awaited plugins and, for an anonymous client, the ACLs.
+        """
         if not view.user and not self._plugins.topics.acl_of(view).may_publish(topic):
             return False
         try:
@@ -195,7 +203,7 @@ class AmqttHooks:
         view = self.view
         view.client_id = connect.client_id.decode()
         view.clean_session = connect.clean_start
-        if connect.version == 5:  # the meaning that amqtt needs
+        if connect.version == 5:  # for amqtt, a clean session ends with its connection
             view.clean_session = ConnectOptions.of(connect).expiry_s == 0
         view.keep_alive = connect.keep_alive_s
         view.username = connect.username.decode() if connect.username is not None else None
@@ -253,7 +261,7 @@ class AmqttHooks:
     def message_received(self, packet: Publish, *, permitted: bool | None) -> None:
         """Inform the plugins of a PUBLISH.
 
-        permitted: the answer of the topic plugins. None = they were not asked yet.
+        permitted: the answer of the topic plugins, or None if they have not been asked yet.
         """
         event = BrokerEvents.MESSAGE_BROADCAST if permitted else BrokerEvents.MESSAGE_RECEIVED
         if not self._plugins.listens(event):
@@ -283,7 +291,7 @@ class AmqttHooks:
         )
 
     def connected(self, session: Session) -> None:
-        """Inform the plugins that the client has a session, which gets what they queued for it."""
+        """Show the session to plugins, deliver the messages they queued, and fire the event."""
         view = self.view
         view.ours = session
         view.client_id = session.client_id.decode()
@@ -316,7 +324,7 @@ class AmqttHooks:
             self._fire_disconnected()
 
     def _must_check_will_first(self, session: Session) -> bool:
-        """Whether a topic plugin could forget the client at the event, and then deny the will."""
+        """Whether a topic plugin could forget the client on disconnect, and then deny the will."""
         plugins, connection = self._plugins, self._connection
         if not (plugins.topics.awaited and plugins.listens(BrokerEvents.CLIENT_DISCONNECTED)):
             return False
@@ -326,7 +334,10 @@ class AmqttHooks:
         return connection.registry.wills.is_publishing(session.client_id)
 
     async def _check_will_and_leave(self, timeout_s: float) -> None:
-        """Only a permission is kept. After any other outcome, ``permits_will`` asks again."""
+        """Ask the topic plugins about the will, and then fire the disconnect event.
+
+        Only an approval is remembered. After any other outcome, ``permits_will`` asks again.
+        """
         view = self.will_view
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -345,7 +356,7 @@ class AmqttHooks:
         )
 
     def closed(self) -> None:
-        """Release the place of the connection at its listener."""
+        """Release the connection's slot in its listener's ``max_connections``."""
         self._on_left()
         self._connection = None
 
@@ -356,7 +367,7 @@ def _text(password: bytes) -> str:
 
 
 def _view_of(client_id: bytes, user: bytes) -> SessionView:
-    """Return a client as far as the store knows it."""
+    """Return a view with only the client id and the user, which is all that the store records."""
     view = SessionView()
     view.client_id = client_id.decode()
     view.identify(user)
@@ -366,9 +377,9 @@ def _view_of(client_id: bytes, user: bytes) -> SessionView:
 async def permits_will(
     plugins: Plugins, logins: Logins, will: Will, session: Session | None
 ) -> bool | None:
-    """Whether a will may be published. None = the topic plugins have not decided.
+    """Whether a will may be published. Returns None if the topic plugins are undecided.
 
-    session: the session whose will it is. None after a delay or a restart.
+    session: the will's session, or None after a delay or a restart.
     """
     hooks = getattr(session.peer, "hooks", None) if session is not None else None
     is_authorized = will.message.flags & AUTHORIZED != 0
@@ -377,7 +388,7 @@ async def permits_will(
         is_authorized |= hooks.is_will_allowed
         view = hooks.will_view
     elif is_authorized and not will.user:
-        return True  # the ACLs cannot be asked again without the name that it claimed
+        return True  # the ACLs cannot be asked again, because the claimed name is not stored
     else:
         view = _view_of(will.client_id, will.user)
         if logins.has_anonymous_rights(will.user):

@@ -1,11 +1,11 @@
-"""Start, shutdown and restart of an amqtt broker that is a node of a cluster.
+"""Start, shutdown and restart of an amqtt broker that is a cluster node.
 
-For amqtt a standby is still starting: other plugins get ``on_broker_post_start`` when it takes
-over. A program that embeds the broker cannot wait for that, so its ``start()`` returns as soon as
-the node has joined, and amqtt's continues in a task.
+From amqtt's point of view, a standby is still starting: other plugins get ``on_broker_post_start``
+only when the standby becomes the owner. An embedding program cannot wait that long. So ``start()``
+returns as soon as the node has joined the cluster, and amqtt's own start continues in a task.
 
-An owner never turns into a standby in place. It restarts, so that nothing is left of what it
-believed: `serve` and `amqtt -c` replace their process, an embedded broker is shut down and started.
+An owner becomes a standby only by restarting, so that no outdated state survives. `serve` and
+`amqtt -c` replace their process. An embedded broker is shut down and started again.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Lifecycle:
 
     async def _start(self) -> None:
         if self._is_wanted:
-            await self._amqtt_start()  # it raises
+            await self._amqtt_start()  # amqtt raises its usual error for a second start
         self._is_wanted = True
         self.has_joined.clear()
         starting = self._begin()
@@ -59,7 +59,7 @@ class Lifecycle:
     def _begin(self) -> asyncio.Task[None]:
         starting: asyncio.Task[None] = asyncio.ensure_future(self._amqtt_start())
         self._starting = starting
-        # a failure is logged where it happens, and by then nobody may wait for it
+        # retrieve the exception: it is already logged, and the task may never be awaited
         starting.add_done_callback(lambda task: task.cancelled() or task.exception())
         return starting
 

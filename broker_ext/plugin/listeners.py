@@ -1,6 +1,9 @@
-"""Binds amqtt's listeners, and takes each client from its socket to its ``Connection``: PROXY
-header, TLS handshake, the user in its certificate, ``max_connections``. With shards, a client of
-another shard leaves this way before it has a connection (``broker_ext.shards.clients.routing``)."""
+"""Binds amqtt's listeners, and turns each accepted socket into a ``Connection``.
+
+The steps are to read the PROXY header, perform the TLS handshake, take the user from the client
+certificate, and check ``max_connections``. A client that belongs to another shard is handed over or
+relayed before it gets a ``Connection`` (``broker_ext.shards.clients.routing``).
+"""
 
 from __future__ import annotations
 
@@ -55,8 +58,10 @@ log = logging.getLogger("amqtt_durable.seam")
 
 
 def _break_cycle(transport: Any) -> None:
-    """Free the memory of an ended connection at once, 1.5 kB each. A socket transport of asyncio
-    keeps a bound method of its own, so that only the garbage collector would find it."""
+    """Break the reference cycle in a closed asyncio transport, to free its 1.5 kB at once.
+
+    The transport refers to its own bound method, so only the garbage collector would free it.
+    """
     if hasattr(transport, "_read_ready_cb"):
         transport._read_ready_cb = None
 
@@ -104,7 +109,7 @@ class Listeners:
         amqtt_broker._client_connected = self._client_connected
 
     def release(self) -> None:
-        """Give amqtt back its way to read certificates, which the next start needs."""
+        """Restore amqtt's ``_create_ssl_context`` for the next start, and close the router."""
         self._amqtt_broker._create_ssl_context = self._create_context
         if self._client_router is not None:
             self._client_router.close()
@@ -121,7 +126,8 @@ class Listeners:
             return Acceptor(await bind(address, port), partial(self.take, name))
         sockets = await client_router.sockets.bind(address, port)
         if self._ports.keys() >= ports(self._amqtt_broker).keys():
-            client_router.open(self.take_passed)  # no sooner, since a client may be of any listener
+            # all listeners must be bound first, because a handed-over client may use any listener
+            client_router.open(self.take_passed)
         return ShardAcceptor(sockets, partial(self.take, name), client_router)
 
     async def take(
@@ -131,7 +137,7 @@ class Listeners:
         came_from: tuple[str, int] | None = None,
         on_connection: Callable[[ServedClient], None] | None = None,
     ) -> None:
-        """Take a client from its accepted socket to its connection.
+        """Set up the connection for an accepted socket.
 
         name: the listener that the client connected to.
         client: the accepted socket.
@@ -187,12 +193,12 @@ class Listeners:
         first: bytes,
         refuse_with: Reason | None = None,
     ) -> None:
-        """Take a client that a shard has accepted to its connection.
+        """Set up the connection for a client that a shard has accepted and handed over.
 
         sock: the client's own socket, or a socket pair that leads to its relay.
-        client: what the accepting shard has found out.
+        client: the listener, address and identity that the accepting shard has determined.
         first: the bytes that were read from the socket.
-        refuse_with: the answer to its CONNECT, None = it is served.
+        refuse_with: the reason code with which to refuse the CONNECT, or None to serve the client.
         Raises OSError.
         """
         view = self._passed_view(client)
@@ -238,7 +244,7 @@ class Listeners:
         return view
 
     def _passed_view(self, client: HandedOverClient) -> SessionView:
-        """Raises OSError."""
+        """Create the view of a handed-over client. Raises OSError if the client is refused."""
         if client.listener not in self._amqtt_broker._servers:
             raise ConnectionError("this shard has no such listener")
         view = self._view(client.listener, (client.host, client.port))
@@ -336,17 +342,17 @@ class Listeners:
         socket_transport: Any = None,
         refuse_with: Reason | None = None,
     ) -> Connection:
-        """Make the connection of a client.
+        """Create a client's connection, and count it towards the listener's ``max_connections``.
 
         view: the client as amqtt's plugins see it.
         transport: what the connection writes to.
-        socket_transport: the event loop's transport of the socket, None = the listener is external.
-        refuse_with: the answer to its CONNECT. Such a client takes no place at the listener.
+        socket_transport: the event loop's transport of the socket, or None on an external listener.
+        refuse_with: the reason code with which to refuse the CONNECT. Such a client is not counted.
         """
         server: Server = self._amqtt_broker._servers[view.listener]
         is_full = server.semaphore is not None and server.semaphore.locked()
         has_slot = refuse_with is None and not is_full
-        # amqtt's two methods would only count, and make a line each that nobody reads
+        # without a limit or INFO logging, amqtt's acquire and release only count, but more slowly
         only_counts = server.semaphore is None and not server.logger.isEnabledFor(logging.INFO)
 
         def on_left() -> None:
@@ -381,7 +387,7 @@ class Listeners:
         return connection
 
     def _own_address(self, name: str) -> str:
-        """Return where clients reach a listener: at its own port, unless the reference has one."""
+        """Return a listener's Server Reference. The port defaults to the listener's own port."""
         host, port = host_and_port(self.reference)
         return f"{host}:{port or self._ports[name]}"
 
@@ -398,7 +404,7 @@ def _passed(view: SessionView, sock: socket.socket, version: int) -> HandedOverC
 
 
 def _user_name(name: str, field: str) -> str:
-    """Raise ValueError unless a name of a certificate could also stand in a CONNECT."""
+    """Return a name from a certificate. Raises ValueError unless it is a valid MQTT user name."""
     if not name or "\0" in name or len(name.encode()) > 0xFFFF:
         raise ValueError(f"the client certificate has no usable {field}")
     return name

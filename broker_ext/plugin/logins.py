@@ -111,7 +111,8 @@ class Logins:
         self._needs_name = not all(plugin._allow_anonymous for plugin in anonymous_plugins)
         self.verifies_users = any(map(self._verifies, self._options))
         self._has_unlisted_users = any(map(self._verifies_unlisted_users, self._options))
-        # Other plugins that abstain may be ban lists, beside topic plugins that need every name.
+        # Only these mechanisms reserve user names. Any other plugin that abstains may be just a ban
+        # list, combined with topic plugins that need the name of every client.
         self._guards_names = any(one.verifies_users for one in self._options.values()) or any(
             decides_as(one, JWT_PLUGIN) for one in mechanisms.authenticators
         )

@@ -1,7 +1,7 @@
 """Translates MQTT 5 packets to MQTT 3.1.1, the only version that amqtt's plugins know.
 
-Properties are left out. Of Subscription Options the QoS stays. A reason code in CONNACK becomes a
-return code. AUTH is left out. A PUBLISH with a topic alias gets its topic back.
+Properties are left out. Subscription Options are reduced to the QoS. A reason code in CONNACK
+becomes a return code. AUTH is left out. A PUBLISH with a topic alias gets its topic back.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from broker_ext.wire import (
 
 
 def as_mqtt3(packet: Packet) -> bytes:
-    """Return the bytes of the packet in MQTT 3.1.1, b"" = it has no such packet."""
+    """Encode a packet for MQTT 3.1.1. Returns b"" for AUTH, which that version lacks."""
     match packet:
         case Auth():
             return b""

@@ -32,10 +32,10 @@ _FILE_AUTH_METHODS: Final = ("authenticate", "_read_password_file")
 
 
 async def verify_session(file: PasswordFile, session: AmqttSession) -> bool:
-    """Whether a file has the user and password of a client.
+    """Whether a client's user name and password match a password file.
 
-    Raises NotVerifiedError if the client has left while it waited, or its address has failed too
-    often meanwhile.
+    Raises NotVerifiedError if the client disconnects, or its address reaches the limit of failed
+    logins, while the verification is queued.
     """
 
     def in_turn() -> None:
@@ -48,14 +48,14 @@ async def verify_session(file: PasswordFile, session: AmqttSession) -> bool:
 
 
 class Users:
-    """A password file, in force on some listeners."""
+    """An authenticator that applies a password file to certain listeners."""
 
     def __init__(self, file: PasswordFile, listeners: Collection[str]) -> None:
         self.file = file
         self.listeners = listeners
 
     async def authenticate(self, *, session: SessionView) -> bool | None:
-        """Answer as a plugin of amqtt; None without a user name, and on other listeners."""
+        """Verify the password. Returns None without a user name, and on other listeners."""
         if not session.username or session.listener not in self.listeners:
             return None
         return await verify_session(self.file, session)
@@ -123,10 +123,9 @@ def _read_as_amqtt(plugin: Any) -> dict[str, str]:
 
 
 def file_of(plugin: Any) -> PasswordFile | None:
-    """Read the file of a FileAuthPlugin; None for any other plugin. Raises IncompatibleAmqttError,
-    ValueError.
+    """Read the file of an uncustomized FileAuthPlugin. Returns None for any other plugin.
 
-    amqtt starts with bad lines in the file, so this does too.
+    As in amqtt, invalid lines do not stop the start. Raises IncompatibleAmqttError, ValueError.
     """
     if type(plugin).authenticate is not FileAuthPlugin.authenticate:
         return None
@@ -145,5 +144,5 @@ def _without_the_line(record: logging.LogRecord) -> bool:
     return True
 
 
-# at import: that plugin reads its file before ours is made
+# installed at import, because FileAuthPlugin may read its file before our plugin is created
 logging.getLogger("amqtt.broker.plugins.FileAuthPlugin").addFilter(_without_the_line)

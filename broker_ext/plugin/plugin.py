@@ -1,4 +1,8 @@
-"""The plugin that users name in YAML."""
+"""``DurableSessionPlugin``, the class that users add to amqtt's configuration.
+
+The plugin opens the store, replaces amqtt's engine with our broker, reloads files, and provides the
+API for embedding programs.
+"""
 
 from __future__ import annotations
 
@@ -107,22 +111,22 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._control: Control | None = None
         self._is_listening = False
         self._member: ClusterNode | None = None
-        """None outside a cluster, where its module is not imported."""
+        """The cluster node. Its module is imported only if a cluster is configured."""
         self._own_shard: Shard | None = None
-        """None without shards, likewise."""
+        """The shard. Its module is imported only if shards are configured."""
         self._rekeying: Rekeying | None = None
-        """Only if the store is encrypted."""
+        """Handles key rotation, if the store is encrypted."""
         self._access: AccessControl | None = None
         self._senders: dict[str, Destination] = {}
-        """Of the sinks. A standby holds them too, with the last good content of their files."""
+        """The destination of each sink. A standby also keeps and reloads the destinations."""
         self._diallers: dict[str, Dialler] = {}
-        """Of the bridges, likewise."""
+        """The dialler of each bridge. A standby also keeps and reloads the diallers."""
         self._events = Events(SystemClock())
-        """Replaced by the broker's as soon as there is one."""
+        """A placeholder until the broker is created with its own ``Events``."""
         self._tasks = Tasks()
         self._reloading = asyncio.Lock()
         self._undo = ExitStack()
-        """What a start has changed, and a stop takes back."""
+        """The callbacks that undo the start's changes at shutdown."""
         self._start_error: Exception | None = None
         self._data = Path(self.config.data).expanduser()
         try:
@@ -133,7 +137,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         disable_engine(self._amqtt_broker)
         guard_listeners(self._amqtt_broker, self._before_listeners, self.on_broker_pre_shutdown)
         if self.config.cluster is not None:
-            from broker_ext.plugin.lifecycle import Lifecycle  # noqa: PLC0415 - see above
+            from broker_ext.plugin.lifecycle import Lifecycle  # noqa: PLC0415 - cluster only
 
             self._lifecycle = Lifecycle(self._amqtt_broker)
 
@@ -315,7 +319,10 @@ class DurableSessionPlugin(BasePlugin[Any]):
         check(self.config)
 
     def _prepare(self, clock: Clock) -> AccessControl:
-        """Do all that needs no store. Raises OSError, IncompatibleAmqttError, ValueError."""
+        """Run the steps of the start that need no store.
+
+        Raises OSError, IncompatibleAmqttError, ValueError.
+        """
         amqtt_broker = self._amqtt_broker
         if self.config.shards is not None and self.config.shards.index is None:
             raise ValueError("shards need their supervisor: start with `amqtt-durable serve`")
@@ -360,7 +367,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 seal_topics=config.seal_topics,
             )
             if config.cluster is not None:
-                from broker_ext.cluster.node import ClusterNode  # noqa: PLC0415 - see above
+                from broker_ext.cluster.node import ClusterNode  # noqa: PLC0415 - cluster only
 
                 must_sync = config.durability == "fsync"
                 self._member = ClusterNode(config.cluster, self._lifecycle, must_sync=must_sync)
@@ -376,7 +383,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             if self._member is not None:
                 refuse_messages(self._amqtt_broker, starting)  # until this node is the owner
                 self._member.attach(starting)
-                self._answer_operators(starting, access)  # a standby does, too
+                self._answer_operators(starting, access)  # a standby also serves the admin API
             await starting.start()
             broker = starting
             if self._member is not None:
@@ -418,7 +425,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         await self._context.adopt_early_changes()
 
     def _shard(self, disk: DurableStore) -> Shard | None:
-        """Make the shard that this broker is, if it is one."""
+        """Create this broker's ``Shard``, or return None if shards are not configured."""
         if self.config.shards is None:
             return None
         from broker_ext.shards.shard import Shard  # noqa: PLC0415 - it needs the extra `cluster`
@@ -434,8 +441,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         )
 
     def _take_over(self, broker: Broker, access: AccessControl) -> None:
-        """Put our parts in place of amqtt's connections and contexts. Raises
-        IncompatibleAmqttError."""
+        """Replace amqtt's listeners and plugin contexts. Raises IncompatibleAmqttError."""
         plugins = self._plugins
         broker.sinks.prepared = self._senders
         broker.bridges.prepared = self._diallers
@@ -499,7 +505,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             self._tasks.spawn(self._reload(self._access))
 
     async def _reload_files(self, access: AccessControl) -> list[str]:
-        async with self._reloading:  # else an older reading could finish last
+        async with self._reloading:  # otherwise an older reload could finish last
             failures = await access.reload()
         if self._member is not None:
             failures += self._member.reload()
@@ -564,7 +570,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         await self.on_broker_pre_shutdown()
 
     def _keys(self) -> Keyring | None:
-        """Read the keys; None = nothing is encrypted. Raises KeysUnusable."""
+        """Read the encryption keys, or return None if none are configured. Raises KeysUnusable."""
         name = self.config.seal_key_file
         file = Path(name).expanduser() if name else None
         return read_keys(file=file, variable=self.config.seal_key_env)
@@ -575,7 +581,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return keyring
 
     def _settings(self) -> Settings:
-        """Return the options, and those about sessions in amqtt's own configuration."""
+        """Return the plugin's options, combined with amqtt's own options for sessions."""
         amqtt, config = self._amqtt_broker.config, self.config
         return replace(
             config if config.shards is None else config.of_shard(),

@@ -1,7 +1,8 @@
-"""The start of a broker, and the process of `amqtt -c`.
+"""Makes failed starts visible, and manages the process if it runs only the broker.
 
-amqtt ignores errors of plugins while it starts, and does not say which option of a plugin is wrong.
-Its script `amqtt -c` ignores errors of ``Broker.start``, and knows no signal but SIGINT.
+amqtt ignores plugin errors during its start, and does not say which plugin option is invalid.
+`amqtt -c` also ignores errors of ``Broker.start``, and handles no signal except SIGINT. This module
+closes those gaps. Signals, memory tuning and restarts apply only under `serve` and `amqtt -c`.
 """
 
 from __future__ import annotations
@@ -30,8 +31,11 @@ from storage.system.threads import LastingExecutor
 log = logging.getLogger("amqtt_durable.seam")
 
 COLLECTOR_THRESHOLDS: Final = (100_000, 1, 100)
-"""The collector looks when there are 100,000 more objects than before, which takes 10 to 30 ms.
-Steady traffic frees as many as it makes, and a few hundred clients that return make fewer."""
+"""The garbage collector runs after a net increase of 100,000 objects, and takes 10 to 30 ms.
+
+Steady traffic frees as many objects as it creates, and a few hundred reconnects stay below the
+threshold.
+"""
 
 EXECUTOR_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
 """The size of asyncio's own default executor."""
@@ -40,7 +44,7 @@ HEAP_OPTIONS: Final = {
     "MALLOC_MMAP_THRESHOLD_": (-3, 32 << 20),
     "MALLOC_TRIM_THRESHOLD_": (-1, 32 << 20),
 }
-"""glibc's environment variable -> the number of that parameter in malloc.h, and our value."""
+"""For each of glibc's environment variables, the parameter's number in malloc.h, and our value."""
 
 
 class Supervision(NamedTuple):
@@ -59,7 +63,7 @@ _supervision: Supervision | None = None
 
 
 def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None:
-    """Let ``read`` read the options of a plugin, instead of amqtt.
+    """Make amqtt parse a plugin's options with ``read`` instead of its own parser.
 
     If another version of amqtt reads options differently, nothing is changed.
 
@@ -130,12 +134,13 @@ def outlive_main_thread() -> None:
 
 
 def calm_collector() -> None:
-    """Let the garbage collector ignore all objects of now, and search the new ones less often. Call
-    it when the broker listens, in a process that is only a broker.
+    """Exempt all existing objects from garbage collection, and collect less often.
 
-    With Python's defaults the collector takes 10 to 20% of the CPU, with pauses of 20 ms, and finds
-    hardly anything: most objects are freed with their last reference, and the others (routes,
-    recent messages, imported modules) stay. It is not turned off, because plugins may make cycles.
+    Call this function once the broker listens, and only in a process that runs just the broker.
+
+    With Python's defaults, the collector uses 10 to 20% of the CPU, pauses for 20 ms, and finds
+    almost nothing. Reference counting frees most objects, and the others (routes, recent messages,
+    modules) are long-lived. The collector stays enabled, because plugins may create cycles.
     """
     gc.collect()
     gc.freeze()
@@ -195,18 +200,17 @@ def script_config_file() -> Path | None:
 
 
 def reload_on_hangup(reload: Callable[[], None]) -> None:
-    """In a process of `amqtt -c`: let SIGHUP reload."""
+    """Under `amqtt -c`, call ``reload`` at each SIGHUP."""
     if _run_by_script():
         for number in RELOAD_SIGNALS:
             _handle(number, reload)
 
 
 def own_process() -> None:
-    """In a process of `amqtt -c`: let SIGTERM and SIGINT stop the broker, and calm the garbage
-    collector.
+    """Under `amqtt -c`, stop the broker at SIGTERM or SIGINT, and tune the garbage collector.
 
-    Python raises KeyboardInterrupt between any two instructions. Here it is raised between two
-    callbacks of the event loop.
+    By default, KeyboardInterrupt can interrupt any instruction. These handlers raise it between two
+    callbacks of the event loop instead.
     """
     if not _run_by_script():
         return
@@ -220,9 +224,9 @@ def own_process() -> None:
 
 
 def _handle(number: int, call: Callable[[], None]) -> None:
-    """Handle a signal, unless another plugin does.
+    """Install a signal handler, unless another plugin has installed its own.
 
-    `nohup` has SIGHUP ignored, which must not turn a reload into nothing.
+    An ignored SIGHUP counts as unhandled, so that reloading also works under `nohup`.
     """
     unhandled = signal.SIG_IGN if number in RELOAD_SIGNALS else signal.default_int_handler
     if signal.getsignal(number) in (signal.SIG_DFL, unhandled):
@@ -231,8 +235,10 @@ def _handle(number: int, call: Callable[[], None]) -> None:
 
 
 def restart_process() -> NoReturn:
-    """Run this program again from its beginning, in the same process unless a supervisor does it.
-    The system closes all sockets and files."""
+    """Restart the program: exit if a supervisor will restart it, and otherwise use ``exec``.
+
+    The operating system closes all sockets and files.
+    """
     logging.shutdown()
     if _supervision is not None:
         os._exit(_supervision.restart_code)
@@ -240,10 +246,10 @@ def restart_process() -> NoReturn:
 
 
 def _leave_script(amqtt_broker: Any) -> None:
-    """End `amqtt -c`, which ignores errors of ``start`` and would idle for ever.
+    """Exit `amqtt -c` after a failed start. The script would otherwise idle for ever.
 
-    The script ends without tracebacks, because the error is logged already. Under it this function
-    raises CancelledError, in the task of ``start`` that nobody awaits.
+    The error is already logged, so the script should print no traceback. Under the script, this
+    function therefore raises CancelledError in the task of ``start``, which nobody awaits.
     """
     if _run_by_script():
         amqtt_broker._loop.call_soon(partial(sys.exit, 1))

@@ -1,7 +1,8 @@
-"""Everything that the plugin changes or relies on in amqtt, asyncio and websockets, beyond what
-they document. ``RELIES_ON`` is compared with the installed amqtt at start.
+"""Lists the undocumented parts of amqtt, asyncio and websockets that the plugin depends on.
 
-Replaced on the objects of the one broker that has the plugin: see ``PATCHES``. Also:
+An upgrade of amqtt may remove such a part, so ``RELIES_ON`` is checked at start. ``PATCHES`` lists
+the attributes that are replaced, only on the broker that has the plugin. These are the other
+changes, each with the module that makes it:
 
     Broker           the methods of amqtt's own engine raise an error (broker_methods)
     Broker           in a cluster, ``start`` and ``shutdown`` are wrapped (lifecycle)
@@ -51,7 +52,7 @@ PATCHES: Final[dict[str, tuple[str, ...]]] = {
     ),
     "BrokerSysPlugin": ("_stats", "broadcast_dollar_sys_topics"),
 }
-"""Object of amqtt -> the attributes that we replace."""
+"""The attributes that we replace, by amqtt class."""
 
 RELIES_ON: Final[dict[str, tuple[str, ...]]] = {
     "BrokerContext": ("_broker_instance",),
@@ -105,7 +106,7 @@ RELIES_ON: Final[dict[str, tuple[str, ...]]] = {
     "BrokerSysPlugin": PATCHES["BrokerSysPlugin"],
     "SessionDBPlugin": ("_engine",),
 }
-"""Object of amqtt -> the attributes that we use, as read in 0.12.1."""
+"""The attributes that we use, by class, as of amqtt 0.12.1."""
 
 
 class IncompatibleAmqttError(RuntimeError):
@@ -113,8 +114,7 @@ class IncompatibleAmqttError(RuntimeError):
 
 
 def check(kind: str, found: object) -> None:
-    """Compare an object of amqtt with what we rely on. Raises IncompatibleAmqttError, naming what
-    it lacks."""
+    """Raise IncompatibleAmqttError if an amqtt object lacks an attribute in ``RELIES_ON[kind]``."""
     missing = [f"{kind}.{name}" for name in RELIES_ON[kind] if not hasattr(found, name)]
     if missing:
         msg = (
@@ -125,10 +125,9 @@ def check(kind: str, found: object) -> None:
 
 
 def broker_of(context: object) -> Any:
-    """The broker behind a plugin's context. Raises IncompatibleAmqttError if this is not the amqtt
-    we know.
+    """Return the amqtt broker behind a plugin's context. Raises IncompatibleAmqttError.
 
-    Its plugin manager and its password file are checked once they are there.
+    The plugin manager and the other plugins do not exist yet, and are checked later.
     """
     if not amqtt.__version__.startswith(SERIES):  # 0.11 has every name, but starts in another order
         raise IncompatibleAmqttError(

@@ -1,7 +1,8 @@
 """Supplies amqtt's ``$SYS`` plugin with its metrics.
 
-The plugin counts by events, and an event for each packet costs several times as much as the
-message. So it gets none: the broker counts, and sets the plugin's metrics before each broadcast.
+That plugin counts packets by handling an event for each packet, which costs several times as much
+as the message itself. So these events are muted. The broker counts instead, and sets the plugin's
+metrics before each broadcast.
 """
 
 from __future__ import annotations
@@ -31,8 +32,7 @@ _COUNTED: Final = (
 
 
 def supply_sys_plugins(broker: Broker, plugins: Plugins) -> None:
-    """Take over the counting of each ``$SYS`` plugin, unless it is a subclass that counts in a way
-    of its own."""
+    """Take over the counting for each ``$SYS`` plugin that does not override its event handlers."""
     stock = amqtt_sys.BrokerSysPlugin
     handlers = [f"on_{event}" for event in _COUNTED]
     for plugin in plugins.all:
@@ -43,7 +43,7 @@ def supply_sys_plugins(broker: Broker, plugins: Plugins) -> None:
 
 
 class _Supplier:
-    """The metrics of one plugin."""
+    """Fills in the metrics of one ``$SYS`` plugin before each broadcast."""
 
     def __init__(self, broker: Broker, plugins: Plugins, plugin: Any) -> None:
         self._broker = broker
@@ -79,7 +79,7 @@ class _Supplier:
         type(self._plugin).broadcast_dollar_sys_topics(self._plugin)
 
     async def _count_stored(self) -> int:
-        """Count the persistent sessions: no groups and sinks, and no records of a reset."""
+        """Count persistent sessions, without groups, sinks and records of deleted sessions."""
         count, after = 0, None
         while page := await self._broker.store.consumers(after):
             count += sum([await is_session(self._broker, one) for one in page])

@@ -1,9 +1,8 @@
-"""The access checks for publish, subscribe and receive: ACLs that answer at once, and plugins that
-are awaited.
+"""Combines ACLs and topic plugins to decide whether a client may publish, subscribe or receive.
 
-An action is allowed if all of them allow it. Only a plugin that has to be awaited costs a
-connection its fast path. amqtt's own ACL and taboo plugins are coroutines that never wait, so they
-are asked like an ACL.
+An action is allowed only if every check allows it. ACLs answer synchronously. Plugins must be
+awaited, which takes a connection off its fast path. amqtt's own ACL and taboo plugins are
+coroutines that never wait, so they are called synchronously like an ACL.
 """
 
 from __future__ import annotations
@@ -29,18 +28,20 @@ from storage.topics.filters import is_shared, is_wild, unshared
 
 T = TypeVar("T")
 AclFactory: TypeAlias = Callable[[SessionView], ClientAcl | None]
-"""Returns the permissions of an authenticated client, None = it has no restrictions."""
+"""Returns the permissions of an authenticated client, or None if the client is unrestricted."""
 TopicOverride: TypeAlias = Callable[[SessionView, str, Action], Awaitable[object]]
 """The host program's override of ``Broker._topic_filtering``."""
 
 ANSWERS_MAX: Final = 65_536
 ANSWERS_BYTES_MAX: Final = 4 << 20
 ANSWERS_S: Final = 1.0
-"""Limits of the cached permissions of amqtt's plugins. A host program may change their lists while
-the broker runs, so a permission is soon asked for again."""
+"""The limits of the cache for the answers of amqtt's plugins.
+
+Answers expire quickly, because a host program may change a plugin's ACL while the broker runs.
+"""
 
 _STATIC: Final = (TopicAccessControlListPlugin, TopicTabooPlugin)
-"""Their answers depend only on user, action and topic. A subclass may do anything."""
+"""The plugins whose answers depend only on user, action and topic. Subclasses do not count."""
 
 
 def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -55,7 +56,7 @@ def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class _StaticAnswers:
-    """What one of amqtt's own plugins says about one action."""
+    """Asks amqtt's ACL or taboo plugin about one action, and briefly caches the approvals."""
 
     def __init__(self, plugin: BaseTopicPlugin, action: Action) -> None:
         self._plugin = plugin
@@ -79,7 +80,7 @@ class _StaticAnswers:
 
 
 class _StaticAcl:
-    """One of amqtt's own plugins, as the ACL of one client."""
+    """Presents amqtt's ACL or taboo plugin as the ACL of one client."""
 
     __slots__ = ("_publish", "_receive", "_subscribe", "_view")
 
@@ -123,7 +124,7 @@ class _ShardPermissions:
 
 
 class _AllOf:
-    """Allows what each of several ACLs allows."""
+    """Allows an action only if all of several ACLs allow it."""
 
     __slots__ = ("_acls",)
 
@@ -144,7 +145,7 @@ UNRESTRICTED: Final[ClientAcl] = _AllOf(())
 
 
 async def _verdict(plugin: BaseTopicPlugin, **question: Any) -> bool:
-    """A plugin's None is a no, as in amqtt."""
+    """Ask a topic plugin. As in amqtt, the answer None is a denial."""
     return bool(await plugin.topic_filtering(**question))
 
 

@@ -1,8 +1,9 @@
-"""The transport of a client that another server has accepted (amqtt's ``external`` listeners).
+"""The transport for a client that the host program's server has accepted (``external`` listeners).
 
-Rule 1. A connection with more than HIGH_BYTES to send is congested.
-Rule 2. One read returns at most READ_BYTES, so the decoder can refuse a packet that is too large.
-Rule 3. Any call of an adapter may hang. ``abort`` ends it, and closing takes at most LINGER_S.
+amqtt provides such a client as a reader and a writer that must be awaited, whereas our
+``Connection`` expects an asyncio transport. This module adapts the streams, with flow control.
+Input is passed on in parts of at most READ_BYTES, so that the decoder can refuse an oversized
+packet early.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from broker_ext.plugin.requires import check
 from storage.system.tasks import spawn
 
 HIGH_BYTES: Final = 128 << 10
-"""The queue is sent in the next turn of the loop. Further messages wait in their session."""
+"""A connection with more unsent bytes is congested, and further messages wait in its session.
+
+The queued bytes are sent in the next iteration of the event loop.
+"""
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """The largest packet that an adapter gets in one write, which costs a copy for each client."""
 
@@ -137,8 +141,10 @@ async def _messages(reader: WebSocketsReader) -> AsyncGenerator[bytes]:
 
 
 async def _chunks(reader: ReaderAdapter) -> AsyncGenerator[bytes]:
-    """Yield each fixed header, then its body in parts: amqtt's readers wait for exactly as many
-    bytes as they are asked for."""
+    """Yield each packet's fixed header, and then its body in parts.
+
+    amqtt's readers wait for exactly the requested number of bytes, so the length must be known.
+    """
     while head := bytes(await reader.read(1)):
         remaining = 0
         for shift in (0, 7, 14, 21):  # the decoder refuses a fifth byte
@@ -161,7 +167,10 @@ async def _chunks(reader: ReaderAdapter) -> AsyncGenerator[bytes]:
 async def external_transport(
     reader: ReaderAdapter, writer: WriterAdapter, make: Callable[[Transport], Connection]
 ) -> None:
-    """Serve a client until one side ends the connection."""
+    """Serve a client until either side ends the connection.
+
+    Any call of an adapter may hang, so each step of closing waits at most LINGER_S.
+    """
     transport = _StreamTransport(reader, writer, make)
     tasks = transport.reading, transport.writing
     try:

@@ -1,4 +1,7 @@
-"""amqtt's objects, made for its plugins to read."""
+"""Stand-ins for amqtt's sessions, protocol handlers and retained messages.
+
+Our engine does not use these objects, but amqtt's plugins expect them in calls and events.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +47,10 @@ class _States:
 
 
 class _Blank(AmqttSession):
-    """What a new Session of amqtt has."""
+    """An amqtt Session without a state machine. Provides the default values for ``SessionView``."""
 
     def _init_states(self) -> None:
-        """Nothing."""
+        """Skip creating the state machine."""
 
 
 class _OnDemand:
@@ -73,19 +76,19 @@ class SessionView(AmqttSession):
     """
 
     listener = ""
-    """Name of the client's listener; "" = not known."""
+    """The name of the client's listener. Empty if the listener is unknown."""
     identity: str | None = None
     """The user that the listener has found, in a certificate or a PROXY header."""
     user = b""
-    """The verified user name; b"" = anonymous."""
+    """The verified user name. Empty for an anonymous client."""
     claimed_name = ""
     """The user name in CONNECT, if nothing has verified that name."""
     has_anonymous_rights = False
-    """The client's name is trusted, and a reserved name would have made the client anonymous."""
+    """The client also has the rights of anonymous clients, because its name is merely trusted."""
     has_certified_id = False
     """amqtt's certificate plugin has verified the client id."""
     token: Token | None = None
-    """What the client's password says, if that is a token of the option ``jwt``."""
+    """The verified token, if the client's password is a token of the option ``jwt``."""
     password_bytes: bytes | None = None
     """The password as it was sent, during authentication."""
     is_awaited: Callable[[], bool] | None = None
@@ -99,8 +102,10 @@ class SessionView(AmqttSession):
 
     @property
     def aliases(self) -> set[bytes]:
-        """The user names that a certified device may have in stored sessions and lists of denied
-        users: its client id, and the name that the device claims."""
+        """The client id and the claimed user name of a device with a certificate for its client id.
+
+        Stored sessions and lists of denied users may use either name for the device.
+        """
         names = (self.client_id, self.claimed_name) if self.has_certified_id else ()
         return {name.encode() for name in names if name}
 
@@ -111,7 +116,7 @@ class SessionView(AmqttSession):
         return other
 
     def identify(self, user: bytes) -> None:
-        """Set the user in place of the name and password of CONNECT, which nobody has checked."""
+        """Set the user, and discard the unverified user name and password of the CONNECT."""
         self.user = user
         self.username = user.decode() or None
         self.password = None
@@ -201,7 +206,7 @@ class RetainedView(RetainedApplicationMessage):
 
     @property
     def source_session(self) -> AmqttSession | None:
-        """The session of the publisher. If it is not shown any more, it has only a client id."""
+        """The publisher's session, or a view with only its client id if it is no longer shown."""
         if not self._origin:
             return None
         client_id = self._origin.decode()
@@ -214,4 +219,4 @@ class RetainedView(RetainedApplicationMessage):
 
     @source_session.setter
     def source_session(self, session: AmqttSession | None) -> None:
-        """Amqtt's constructor sets it."""
+        """Ignore the value. The setter exists because amqtt's constructor assigns the attribute."""

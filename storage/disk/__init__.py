@@ -1,1 +1,1 @@
-"""The stores on disk: opening one, and its backend."""
+"""The store on disk: its SQLite and LMDB backends, threads, lock and identity."""

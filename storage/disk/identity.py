@@ -1,23 +1,26 @@
-"""The identity of a database: is it the one that was closed last time?
+"""Detects that a database was replaced, restored, copied or moved since it was last open.
 
-A database has a ``db_id`` (for ever), a ``generation`` (random, part of every position) and a
-``boot`` (number of openings). A small JSON file beside it, the *sidecar*, repeats them, with the
-place of the database and its head. If the two disagree, the database was replaced, restored from a
-backup, copied or moved. Then an offset may be of another message than before. So the opening makes
-a new generation, and older positions are refused (409).
+In such a database, an offset may refer to a different message than before. The store then starts a
+new generation, and older positions get a 409.
+
+A database has a permanent ``db_id``, a random ``generation`` that is part of every position, and a
+``boot`` that counts its openings. A small JSON file beside the database, the *sidecar*, repeats
+these values, and adds the database's location and head. Any disagreement reveals a change.
 
 An opening takes these steps, so that a crash between two of them does not look like a restore:
 
-    1. Read both, and compare.
-    2. Write the sidecar as the database is, so that it is never more than one boot behind.
-    3. Commit boot + 1 in the database, with the new generation if there is one.
-    4. Write the sidecar with boot + 1. Now the store is open.
+1. Read the database's identity and the sidecar, and compare them.
+2. Update the sidecar to match the database, so that it is never more than one boot behind.
+3. Commit boot + 1 in the database, with the new generation if one is needed.
+4. Write the sidecar with boot + 1. Now the store is open.
 
-So after a crash the sidecar has the same boot, or one less. A backup has a lower boot than the
-sidecar; if it was made since the last opening, its head is lower. The sidecar gets a new head every
-SIDECAR_UPDATE_MS and at closing. With durability "os" a power cut also lowers the head, and offsets
-are used again. So after an unclean stop the generation stays only if the database has the exact
-head that was acknowledged last (storage.disk.live_head).
+After a crash, the sidecar therefore has the same boot as the database, or one less. A backup has a
+lower boot than the sidecar, or a lower head if it was made since the last opening. The sidecar's
+head is updated every SIDECAR_UPDATE_MS, and when the store closes.
+
+With durability "os", a power cut can also lower the head, and offsets are then reused. So after an
+unclean stop, the generation stays only if the database still has the last acknowledged head
+(storage.disk.live_head).
 
 If both files are restored together, they agree, and ``storage.disk.marker`` notices the restore.
 Nothing reveals a snapshot of the whole machine or disk (see ``storage.maintenance.generation``).
@@ -48,7 +51,7 @@ SIDECAR_VERSION: Final = 2
 """Version 1 had neither "version" nor "live_head"."""
 
 SIDECAR_UPDATE_MS: Final = 10_000
-"""How often the sidecar gets the head: nobody restores a backup that is younger than this."""
+"""How often the sidecar's head is updated. A restored backup is assumed to be older than this."""
 
 RECORD_CHARS_MAX: Final = 1 << 16
 """The longest sidecar or manifest: a path has 4 KiB at most."""
@@ -60,7 +63,7 @@ log = logging.getLogger("amqtt_durable.store")
 
 @dataclass(frozen=True, slots=True)
 class Sidecar:
-    """The identity and the place of a database, and a head that it had.
+    """The content of a sidecar file: a database's identity, location and recent head.
 
     machine: the id of the machine; "" means that it is not known.
     live_head: the name of the record in shared memory while the database is open with durability
@@ -87,13 +90,13 @@ class Sidecar:
         return cls(**asdict(identity), head=head, machine=machine, path=path, inode=inode)
 
     def write(self, path: Path) -> None:
-        """Replace the file. A crash leaves the old one or the new one. Raises OSError."""
+        """Replace the sidecar file atomically. Raises OSError."""
         text = json.dumps({"version": SIDECAR_VERSION, **asdict(self)}, indent=1)
         write_file(path, f"{text}\n", create=open_own)
 
     @classmethod
     def read(cls, path: Path) -> Sidecar | None:
-        """Read the file, None = there is none.
+        """Read a sidecar file. Returns None if the file is missing.
 
         Raises ValueError if it is damaged, StoreUnusable if a newer release wrote it, OSError.
         """
@@ -140,8 +143,11 @@ class IdentityFile:
             self._damage = "sidecar damaged"
 
     def compare(self, identity: Identity, head: int) -> str:
-        """Take steps 1 and 2. Returns why a new generation is due, "" = none is, CREATED = the
-        database has never been open, and keeps its first one. Raises OSError."""
+        """Compare the database with its sidecar and markers, and update a sidecar that agrees.
+
+        Returns why a new generation is needed, or "" if the generation stays. Returns CREATED for a
+        database that has never been open, and so keeps its first generation. Raises OSError.
+        """
         now = Sidecar.of(identity, head, self._database)
         if not identity.boot:
             now.write(self._path)
@@ -155,7 +161,7 @@ class IdentityFile:
         return finding
 
     def opened(self, identity: Identity, head: int, now_ms: int) -> None:
-        """Take step 4. Raises OSError."""
+        """Write the sidecar and the marker, after the new boot is committed. Raises OSError."""
         sidecar = Sidecar.of(identity, head, self._database)
         if not self._is_synced:
             self._live = live_head.LiveHead(head)
@@ -226,7 +232,7 @@ def with_new_generation(identity: Identity) -> Identity:
 
 
 def changed(was: Sidecar | None, now: Sidecar) -> str:
-    """Return why a database is not the one that was closed, "" = it is."""
+    """Return how a database differs from what its sidecar has recorded, or "" if they agree."""
     if was is None:
         return "sidecar missing"
     boot, head = now.boot, now.head
@@ -246,7 +252,7 @@ def changed(was: Sidecar | None, now: Sidecar) -> str:
 
 
 def _lost(was: Sidecar, head: int) -> str:
-    """Return why commits that were not synced may be gone, "" = none is."""
+    """Return why unsynced commits may have been lost, or "" if no commit was lost."""
     if not was.live_head:
         return ""
     acknowledged = live_head.read(was.live_head)

@@ -21,7 +21,7 @@ SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - random names, created ex
 
 
 class LiveHead:
-    """A new record under a random ``name``. On a system without /dev/shm it records nothing."""
+    """Holds the head in shared memory under a random ``name``. Does nothing without /dev/shm."""
 
     def __init__(self, head: int) -> None:
         self.name = uuid.uuid4().hex
@@ -41,7 +41,7 @@ class LiveHead:
 
 
 def read(name: str) -> int | None:
-    """Return the head in a record, None = the record is gone."""
+    """Return the head that is recorded under a name, or None if the record is gone."""
     try:
         with os.fdopen(open_regular(_path(name)), "rb") as file:
             raw = file.read(U64.size)
@@ -57,5 +57,5 @@ def remove(name: str) -> None:
 
 
 def _path(name: str) -> Path:
-    """Raises ValueError unless the name is a UUID: it may come from a damaged sidecar."""
+    """Return a record's path. Raises ValueError unless the name, from a sidecar, is a UUID."""
     return SHARED_MEMORY / f"amqtt-durable-{uuid.UUID(name).hex}"

@@ -1,16 +1,16 @@
-"""The store on LMDB, a memory-mapped B-tree. One thread writes and one reads.
+"""The LMDB backend of the store. LMDB is a memory-mapped B-tree. One thread writes, and one reads.
 
-Commits. LMDB writes the changed pages, syncs, and then writes the page that leads to them. So a
-crash leaves the last commit or the one before. Durability "os" does not sync that last page
-(``metasync=False``): a crash of the machine may lose the last commits, but the file stays sound.
+To commit, LMDB writes the changed pages, syncs, and then writes the meta page that points to them.
+A crash therefore leaves a complete commit. Durability "os" does not sync the meta page
+(``metasync=False``): a crash of the machine may lose the last commits, but cannot corrupt the file.
 
-Trees. A commit writes all pages from the root of a tree to each change. META changes with every
-commit, so it does not share the tree of many others, which may be deep (storage.disk.trees).
+A commit writes every page from a tree's root down to each change. META changes with every commit,
+so it has its own tree instead of the shared tree, which may be deep (storage.disk.trees).
 
-The map. LMDB maps the file into memory with a fixed size. When the map is full, the store doubles
-it and applies the batch again. The map cannot move during a read, so reads have a lock. At the
-maximum the store is full, except for batches that free space: they may use RESERVE_BYTES more.
-If address space is short (`ulimit -v`, 32 bits), the map grows by less, and then the store is full.
+The memory map has a fixed size. When the map is full, the store doubles it and applies the batch
+again. Reads hold a lock, because the map must not move during a read. At the maximum size the store
+is full, but batches that free space may use RESERVE_BYTES more. If address space is short (`ulimit
+-v`, 32 bits), the map grows in smaller steps until the store is full.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ PAGE_BYTES: Final = 4096
 
 LENGTHEN_BYTES: Final = 4 << 20
 LENGTHEN_COMMITS: Final = 16
-"""After so many commits the file grows by so much, if necessary (``_lengthen``)."""
+"""Every LENGTHEN_COMMITS commits, ``_lengthen`` preallocates up to LENGTHEN_BYTES in the file."""
 LOW_DISK_BYTES: Final = 64 << 20
 LOW_LENGTHEN_BYTES: Final = 1 << 20
-"""With less free space than LOW_DISK_BYTES, the file grows ahead only by this."""
+"""With less free space than LOW_DISK_BYTES, only LOW_LENGTHEN_BYTES are preallocated."""
 _ZEROS: Final = bytes(64 << 10)
 
 UNWRITTEN_BYTES_MAX: Final = 1 << 20
@@ -117,13 +117,16 @@ class _LmdbTxn:
                     yield key[size:], value
 
     def end_read(self) -> None:
-        """End a read. LMDB's transaction keeps its slot in the table of readers until it is freed,
-        and this object may live on in a reference cycle or a traceback."""
+        """Abort a read transaction, and drop the reference to it.
+
+        The transaction occupies a reader slot until it is freed, and this wrapper may live on in a
+        reference cycle or a traceback.
+        """
         self._txn.abort()
         del self._txn
 
     def is_in_order(self) -> bool:
-        with self._txn.cursor(self._dbs[Space.CLIENT]) as cursor:  # it shares its tree
+        with self._txn.cursor(self._dbs[Space.CLIENT]) as cursor:  # the shared tree
             return all(one < other for one, other in pairwise(cursor.iternext(True, False)))
 
 
@@ -141,7 +144,7 @@ class LmdbDatabase:
         self._map_lock = RLock()
         self._commits = 0
         self._length = 0
-        """Of the file, when it grew the last time."""
+        """The length of the file after the last preallocation."""
         self._lost_map_bytes = 0
         """The size of the map, if the environment is closed because of a failed write."""
         self._max = map_bytes_max or self._bytes_that_fit()
@@ -158,7 +161,7 @@ class LmdbDatabase:
 
     def _open(self, *, create: bool) -> tuple[lmdb.Environment, list[Any]]:
         if not create:
-            self._file.stat()  # LMDB would make one that is missing
+            self._file.stat()  # raise if the file is missing, because LMDB would create it
         own([self._file.with_name(f"{self._file.name}-lock")])
         env = lmdb.open(
             str(self._file),
@@ -171,7 +174,8 @@ class LmdbDatabase:
         )
         try:
             self._must_be_whole(env)
-            with env.begin(write=True) as txn:  # handles last only if it is committed
+            # the database handles stay valid only if this transaction commits
+            with env.begin(write=True) as txn:
                 dbs: list[Any] = []
                 for space, tree in zip(Space, trees("shared"), strict=True):
                     dbs.append(env.open_db(tree.encode(), txn, create=create))
@@ -243,9 +247,12 @@ class LmdbDatabase:
         return f"its map is at its maximum, {self._max} bytes, {given}"
 
     def _lengthen(self) -> None:
-        """Write zeros behind the last page. If a file grows with each commit, each sync writes to
-        the journal of the file system, and takes half as much time again. The zeros also let
-        sessions resume when another program has filled the disk."""
+        """Preallocate space by writing zeros after the last page.
+
+        If the file grew with each commit, each sync would also write the file system's journal, and
+        take 50% longer. The space also lets sessions resume when another program has filled the
+        disk.
+        """
         self._commits += 1
         if self._commits % LENGTHEN_COMMITS != 1:
             return
@@ -309,8 +316,11 @@ class LmdbDatabase:
         return True
 
     def _turn_over(self) -> None:
-        """Commit something small, so that the next transaction can use free pages. LMDB frees the
-        pages of a transaction only for the second one after it, so a full store would stay full."""
+        """Commit a dummy write, so that the next transaction can reuse recently freed pages.
+
+        LMDB reuses pages only two transactions after they were freed. Without this commit, a full
+        store would stay full.
+        """
         size = self._env.info()["map_size"]
         if self._grow(frees=True):
             with suppress(lmdb.Error):  # the store is full indeed
@@ -327,7 +337,7 @@ class LmdbDatabase:
                 log.warning("the map keeps its reserve: %s", error)
 
     def _set_map_bytes(self, size: int) -> None:
-        """Raises StoreUnavailable."""
+        """Resize the map while no read is running. Raises StoreUnavailable."""
         with self._map_lock:
             before = self._env.info()["map_size"]
             try:
@@ -337,8 +347,11 @@ class LmdbDatabase:
                 raise StoreUnavailable(f"lmdb: {error}") from error
 
     def _recover(self, map_bytes: int) -> None:
-        """Reopen the environment. LMDB refuses everything after a failed write of its last page,
-        and has no map at all after a failed resize."""
+        """Reopen the environment after an error that has left it unusable.
+
+        LMDB refuses everything after a failed write of its meta page, and has no map at all after a
+        failed resize.
+        """
         with self._map_lock:
             self._lost_map_bytes = map_bytes
             self._env.close()
@@ -377,7 +390,7 @@ class LmdbDatabase:
             raise StoreUnavailable(f"lmdb: {error}") from error
 
     def scrub(self) -> None:
-        """See storage.rows.kv.Database. LMDB cannot do that: free pages keep their content."""
+        """Do nothing, because LMDB cannot erase the old content of its free pages."""
 
     def close(self) -> None:
         self._env.close()
@@ -400,14 +413,13 @@ def _has_address_space(size: int) -> bool:
 
 
 def _must_be_ours(dbs: list[Any]) -> None:
-    """Refuse a database with flags: it could have another order of keys, or two rows for one
-    key."""
+    """Refuse a database with flags, which could change the key order or allow duplicate keys."""
     if any(any(db.flags().values()) for db in dbs):
         raise lmdb.InvalidError("the file is not an amqtt-durable database: a space has flags")
 
 
 def _mapped(error: lmdb.Error) -> Exception:
-    """Return the error of the store for one of LMDB. Other errors are bugs, and stay."""
+    """Translate an LMDB error into a store error. An error that means a bug is left unchanged."""
     text = f"lmdb: {error}"
     if error.code in NO_SPACE or isinstance(error, (lmdb.DiskError, lmdb.MapFullError)):
         return StoreFull(text)
@@ -417,7 +429,7 @@ def _mapped(error: lmdb.Error) -> Exception:
 
 
 class _LmdbThread(StoreThread):
-    """A thread. Both threads of a store share the database."""
+    """The store's reader or writer thread. Both threads share one LMDB environment."""
 
     def __init__(self, name: str) -> None:
         super().__init__()
@@ -432,10 +444,10 @@ class _LmdbThread(StoreThread):
 
 
 class LmdbStore(DurableStore):
-    """See storage.disk.store.DurableStore.
+    """A ``DurableStore`` on LMDB.
 
-    map_bytes_max: the largest file, without RESERVE_BYTES. None = 64 GiB, or the free space of the
-        disk.
+    map_bytes_max: the largest file, without RESERVE_BYTES. The default is 64 GiB, or the free space
+        of the disk if that is less.
     """
 
     name = "lmdb"

@@ -1,8 +1,8 @@
-"""The lock of a data directory: one process uses it at a time.
+"""Locks a data directory, so that only one process uses it at a time.
 
-It is an exclusive lock on the file ``lock``, which ends with the process. On POSIX it must remain
-an ``flock``, which earlier releases use. The file has the pid of the process. Nobody deletes it,
-because then two processes could lock two files.
+The process holds an exclusive lock on the file ``lock``, and writes its pid there. The lock ends
+with the process. On POSIX it must remain an ``flock``, which earlier releases use. The file is
+never deleted, because two processes could then lock two different files.
 """
 
 from __future__ import annotations
@@ -47,14 +47,16 @@ class DirectoryLock:
         self._fd = fd
 
     def release(self) -> None:
-        """Idempotent."""
+        """Release the lock, if it is held."""
         if self._fd >= 0:
             native.close_locked(self._fd)
             self._fd = -1
 
 
 def _alive(text: bytes) -> int:
-    """Return the pid in a lock file, 0 = there is none, or its process has ended. (A process that
-    could not write its pid has the lock then.)"""
+    """Return the pid in a lock file, or 0 if the pid is missing or its process has ended.
+
+    In those cases, the lock's holder could not write its own pid.
+    """
     pid = int(text) if text.isdigit() else 0
     return pid if native.is_running(pid) else 0

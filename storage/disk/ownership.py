@@ -1,10 +1,9 @@
-"""Owner and permissions of the files in a data directory.
+"""Sets the owner and permissions of the files in a data directory.
 
-Rule 1. Files belong to the owner of the directory. So the broker can write what
-        `sudo amqtt-durable restore` has made.
-Rule 2. Only their owner can open them, and the group of a directory that others cannot open (0750,
-        0770).
-Rule 3. Links are not followed, because root may work in the directory of another user.
+After `sudo amqtt-durable restore`, the broker must still be able to write its files. So files are
+given to the owner of the directory. Only that owner can open them, and also the directory's group
+if the directory is closed to other users (0750, 0770). Symbolic links are not followed, because
+root may be working in another user's directory.
 
 On Windows, files inherit the access control list of the directory instead.
 """
@@ -33,7 +32,7 @@ def open_own(path: Path) -> int:
 
 
 def own(paths: Iterable[Path]) -> None:
-    """Apply the rules to files, as far as this process may."""
+    """Set the owner and permissions of files where possible. Missing files are created."""
     for path in paths:
         with suppress(OSError):
             os.close(open_own(path))

@@ -1,17 +1,13 @@
-"""Reads of the history wait here for the next pass (storage.engine.reads.shared_scans), in the
-event loop.
+"""Queues reads of the history in the event loop, so that concurrent reads share one scan.
 
-While one pass runs, the next one fills. So a lone read waits for nobody, and the more sessions
-return at once, the more of them share each block.
+When a fleet reconnects, many sessions need the same blocks. A *pass* answers many reads in one
+transaction (storage.engine.reads.shared_scans), and the next pass fills while one is running. So a
+single read does not wait, and the more sessions return at once, the more of them share each block.
 
-Rule 1. Reads are served in the order in which they came. But in a crowd each priority
-        (storage.engine.reads.read_priorities) has its own order and passes, so a fleet holds up
-        only itself.
-Rule 2. The thread that reads has one pass of a priority at a time, so its other jobs wait for no
-        more.
-Rule 3. An error fails only the reads that meet it alone.
-Rule 4. Answers are handed out a few for each commit. Sessions claim, send and settle what they have
-        read, and live messages share the loop and the commits with that work.
+Reads are served in order of arrival. When many reads are waiting, each priority
+(storage.engine.reads.read_priorities) has its own queue, so that a fleet does not delay other
+readers. Each queue gives the reader thread one pass at a time, which limits how long the thread's
+other jobs wait.
 """
 
 from __future__ import annotations
@@ -29,16 +25,21 @@ from storage.system.tasks import spawn
 
 READS_MAX: Final = 256
 FILTERS_MAX: Final = 2048
-"""Reads in one pass, and their filters: each filter keeps a cursor of the database open. Twice as
-many reads share blocks better, and lose that again in the processor's caches."""
+"""The most reads and filters in one pass.
+
+Each filter keeps a database cursor open. Twice as many reads would share blocks better, but lose
+that gain to CPU cache misses.
+"""
 CROWD_MIN: Final = 32
-"""Fewer reads hold each other up too little to be worth sorting into priorities."""
+"""With fewer waiting reads than this, sorting them by priority is not worth its cost."""
 TURN_ENTRIES_MAX: Final = 100
-"""Entries of a priority that are handed out after a commit: about a millisecond of work."""
+"""How many entries each queue hands out per commit (a *turn*): about a millisecond of work."""
 TURN_S_MAX: Final = 0.002
 TURNS_WITHOUT_COMMIT: Final = 2
-"""If no commit comes in this time, so many turns are due at once. A slow disk thus gets larger
-commits: however slow it is, nearly 100,000 entries a second may be handed out."""
+"""If no commit happens within TURN_S_MAX, this many turns are granted at once.
+
+A slow disk thus gets larger commits, and nearly 100,000 entries a second can always be handed out.
+"""
 
 
 class _WaitingRead(NamedTuple):
@@ -82,28 +83,28 @@ class WaitingReaders:
         return answer
 
     async def wait_answered(self) -> None:
-        """Wait until no read waits. Those of a closed store fail at once."""
+        """Wait until every read is answered. The reads of a closed store fail at once."""
         for queue in self._queues:
             await queue.wait_empty()
 
     def committed(self) -> None:
-        """Note a commit, after which the next answers are due (rule 4)."""
+        """Let each queue hand out its next answers, because a commit has finished."""
         for scans in self._priorities.values():
             scans.committed()
 
     async def _sort(self, readers: list[_WaitingRead]) -> None:
         try:
             priorities = await self._priorities_of([reader.query for reader in readers])
-        except Exception:  # noqa: BLE001 - a pass finds the reads that meet the error (rule 3)
+        except Exception:  # noqa: BLE001 - the pass reports the error to the affected reads
             priorities = [ReadPriority.FLEET] * len(readers)
         for reader, priority in zip(readers, priorities, strict=True):
             self._priorities[priority].add(reader)
 
 
 class _ReadQueue:
-    """Reads that are served in order, as many at a time as a pass takes.
+    """A queue that serves reads in order, in groups that fit into one pass.
 
-    count: those that wait or are being served.
+    count: the number of reads that are waiting or being served.
     """
 
     def __init__(self, serve: Callable[[list[_WaitingRead]], Awaitable[None]]) -> None:
@@ -140,7 +141,10 @@ class _ReadQueue:
 
 
 class _ScanQueue(_ReadQueue):
-    """The reads of one priority."""
+    """Runs the passes for the reads of one priority.
+
+    A failed pass is split in half and retried, so that an error fails only the affected reads.
+    """
 
     def __init__(self, one_pass: _OnePass) -> None:
         super().__init__(self._answer)
@@ -152,7 +156,11 @@ class _ScanQueue(_ReadQueue):
             settle(self._turn, TURN_ENTRIES_MAX)
 
     async def _next_turn(self) -> int:
-        """Wait until more entries may be handed out, and return how many."""
+        """Wait until more entries may be handed out, and return how many.
+
+        Answers are paced because sessions claim, send and settle what they have read. Live messages
+        share the event loop and the commits with that work.
+        """
         loop = asyncio.get_running_loop()
         self._turn = loop.create_future()
         entries = TURNS_WITHOUT_COMMIT * TURN_ENTRIES_MAX

@@ -1,15 +1,16 @@
 """How a store divides the free space of its disk.
 
-From the end of the disk upwards:
+Deleting messages needs disk space too, so the store must never fill the disk. There are three
+parts:
 
     the reserve    only for deletions, and for sessions that fetch their backlogs
     the slack      for the messages that were accepted just before the disk became nearly full
     the rest       half of it is the default limit of the history; the other half is for the index,
                    sessions, retained messages, the outbox and free pages
 
-Rule 1. Below reserve and slack the disk is *nearly full*. The store says so with each commit, and
-        the broker accepts no further message that it would have to store. So no batch gets stuck
-        in front of those that free space.
+When only the reserve and the slack are left, the disk is *nearly full*. The store reports this with
+each commit, and the broker accepts no further message that it would have to store. So no batch gets
+stuck in front of the batches that free space.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 RESERVE_BYTES_MAX: Final = 8 << 20
-"""Enough for a Prune of 16 blocks of 256 KiB, and for a checkpoint. A small disk has a quarter."""
+"""Enough for a Prune of 16 blocks of 256 KiB, and for a checkpoint. At most a quarter of a disk."""
 SLACK_BYTES_MAX: Final = 32 << 20
-"""Twice the default of ``commit_bytes_max``. A small disk has an eighth."""
+"""Twice the default of ``commit_bytes_max``. The slack is at most an eighth of a disk."""
 HISTORY_BYTES_MIN: Final = 1 << 20
 """The default limit on a disk that has no space left."""
 AMPLE_BYTES: Final = 1 << 30
@@ -59,7 +60,8 @@ class DiskSpace(NamedTuple):
         """Return the default limit of the history at a start.
 
         A disk that has filled up does not lower the limit, because that would delete messages. Only
-        a limit above the size of the whole disk is replaced, by one that the history is within.
+        a limit above the size of the whole disk is replaced, and the new limit still fits the
+        history.
 
         stored: the limit of the last start, 0 if there is none.
         """

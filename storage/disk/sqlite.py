@@ -1,26 +1,26 @@
-"""The store on SQLite, through aiosqlite.
+"""The SQLite backend of the store. One connection writes, and another connection reads.
 
-One connection writes, and one reads.
+aiosqlite runs each connection in a thread, and switches threads twice per call, which would cost
+more than a batch's statements. So the store makes a single call, to ``commit``, which
+``_JobConnection`` overrides to run jobs until the store closes (storage.disk.thread).
 
-Threads. aiosqlite runs each connection in a thread, and each call changes threads twice. A batch
-has many statements, so that would cost more than the statements. Therefore the store calls only
-``commit`` of a connection, once. Ours does jobs until the store closes (storage.disk.thread).
+With ``synchronous=FULL``, a commit syncs the write-ahead log (WAL). If another process, such as a
+backup or a console, holds the write lock, a commit waits for up to BUSY_MS.
 
-Commits. A commit with ``synchronous=FULL`` syncs the write-ahead log. If another process has the
-write lock (a backup, a console), commits wait for up to BUSY_MS.
+The writer runs checkpoints between commits. A second connection must not run them: before SQLite
+3.51.3, 3.50.7 and 3.44.6, a checkpoint that starts while a commit resets the WAL makes later
+checkpoints skip committed pages. Commits overwrite the WAL's old content. When the store opens, a
+transaction that is rolled back grows the WAL to its working size.
 
-Checkpoints. The writer copies the write-ahead log (WAL) between two commits. A second connection
-must not: before 3.51.3, 3.50.7 and 3.44.6, a checkpoint that starts while a commit resets the WAL
-makes later ones skip committed pages. Commits write over the old content of the WAL. The opening
-makes it as long as it will be, with a transaction that it rolls back.
+After a failed sync, Linux marks the pages as clean, so they reach the disk only if they are written
+again. A failed commit is repeated in full. But SQLite would resume a failed checkpoint after the
+pages that an earlier, partial checkpoint copied without a sync. So the next checkpoint is forced to
+start over (``WalIndex``).
 
-A failed sync. Linux marks the pages clean, so they reach the disk only if they are written again. A
-failed commit is repeated whole. But SQLite would continue a failed checkpoint behind the pages that
-an earlier, partial one copied without a sync. So the next one starts over (``WalIndex``).
-
-A full disk. SQLite needs space to delete: in the log, and for its copy in the database. So within
-the reserve (storage.disk.space), the store takes only batches that may use it. With a little more,
-the writer copies the log after every LOW_LOG_BYTES. Free pages go back to the disk.
+SQLite needs disk space even to delete, both in the WAL and in the database. When only the reserve
+is left (storage.disk.space), the store accepts only batches that may use the reserve. Below
+LOW_DISK_BYTES, the writer checkpoints after every LOW_LOG_BYTES. Free pages are returned to the
+file system.
 """
 
 from __future__ import annotations
@@ -67,15 +67,20 @@ BUSY_MS: Final = 60_000
 """How long a commit waits for the write lock. A backup may have it for ten seconds."""
 
 CHECKPOINT_BYTES: Final = 4 << 20
-"""Bytes in the write-ahead log before a checkpoint, about. The opening makes the log as long as
-this. If a file does not grow, its sync writes nothing to the journal of the file system, and takes
-half the time."""
+"""The approximate size of the WAL that triggers a checkpoint.
+
+The WAL is preallocated to this size: syncing a file that has not grown skips the file system's
+journal, and takes half the time.
+"""
 PAGE_BYTES: Final = 4096
 READERS_MS: Final = 50
-"""How long a checkpoint waits for readers. Behind a slower one, such as a backup, the WAL grows."""
+"""How long a checkpoint waits for readers.
+
+During a longer read, such as a backup, the WAL grows.
+"""
 
 LOG_BYTES_MAX: Final = 64 << 20
-"""The longest log in a burst, about."""
+"""The approximate size that the WAL can reach in a burst."""
 LOW_DISK_BYTES: Final = 2 * LOG_BYTES_MAX + RESERVE_BYTES_MAX
 LOW_LOG_BYTES: Final = 1 << 20
 
@@ -84,14 +89,14 @@ log = logging.getLogger("amqtt_durable.store")
 VACUUM_PAGES: Final = 512
 """Free pages that one batch gives back: 2 MiB."""
 LOW_VACUUM_PAGES: Final = 64
-"""The same between two checkpoints, if the disk is nearly full."""
+"""The free pages that are given back between two checkpoints, if disk space is low."""
 
 _NAMES: Final = trees("meta")
 """The table of each space."""
 
 
 def _load_statements() -> dict[str, str]:
-    """Read name -> statement from sqlite.sql."""
+    """Return the statements in sqlite.sql, by name."""
     text = Path(__file__).with_name("sqlite.sql").read_text(encoding="utf-8")
     found: dict[str, str] = {}
     for part in text.split("-- name: ")[1:]:
@@ -105,7 +110,7 @@ _SQL: Final = _load_statements()
 
 
 def _for_spaces(name: str) -> list[str]:
-    """Return a statement for each space. {key}: the key without what stands before it."""
+    """Format a statement for each space. ``{key}`` selects the key without the space's prefix."""
     return [
         _SQL[name].format(table=table, key=f"substr(k, {len(prefix) + 1})" if prefix else "k")
         for table, prefix in zip(_NAMES, PREFIXES, strict=True)
@@ -126,9 +131,12 @@ _ROLLBACK: Final = _SQL["rollback"]
 
 
 def _place(space: Space, key: bytes) -> bytearray | int:
-    """Return a key as its table has it. A numbered space has integers, so a longer key stands for
-    the next one. Else it is a ``bytearray``: for ``bytes`` sqlite3 would look for an adapter each
-    time, which takes as long as SQLite needs to find a row."""
+    """Convert a key to the form in which its table stores it.
+
+    A numbered space has integer keys, and a key with extra bytes stands for the next integer. Other
+    keys become a ``bytearray``: for ``bytes``, sqlite3 looks for an adapter each time, which takes
+    as long as finding the row.
+    """
     if space not in NUMBERED_SPACES:
         return _PREFIXES[space] + key
     return min(int.from_bytes(key[:8], "big") + (len(key) > U64.size), MAX_OFFSET)
@@ -144,8 +152,11 @@ class _SqliteTxn:
         self._scans: set[ref[sqlite3.Cursor]] = set()
 
     def run(self, work: Callable[[WriteTxn], T]) -> T:
-        """Run ``work`` and close its scans. One that a traceback keeps alive would keep the
-        connection at this snapshot, even after the transaction has ended."""
+        """Run ``work``, and then close its cursors.
+
+        A cursor that a traceback keeps alive would hold the connection at this snapshot, even after
+        the transaction has ended.
+        """
         try:
             return work(self)
         finally:
@@ -178,8 +189,11 @@ class _SqliteTxn:
         return ((U64.pack(offset), block) for offset, block in rows)
 
     def _blocks_downwards(self, start: object, end: object) -> Iterator[tuple[bytes, bytes]]:
-        """Fetch each block alone. A cursor would read one block ahead, which may have many
-        megabytes, and most callers want only the first."""
+        """Scan the history backwards, with one query per block.
+
+        A cursor would read one block ahead, which may have many megabytes, and most callers want
+        only the first block.
+        """
         while rows := self._execute(_LAST_BLOCK, (start, end)).fetchall():
             ((end, block),) = rows
             yield U64.pack(end), block
@@ -192,7 +206,7 @@ class _SqliteTxn:
 class SqliteDatabase:
     """storage.rows.kv.Database over a connection, in the connection's thread.
 
-    directory: of the file.
+    directory: the directory of the database file.
     """
 
     def __init__(self, connection: sqlite3.Connection, directory: Path) -> None:
@@ -225,8 +239,10 @@ class SqliteDatabase:
             raise _mapped(error) from error
 
     def _must_be_ours(self, *, writes: bool) -> None:
-        """Compare the schema, because a trigger could change rows, and a view could read for ever.
-        For a connection that only reads, some tables may be missing (a repair)."""
+        """Refuse an unexpected schema: a trigger could change rows, and a view could never end.
+
+        A read-only connection, which a repair uses, accepts missing tables.
+        """
         rows = self._connection.execute(_SQL["schema"]).fetchall()
         found = {name: sql for _, name, sql in rows}
         if found.get("meta") == _TABLES["meta"]:
@@ -260,8 +276,11 @@ class SqliteDatabase:
             execute(_COMMIT)
 
     def start_log(self) -> None:
-        """Empty the WAL, whose end may be a commit of the last process that failed to sync. Then
-        make it as long as it will be, for the speed of commits."""
+        """Checkpoint the WAL, and then preallocate it to make commits faster.
+
+        The checkpoint is needed because the WAL may end with a commit that the previous process
+        failed to sync.
+        """
         self.checkpoint()
         is_low, _ = self._free_space()
         if is_low:
@@ -297,7 +316,7 @@ class SqliteDatabase:
                 raise
         except sqlite3.Error as error:
             raise _mapped(error) from error
-        if wal.frames < self._frames_left:  # it has started over
+        if wal.frames < self._frames_left:  # SQLite has restarted the WAL
             self._frames_left = 0
         log_bytes = (wal.frames - self._frames_left) * PAGE_BYTES
         if log_bytes > CHECKPOINT_BYTES or (is_low and (frees or log_bytes > LOW_LOG_BYTES)):
@@ -319,8 +338,7 @@ class SqliteDatabase:
         return self._wal
 
     def _free_space(self) -> tuple[bool, bool]:
-        """Return whether the disk is nearly full, and whether only batches that free space may
-        write."""
+        """Return whether disk space is low, and whether only the reserve is left."""
         try:
             total, free = native.disk_bytes(self._directory)
         except OSError:
@@ -441,12 +459,11 @@ _TABLES: Final = {
     table: _SQL[_kind(space)].format(table=table).rstrip(";")
     for space, table in zip(Space, _NAMES, strict=True)
 }
-"""Name -> statement that made the table, as SQLite's schema has it."""
+"""The CREATE statement of each table, exactly as SQLite's schema stores it."""
 
 
 def _mapped(error: sqlite3.Error) -> Exception:
-    """Return the error of the store for one of SQLite. An error of the SQL itself is a bug, and
-    stays."""
+    """Translate a SQLite error into a store error. An error that means a bug is left unchanged."""
     text = f"sqlite: {error}"
     if _code(error) == sqlite3.SQLITE_FULL:
         return StoreFull(text)
@@ -476,13 +493,12 @@ _UNAVAILABLE: Final = (
 
 
 class _JobConnection(sqlite3.Connection):
-    """A connection whose ``commit`` does jobs until the store closes. aiosqlite calls it in its
-    thread."""
+    """A connection whose ``commit`` runs the store's jobs in aiosqlite's thread."""
 
     worker: _SqliteThread
 
     def commit(self) -> None:
-        """Do jobs, then close."""
+        """Run jobs until the store closes, and then close the database."""
         self.worker.serve()
         self.worker.database.close()
 
@@ -502,8 +518,8 @@ class _SqliteThread(StoreThread):
             cached_statements=256,
             factory=self._made,
         )
-        # a program may end without close(); else it would wait for this thread for ever
-        # (before aiosqlite 0.22 the connection was the thread)
+        # A daemon thread lets a program exit without close(). Before aiosqlite 0.22, the connection
+        # itself was the thread.
         thread: Any = getattr(self._aio, "_thread", self._aio)
         thread.daemon = True
 
@@ -527,7 +543,7 @@ class _SqliteThread(StoreThread):
 
 
 class SqliteStore(DurableStore):
-    """See storage.disk.store.DurableStore."""
+    """A ``DurableStore`` on SQLite."""
 
     name = "sqlite"
 

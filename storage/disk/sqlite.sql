@@ -51,7 +51,7 @@ PRAGMA cache_size = -256;
 INSERT INTO held (k, v) VALUES (x'00', zeroblob({bytes}));
 
 -- name: pragma_erase
--- ON, for a sealed database: deleted rows are overwritten with zeros. FAST: only in pages that are
+-- ON, for an encrypted database: deleted rows are overwritten with zeros. FAST: only in pages that are
 -- written anyway. Debian's default is ON, with which compaction writes every message a second time.
 PRAGMA secure_delete = {mode};
 
@@ -64,15 +64,15 @@ CREATE TABLE {table} (k BLOB PRIMARY KEY, v BLOB NOT NULL) STRICT, WITHOUT ROWID
 CREATE TABLE {table} (k BLOB PRIMARY KEY, v BLOB NOT NULL) STRICT;
 
 -- name: create_history
--- The key is a number, and that of the row itself: else each commit would write a page of an index, too.
+-- The key is the rowid. Otherwise each commit would also write a page of an index.
 CREATE TABLE {table} (k INTEGER PRIMARY KEY, v BLOB NOT NULL) STRICT;
 
 -- name: schema
--- All statements that made something; indexes of a primary key have none.
+-- The CREATE statement of every object. The index of a primary key has no statement.
 SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL;
 
 -- name: begin_write
--- With the write lock: a transaction that begins with a read could not wait for it later.
+-- Takes the write lock at once. A transaction that begins with a read cannot wait for it later.
 BEGIN IMMEDIATE;
 
 -- name: begin_read
@@ -100,7 +100,7 @@ INSERT INTO {table} (k, v) VALUES (?1, ?2) ON CONFLICT (k) DO UPDATE SET v = ?2;
 DELETE FROM {table} WHERE k = ?;
 
 -- name: scan_up
--- Rows from ?1 up to, but without, ?2, in key order. {key}: without what stands before it.
+-- Rows from ?1 up to, but without, ?2, in key order. {key} is the key without its prefix.
 SELECT {key}, v FROM {table} WHERE k >= ?1 AND k < ?2 ORDER BY k;
 
 -- name: scan_down

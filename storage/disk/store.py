@@ -1,9 +1,9 @@
-"""The store on disk: it opens a database and runs each read and write as a transaction.
+"""The part of the store on disk that SQLite and LMDB share.
 
-A kind of database only starts threads and offers transactions (storage.rows.kv).
-
-Rule 1. A new database is built under another name and renamed, so it is never there in part.
-Rule 2. A database that is there is opened or refused, never replaced.
+``DurableStore`` locks the data directory, opens the database, and runs each read and write as a
+transaction in a reader or writer thread. A backend only starts those threads and provides the
+transactions (storage.rows.kv). An existing database is opened or refused, but never replaced by an
+empty database.
 """
 
 from __future__ import annotations
@@ -92,15 +92,17 @@ T = TypeVar("T")
 Durability = Literal["fsync", "os"]
 
 FILES = {"lmdb": "history.mdb", "sqlite": "history.sqlite"}
-"""Kind of database -> its file in the data directory."""
+"""The name of each backend's database file in the data directory."""
 SIDECAR: Final = ".identity.json"
-"""The name of the sidecar is that of the database and this."""
+"""The suffix that turns the database's file name into the sidecar's file name."""
 
 LARGE_BATCH_OPS: Final = 32
-"""From here on the loop rests while a batch is applied (storage.disk.thread)."""
+"""The event loop pauses while a batch of this many operations is applied (storage.disk.thread)."""
 LOOK_MS: Final = 1000
-"""How often a commit looks whether the files are in place. If somebody deletes them, this is the
-time in which acknowledged messages can be lost."""
+"""How often a commit checks that the database files still exist.
+
+If somebody deletes the files, the broker may go on acknowledging messages for this long.
+"""
 
 log = logging.getLogger("amqtt_durable.store")
 
@@ -131,11 +133,11 @@ def _with_journal(
 class DurableStore(ABC):
     """A Store on disk; see storage.api.Store for what it guarantees.
 
-    directory: has the database, its sidecar and the lock.
-    durability: "fsync" = a committed batch is on disk; "os" = the operating system has it, so a
-        crash of the machine may lose it.
-    keyring: its current key encrypts messages (storage.encryption.database); None = an encrypted
-        database is refused.
+    directory: contains the database, its sidecar and the lock.
+    durability: with "fsync", a committed batch is on disk. With "os", the batch may be only in the
+        operating system's cache, so a crash of the machine may lose it.
+    keyring: its current key encrypts messages (storage.encryption.database). Without a keyring, an
+        encrypted database is refused.
     """
 
     name: str
@@ -164,7 +166,7 @@ class DurableStore(ABC):
         self._looked_ms = 0
         self._space_seen_ms = 0
         self._is_space_short = True
-        """Each commit looks at the free space, instead of one in LOOK_MS."""
+        """Whether every commit checks the free space, instead of one commit in LOOK_MS."""
         self._is_nearly_full = False
         self._is_open = False
         self._is_replica = False
@@ -177,8 +179,10 @@ class DurableStore(ABC):
 
     @abstractmethod
     async def _connect(self, file: Path, *, create: bool) -> None:
-        """Start the threads and open the file. Raises MetaDamaged, StoreOfOtherVersion,
-        StoreUnavailable, OSError."""
+        """Start the threads and open the file.
+
+        Raises MetaDamaged, StoreOfOtherVersion, StoreUnavailable, OSError.
+        """
 
     async def _disconnect(self) -> None:
         """Finish all jobs, end the threads and close the file. Idempotent."""
@@ -196,12 +200,17 @@ class DurableStore(ABC):
     # ----------------------------------------------------------------------------- life cycle
 
     async def open(self, *, now_ms: int, clocks: ClockReading | None = None) -> Opened:
-        """Raises SealKeyMissing and SealKeyWrong, too."""
+        """Open or create the store (storage.api.Store).
+
+        Also raises SealKeyMissing, SealKeyWrong.
+        """
         return await self._opened(partial(self._boot, now_ms, clocks))
 
     async def open_replica(self) -> tuple[Applied, LogState]:
-        """Open or create the replica of a log (storage.log): only records of the log change it.
-        Raises as ``open``."""
+        """Open or create a cluster's replica, which only records of the log change (storage.log).
+
+        Raises as ``open`` does.
+        """
         self._is_replica = True
         return await self._opened(self._follow)
 
@@ -209,7 +218,7 @@ class DurableStore(ABC):
         if self._is_open:
             raise StoreUnusable(str(self.directory), "it is open already")
         try:
-            # only its owner can read it; an operator who wants that changed makes the directory
+            # a new directory is private; for other permissions, the operator creates it beforehand
             make_directory(self.directory)
         except OSError as error:
             raise StoreUnavailable(f"{self.directory}: {error.strerror}") from error
@@ -234,7 +243,7 @@ class DurableStore(ABC):
         self._journal, self._unindexed = (
             Journal(),
             UnindexedBlocks(),
-        )  # the database may be another one
+        )  # the database may have been replaced since the last opening
         self._is_open = True
         return opened
 
@@ -284,7 +293,7 @@ class DurableStore(ABC):
         )
 
     async def _create(self) -> None:
-        """Build a new database under another name, and rename it."""
+        """Build a new database under another name and rename it, so that it appears atomically."""
         building = self._file.with_name(self._file.name + ".new")
         for leftover in self.directory.glob(building.name + "*"):
             leftover.unlink()
@@ -335,7 +344,7 @@ class DurableStore(ABC):
     def _boot(
         self, now_ms: int, clocks: ClockReading | None, is_new: bool, database: Database
     ) -> Opened:
-        """Take the steps of an opening (storage.disk.identity), in the thread that writes."""
+        """Check the identity, resume the timeline and commit the new boot, in the writer thread."""
         database, history = self._unlock(is_new, database)
         identity, counters = history.identity, history.counters
         if database.read(read_applied).sequence:  # other nodes may have more records
@@ -363,7 +372,7 @@ class DurableStore(ABC):
         )
 
         def work(txn: WriteTxn) -> list[Outcome]:
-            history.counters.bytes_max = bytes_max  # a takeover keeps the stored one
+            history.counters.bytes_max = bytes_max  # TakeOver alone would keep the stored limit
             if clocks is not None:
                 write_timeline(timeline, txn)
             return engine.apply(txn, history, Batch([], [opening]))
@@ -414,7 +423,10 @@ class DurableStore(ABC):
         await self._readers.wait_answered()
 
     def _empty_journal(self, database: Database) -> None:
-        """Move online consumers to their rows, where damage costs one of them instead of all."""
+        """Write the progress of online consumers from the journal to their own rows.
+
+        A damaged row then affects only one consumer, whereas a damaged journal affects them all.
+        """
         writer = self._history
         if writer is None or self._is_replica or not writer.journal.online:
             return
@@ -457,7 +469,7 @@ class DurableStore(ABC):
         self._writer.post(partial(self._commit, batch, confirm), answered, is_large=is_large)
 
     def go_on(self) -> None:
-        """End the rest of the event loop, for a ``confirm`` that begins to wait."""
+        """Let the paused event loop continue. ``confirm`` calls this method before it blocks."""
         if self._writer is not None:
             self._writer.go_on()
 
@@ -511,8 +523,10 @@ class DurableStore(ABC):
         return await self._read(read_applied)
 
     async def follow(self, batches: Sequence[Batch], at: Applied) -> None:
-        """Apply what the owner of a log has committed, up to record ``at``, in one transaction. It
-        may use what is kept back on the disk. Raises whatever stops it; then nothing is changed."""
+        """Apply the batches of a cluster's owner, up to log record ``at``, in one transaction.
+
+        The transaction may use the disk's reserve. After an exception, nothing has changed.
+        """
         writer = self._history
         assert writer is not None, "the store is open"
 
@@ -530,10 +544,11 @@ class DurableStore(ABC):
     # ---------------------------------------------------------------------------- encryption
 
     async def encrypt_with(self, keyring: Keyring, *, seal_topics: bool = False) -> list[str]:
-        """Encrypt new rows with the current key of another ring. The ring must have every key that
-        is in use. Returns the ids of these keys, the current one first.
+        """Encrypt new rows with the current key of another keyring.
 
-        Raises SealKeyMissing, SealKeyWrong, StoreUnavailable; then nothing changes.
+        The keyring must have every key that is in use. Returns the ids of these keys, the current
+        key first. Raises SealKeyMissing, SealKeyWrong or StoreUnavailable, and then changes
+        nothing.
         """
 
         def job(database: Database) -> list[str]:
@@ -547,8 +562,9 @@ class DurableStore(ABC):
         return await self._ask(self._writer, job)
 
     async def reencrypt(self) -> RekeyStep:
-        """Re-encrypt some older rows with the current key, in one transaction
-        (storage.encryption.rekey). After the last step no other key is needed. Raises StoreFull,
+        """Re-encrypt some older rows with the current key, in one transaction.
+
+        After the last step, no other key is needed (storage.encryption.rekey). Raises StoreFull,
         StoreUnavailable.
         """
 
@@ -579,13 +595,18 @@ class DurableStore(ABC):
         return await self._ask(self._reader, partial(self._read_encrypted, work))
 
     async def log(self) -> LogState:
-        """See storage.api.Store. It passes other reads: each step of compaction waits for it, and
-        they get slower while compaction is behind."""
+        """Return the state of the history, ahead of other waiting reads.
+
+        Each step of compaction waits for this read, and other reads get slower while compaction is
+        behind.
+        """
         return await self._ask(self._reader, partial(self._read_encrypted, log_state), first=True)
 
     def _read_encrypted(self, work: Callable[[ReadTxn], T], database: Database) -> T:
-        """Read with the current keys. If they change meanwhile, read again: rows of the new key
-        would look damaged."""
+        """Read with the current encryption keys, and read again if the keys change meanwhile.
+
+        Rows that were written with a new key would look damaged to the first read.
+        """
         while True:
             database_keys = self._database_keys
             try:
@@ -609,8 +630,7 @@ class DurableStore(ABC):
         subscribed: bool = False,
         is_first: bool = False,
     ) -> HistoryRange:
-        """See storage.api.Store. If one transaction finds nothing, the read continues in the
-        next."""
+        """Read the history (storage.api.Store), until entries are found or the head is reached."""
         query = reading.Query(after, accept, filters, entries_max, bytes_max, missed, subscribed)
         lost: list[Loss] = []
         while True:
@@ -633,7 +653,7 @@ class DurableStore(ABC):
         return self._journal.follow(txn, read_counters(txn))
 
     async def _in_turns(self, take: Callable[[CountContext], bool]) -> None:
-        """Count, one transaction for each turn. Other reads take theirs in between."""
+        """Call ``take`` in short transactions until it is done. Other reads run in between."""
 
         def work(txn: ReadTxn) -> bool:
             counters = read_counters(txn)

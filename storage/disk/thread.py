@@ -1,12 +1,11 @@
-"""The threads of a store. The event loop gives them jobs, and gets the results.
+"""Runs database jobs in a store's threads, and passes the results back to the event loop.
 
-A commit takes a few hundred microseconds, so the change of threads matters. Therefore a job costs
-one queue entry and one call into the loop, and no future, unless somebody awaits it.
+A commit takes only a few hundred microseconds, so the cost of switching threads matters. A job
+therefore needs just one queue entry and one callback, and a future only if the job is awaited.
 
-Only one thread can run Python at a time, and a thread that has to wait for the other one may wait
-for 5 ms, each time it has used the disk. So a busy loop rests when it has given a job, until the
-thread waits for the disk itself (``go_on``). It is busy if it has the next job ready when one is
-done, or if the job is large.
+Each database call releases the GIL, and a busy event loop may then keep the GIL for 5 ms. So a busy
+loop pauses after posting a job, until the job starts to wait for the disk (``go_on``). The loop
+counts as busy if it posts the next job from the previous job's callback, or if the job is large.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from storage.api import settle
 T = TypeVar("T")
 
 HEAD_START_S: Final = 0.025
-"""How long the loop rests at most: enough for the rows of a thousand clients."""
+"""The longest pause of the event loop, which is enough to write the rows of a thousand clients."""
 
 
 class StoreThread(ABC):
-    """A thread that does jobs with a database, in their order."""
+    """A thread that runs jobs on a database, in the order in which they were posted."""
 
     database: Any = None
 
@@ -40,14 +39,17 @@ class StoreThread(ABC):
         self._queue = SimpleQueue()
         self._urgent: deque[Callable[[], None]] = deque()
         self._rest = Lock()
-        """The resting loop acquires this lock when it may continue."""
+        """The event loop pauses by blocking on this lock, which ``go_on`` releases."""
         self._is_telling = False
 
     def post(
         self, job: Callable[[Any], Any], done: Callable[[Any], None], *, is_large: bool = False
     ) -> None:
-        """Do a job. ``done`` gets its result or exception, in the event loop. If ``done`` posts the
-        next job, or a job is large, the loop rests until it calls ``go_on``, or has ended."""
+        """Queue a job. ``done`` is called in the event loop with the job's result or exception.
+
+        If the job is large, or is posted from a ``done`` callback, this call blocks until the job
+        calls ``go_on`` or ends, but at most for HEAD_START_S.
+        """
         if not (self._is_telling or is_large):
             self._queue.put((job, done))
             return
@@ -63,19 +65,18 @@ class StoreThread(ABC):
             self._is_telling = False
 
     def go_on(self) -> None:
-        """End the rest of the loop. A job calls this before it waits for the disk or the
-        network."""
+        """Let the paused event loop continue. A job calls this before it waits for I/O."""
         if self._rest.locked():
             self._rest.release()
 
     async def run(self, job: Callable[[Any], T]) -> T:
-        """Do a job, and wait for it."""
+        """Run a job, and return its result."""
         future: asyncio.Future[T] = self._loop.create_future()
         self.post(job, partial(settle, future))
         return await future
 
     async def run_first(self, job: Callable[[Any], T]) -> T:
-        """Do a job before those that wait, and wait for it."""
+        """Run a job ahead of the queued jobs, and return its result."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._urgent.append(partial(self._do, job, partial(settle, future)))
         self.post(lambda _: None, lambda _: None)  # wakes the thread
@@ -90,7 +91,7 @@ class StoreThread(ABC):
         self._queue.put(None)
 
     def serve(self) -> None:
-        """Do jobs as they come. The thread calls it."""
+        """Run queued jobs until ``end`` is called. This is the thread's main function."""
         while (work := self._queue.get()) is not None:
             while self._urgent:
                 self._urgent.popleft()()

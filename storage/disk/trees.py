@@ -1,8 +1,9 @@
-"""Which spaces share a tree of the database: a table of SQLite, or a named database of LMDB.
+"""Assigns each key space to a *tree*, which is a SQLite table or a named LMDB database.
 
-A commit writes at least a page for each tree that it changes. So only META and the spaces with
-large rows have a tree of their own. All others share one, and their keys begin with their number.
-It may be that of META: the keys of META are words, so they come before all others.
+A commit writes at least one page for each tree that it changes. So only META and the spaces with
+large rows have their own trees. All other spaces share one tree, in which each key has a one-byte
+prefix for its space. The shared tree may also be META's tree, because META's keys are ASCII words,
+which sort before all prefixes.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ PREFIXES: Final = [b"" if space in _OWN else bytes((0x7F + space,)) for space in
 ENDS: Final = [
     b"\xff" * (KEY_BYTES_MAX + 1) if space in _LARGE else bytes((0x80 + space,)) for space in Space
 ]
-"""Above every key of each space, and below those of the next one in its tree."""
+"""The exclusive upper bound of each space's keys in its tree."""
 
 
 def trees(shared: str) -> list[str]:

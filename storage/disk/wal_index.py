@@ -1,7 +1,8 @@
-"""The header of SQLite's WAL index, the ``-shm`` file, for two things that sqlite3 has no call for.
+"""Accesses SQLite's WAL index (the ``-shm`` file) to measure the WAL and to restart a checkpoint.
 
-Its layout is fixed, because different versions of SQLite share it: two copies of 48 bytes, each
-with the number of frames in the WAL at byte 16, in native byte order.
+Python's sqlite3 has no call for either task. The header's layout is stable, because different
+versions of SQLite share the file: two copies of 48 bytes, each with the number of frames in the WAL
+at byte 16, in native byte order.
 """
 
 from __future__ import annotations
@@ -32,11 +33,14 @@ class WalIndex:
         return int(_FRAMES.unpack_from(self._header)[0])
 
     def invalidate(self) -> None:
-        """Leave the header as a writer does that dies while it updates it. The next transaction
-        rebuilds the index from the WAL, and then no frame counts as checkpointed."""
+        """Clear the header, as if a writer had crashed while updating it.
+
+        The next transaction rebuilds the index from the WAL, and then no frame counts as
+        checkpointed.
+        """
         self._header[:] = bytes(_HEADER_BYTES)
 
     def close(self) -> None:
-        """Idempotent. On POSIX it drops this process's locks, so close all connections first."""
+        """Close the index. Close all connections first: on POSIX, this drops SQLite's locks."""
         self._header.close()
         self._close_fd()

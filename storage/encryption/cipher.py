@@ -1,13 +1,13 @@
 """The cipher of encrypted values: XAES-256-GCM (C2SP).
 
-Random nonces of AES-GCM under one key would begin to collide after some 2^32 rows, days of a busy
-broker. So each opening of a database derives a key of its own, from the key of the ring and a
-random derivation nonce, and counts the nonces under it: none comes twice, whatever is restored,
-copied or killed.
+AES-GCM with random nonces is safe for only about 2^32 values per key, which a busy broker writes in
+days. So each time a database is opened, a new key is derived from the configured key and a random
+derivation nonce, and the GCM nonce is a counter. No nonce is then used twice with one key, even
+after a restore, a copy or a crash.
 
 An encrypted value, numbers big-endian:
 
-    +0   u8   0xff: no value that is not encrypted begins with it
+    +0   u8   0xff: a plaintext value never begins with this byte
     +1   u8   version = 1
     +2   u16  number of the key
     +4   12s  derivation nonce
@@ -36,7 +36,7 @@ OVERHEAD_BYTES: Final = HEAD.size + 16
 """An encrypted value is this much longer than the value."""
 
 DERIVED_MAX: Final = 1024
-"""Derived keys kept: one for each opening that rows are left of."""
+"""How many derived keys are cached. Each opening of the database writes rows with its own key."""
 
 _MARK: Final = 0xFF
 _VERSION: Final = 1
@@ -45,9 +45,9 @@ _VERSION: Final = 1
 class Xaes:
     """The cipher of one key.
 
-    Any thread may use the cipher: a nonce is taken by one call, which two threads cannot be in.
+    Any thread may use the cipher, because taking the next nonce is a single atomic call.
 
-    number: what stands for the key's id in an encrypted value.
+    number: the number that identifies the key in an encrypted value.
     """
 
     def __init__(self, key: Key, number: int) -> None:
@@ -82,7 +82,7 @@ class Xaes:
         return head + self._derived(self._derivation).encrypt(nonce, value, bound)
 
     def decrypt(self, encrypted: bytes, bound: bytes) -> bytes:
-        """Open an encrypted value. Raises InvalidTag."""
+        """Decrypt and authenticate a value. Raises InvalidTag."""
         if len(encrypted) < OVERHEAD_BYTES or encrypted[:2] != bytes((_MARK, _VERSION)):
             raise InvalidTag
         _, _, _, derivation, nonce = HEAD.unpack_from(encrypted)

@@ -1,16 +1,17 @@
-"""Encrypted rows: encryption between the engine and the file.
+"""Encrypts rows on their way from the engine to the database file.
 
 An encrypted database is a storage.rows.kv.Database that wraps another one. It encrypts the rows
 with messages (storage.rows.kv.MESSAGE_SPACES) when they are written, and decrypts them when they
-are read. Engine and backends do not know of it. A block of history is one row, so a commit costs
-one encryption, however many messages are in it. Live deliveries come from memory.
+are read. The engine and the backends need no code for encryption. A block of history is one row, so
+a commit costs one encryption, however many messages are in it. Live deliveries come from memory.
 
 With ``seal_topics`` the rows of storage.rows.kv.TOPIC_SPACES are encrypted, too, and the topic in
 their keys is replaced by its BLAKE2b hash under the *topic key*, 32 random bytes of this database.
 Turning that on converts these rows in one transaction, and cannot be undone.
 
-The associated data are an id of the database, space and key of the row. So a row that was moved to
-another place or database cannot be decrypted. An older value of the same row can.
+The associated data are an id of the database, and the row's space and key. So a row that was moved
+to another place or database cannot be decrypted. An older value of the same row can still be
+decrypted.
 
 META has a row for each key that something may be encrypted with:
 
@@ -20,11 +21,7 @@ META has a row for each key that something may be encrypted with:
                         if any
                    u32  CRC-32
 
-Rule 1. A database with such rows is opened only with all these keys, and they must be right.
-Rule 2. A row that cannot be decrypted is damaged: a consumer that needs it is answered 410. The log
-        ``amqtt_durable.security`` names it once.
-Rule 3. Rows that are not encrypted are read only while a key row says that there are some: until
-        the first ``rekey`` after encryption was turned on. After that, one of them is as in Rule 2.
+The database opens only if the keyring has the correct key for each of these rows.
 """
 
 from __future__ import annotations
@@ -52,7 +49,7 @@ T = TypeVar("T")
 security = logging.getLogger("amqtt_durable.security")
 
 LOGGED_MAX: Final = 10_000
-"""Rows that are not logged again."""
+"""How many undecryptable rows are remembered, so that each row is logged only once."""
 
 _KEY_ROW: Final = b"key/"
 _KEY_ROWS_END: Final = b"key0"
@@ -64,7 +61,7 @@ class DatabaseKeys:
     """The keys of one database. When the keys change, a new DatabaseKeys replaces this one.
 
     bound_id: the id of the database that rows are bound to.
-    ciphers: key number -> cipher, for every key that a row may be encrypted with.
+    ciphers: the cipher of every key that a row may be encrypted with, by key number.
     current: the cipher for new rows.
     has_plain: some messages may not be encrypted.
     topic_key: the key that hashes topics; b"" means that topics are not encrypted.
@@ -96,11 +93,11 @@ class DatabaseKeys:
         return [self.current.id, *others]
 
     def blind(self, key: bytes) -> bytes:
-        """See storage.rows.kv.blinded."""
+        """Return the keyed hash that replaces a topic in a row's key, if topics are encrypted."""
         return blake2b(key, key=self.topic_key, digest_size=24).digest() if self.topic_key else key
 
     def seal_topics(self, txn: WriteTxn) -> None:
-        """Convert the rows that were written without the topic key, and store that."""
+        """Encrypt the existing rows that contain topics, and store the new topic key."""
         for space, at in TOPIC_SPACES.items():
             for key in [key for key, _ in txn.scan(space)]:
                 value = txn.get(space, key) or b""
@@ -116,7 +113,12 @@ class DatabaseKeys:
         return self.current.encrypt(value, _bound(self._bound_id, space, key))
 
     def try_decrypt(self, space: Space, key: bytes, raw: bytes) -> bytes | None:
-        """Decrypt a value; None if that fails (Rules 2 and 3)."""
+        """Decrypt a value. If that fails, log the row once and return None.
+
+        Such a row counts as damaged, and a consumer that needs it gets a 410. Plaintext is accepted
+        only from turning on encryption until the first ``rekey`` (``has_plain``). After that, a
+        plaintext row also counts as damaged.
+        """
         if self.has_plain and not is_encrypted(raw):
             return raw
         if (cipher := self._ciphers.get(number_in(raw))) is not None:
@@ -169,7 +171,7 @@ class DatabaseKeys:
 
 
 def _bound(bound_id: bytes, space: Space, key: bytes) -> bytes:
-    """Return the associated data: the place of a row."""
+    """Return the associated data, which binds a value to its database, space and key."""
     return b"".join((bound_id, bytes((space,)), key))
 
 
@@ -177,7 +179,7 @@ def _bound(bound_id: bytes, space: Space, key: bytes) -> bytes:
 
 
 def key_rows(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
-    """Return the rows of META about keys."""
+    """Return the META rows that describe the encryption keys."""
     return list(txn.scan(Space.META, _KEY_ROW, _KEY_ROWS_END))
 
 
@@ -186,7 +188,7 @@ def _id_in(key: bytes) -> str:
 
 
 def key_ids(txn: ReadTxn) -> list[str]:
-    """Read the ids of the keys that some rows may be encrypted with. Empty = there are none."""
+    """Return the ids of the keys that rows may be encrypted with. Empty without encryption."""
     return [_id_in(key) for key, _ in key_rows(txn)]
 
 
@@ -251,7 +253,7 @@ def _id_of(database: Database) -> bytes:
 
 
 def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, bytes]:
-    """Return the cipher behind a key row, and what is encrypted in it.
+    """Verify a key row against the keyring. Returns the cipher and the row's decrypted content.
 
     Raises SealKeyMissing, SealKeyWrong, MetaDamaged.
     """
@@ -278,7 +280,7 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
 
 
 class EncryptedTxn:
-    """storage.rows.kv.WriteTxn over one of a backend."""
+    """Wraps a backend's transaction, and encrypts and decrypts the rows that pass through."""
 
     __slots__ = ("_database_keys", "_txn", "blind")
 
@@ -315,7 +317,7 @@ class EncryptedTxn:
 
 
 class EncryptedDatabase:
-    """storage.rows.kv.Database over another one."""
+    """Wraps a storage.rows.kv.Database, so that all its transactions encrypt and decrypt."""
 
     def __init__(self, database: Database, database_keys: DatabaseKeys) -> None:
         self._database = database
@@ -327,7 +329,7 @@ class EncryptedDatabase:
         )
 
     def read(self, work: Callable[[ReadTxn], T]) -> T:
-        # a transaction that only reads is asked for nothing else
+        # EncryptedTxn expects a write transaction, but ``work`` calls only the read methods
         return self._database.read(lambda txn: work(EncryptedTxn(txn, self._database_keys)))  # type: ignore[arg-type]
 
     def reusable_bytes(self) -> int:
@@ -344,5 +346,5 @@ class EncryptedDatabase:
 
 
 def with_encryption(database: Database, database_keys: DatabaseKeys | None) -> Database:
-    """Return the database as the engine sees it."""
+    """Wrap a database for encryption, or return it unchanged if there are no keys."""
     return database if database_keys is None else EncryptedDatabase(database, database_keys)

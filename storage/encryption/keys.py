@@ -14,7 +14,7 @@ earlier releases can read the file.
 In a variable a comma may stand for the end of a line. Others must not be able to read the file, and
 its group must not be able to write it.
 
-Rule 1. No error and no ``repr`` has anything of a key but its id (P13).
+Errors and ``repr`` show only a key's id, never its secret (P13).
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Keyring:
 def read_keys(
     *, file: Path | None = None, variable: str = "", environment: Mapping[str, str] = os.environ
 ) -> Keyring | None:
-    """Read the keys in a file or a variable of the environment, None = neither is named.
+    """Read the keys from a file or an environment variable. Returns None if neither is given.
 
     Raises KeysUnusable.
     """
@@ -100,7 +100,7 @@ def read_keys(
 
 
 def _read(file: Path) -> str:
-    """Raises KeysUnusable."""
+    """Return the text of a key file, after checking its permissions. Raises KeysUnusable."""
     try:
         with file.open("rb") as opened:
             mode = os.fstat(opened.fileno()).st_mode
@@ -121,7 +121,7 @@ def _read(file: Path) -> str:
 
 
 def _parse(text: str, source: str) -> Keyring:
-    """Raises KeysUnusable, which names lines by their numbers."""
+    """Parse the lines of a key file. Raises KeysUnusable, which never quotes a line."""
     stated = re.search(rf"{_VERSION_LINE}(\d{{1,9}})", text)
     if stated and int(stated[1]) > VERSION:
         reason = f"it has key file version {stated[1]}, which needs a newer amqtt-durable"
@@ -165,9 +165,9 @@ def looks_like_a_key(text: str) -> bool:
 
 
 def add_key(file: Path, key_id: str) -> None:
-    """Make a new key and put it first in a key file, which is made if it is not there.
+    """Generate a key, and add it as the first line of a key file. A missing file is created.
 
-    The file is replaced as a whole; a key that is in it stays. Raises KeysUnusable.
+    The file is replaced atomically, and keeps its existing keys. Raises KeysUnusable.
     """
     if not _ID.fullmatch(key_id) or looks_like_a_key(key_id):
         raise KeysUnusable(str(file), "a key id must have 1 to 64 letters, digits, dots and dashes")

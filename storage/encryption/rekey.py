@@ -19,7 +19,7 @@ from storage.rows.meta import read_counters
 
 STEP_BYTES: Final = 1 << 20
 STEP_ROWS: Final = 500
-"""Looked at in one step: a commit beside it waits for some milliseconds."""
+"""The limits of one step, which delays a concurrent commit by a few milliseconds."""
 
 
 class RekeyStep(NamedTuple):
@@ -44,7 +44,7 @@ class RekeyStep(NamedTuple):
 
 
 def reencrypt(database: Database, database_keys: DatabaseKeys) -> tuple[RekeyStep, DatabaseKeys]:
-    """Take one step. Return its result, and the keys that are valid from now on.
+    """Re-encrypt the next rows. Returns the step's result, and the keys that are valid from now on.
 
     database: the wrapped database.
     """
@@ -84,7 +84,8 @@ def reencrypt(database: Database, database_keys: DatabaseKeys) -> tuple[RekeySte
 
 
 def _through(database: Database, space: Space, key: bytes) -> float:
-    if space is not Space.HISTORY:  # only its keys tell, and it is nearly all there is
+    # only the history's keys show progress, and the history is most of the data
+    if space is not Space.HISTORY:
         return 0.5
     counters = database.read(read_counters)
     return max(int.from_bytes(key, "big") - counters.floor, 0) / max(

@@ -1,13 +1,13 @@
 """Online backup, and restore.
 
 A backup is a directory with the database file and ``manifest.json``, which describes the backup and
-has the SHA-256 of the file. The directory gets its name when all of it is on disk.
+contains the file's SHA-256. The directory gets its final name only when it is completely on disk.
 
-The broker keeps serving while a backup is made. It cannot use freed space again until the copy is
-done, so its files grow by as much as it writes.
+The broker keeps serving during a backup. It cannot reuse freed space until the copy is done, so its
+files grow by as much as it writes.
 
-A restored database gets a new generation, in the file itself. A new sidecar would not be enough: if
-somebody puts the old one back, the restored database looks like the one that it was made of.
+A restore writes a new generation into the database file itself. A new sidecar would not be enough:
+if somebody put the old sidecar back, the restored database would look like the original.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Manifest:
 
     @classmethod
     def read(cls, directory: Path) -> Manifest:
-        """Raises StoreUnusable when the directory is not a complete backup."""
+        """Read a backup's manifest. Raises StoreUnusable if the backup is not complete."""
         try:
             values = read_json(directory / MANIFEST)
             _refuse_newer(values.get("version"), values.get("format"), directory)
@@ -138,13 +138,13 @@ def back_up(
 ) -> tuple[Manifest, list[str]]:
     """Copy the database in ``data`` to a new directory, as it was at one moment.
 
-    keyring: of an encrypted database, so that the check sees what is in it; it is copied as it is.
-    summarize_old: for a database of an older format (storage.upgrade.backups), which is copied
-        without a check. None = refuse one.
-    beside: small files that the backup has, too.
+    keyring: lets the check read an encrypted database. The copy stays encrypted.
+    summarize_old: summarizes a database of an older format (storage.upgrade.backups), which is
+        copied without a check. Without this function, such a database is refused.
+    beside: small files to include in the backup.
     on_copied: is called with a summary of the copy.
     Returns the manifest, and what the check found in the copy.
-    Raises StoreUnusable (nothing there, or something at the target), StoreUnavailable, OSError.
+    Raises StoreUnusable (no database, or the target is not empty), StoreUnavailable, OSError.
     """
     kind = kind_in(data)
     violations: list[str] = []
@@ -172,7 +172,7 @@ def back_up(
                     step("checking the copy")
                     violations = opened_with(keyring, database, data).read(check)
         on_copied(summary)
-        copy.with_name(f"{copy.name}-lock").unlink(missing_ok=True)  # LMDB's
+        copy.with_name(f"{copy.name}-lock").unlink(missing_ok=True)  # LMDB's lock file
         sync_file(copy)
         step("computing its SHA-256")
         manifest = Manifest(
@@ -208,7 +208,7 @@ def building_backup(target: Path) -> Iterator[Path]:
             str(target), "the target is not an empty directory: name a new directory"
         )
     building = target.with_name(f".{target.name}{INCOMING}")
-    shutil.rmtree(building, ignore_errors=True)  # of a backup that was killed
+    shutil.rmtree(building, ignore_errors=True)  # left over from an interrupted backup
     make_directory(building)
     try:
         yield building
@@ -220,11 +220,12 @@ def building_backup(target: Path) -> Iterator[Path]:
 
 
 def _copy_lmdb(source: Path, copy: Path) -> None:
-    """LMDB copies what a read transaction sees; free pages are left out."""
+    """Copy an LMDB database as one read transaction sees it, without the free pages."""
     require_lmdb(source.parent)
     import lmdb  # noqa: PLC0415 - the other kind needs no LMDB
 
-    own([source.with_name(f"{source.name}-lock")])  # LMDB would make it root's
+    # under sudo, LMDB would create the lock file as root
+    own([source.with_name(f"{source.name}-lock")])
     map_bytes = source.stat().st_size * 2 + (1 << 30)  # the file may grow
     try:
         with lmdb.open(str(source), map_size=map_bytes, subdir=False, readonly=True) as env:
@@ -236,7 +237,7 @@ def _copy_lmdb(source: Path, copy: Path) -> None:
 
 
 def _copy_sqlite(source: Path, copy: Path) -> None:
-    """SQLite copies all pages in one transaction, so the commits of the broker do not disturb."""
+    """Copy a SQLite database in one transaction, which concurrent commits do not affect."""
     try:
         with (
             closing(sqlite3.connect(sqlite_uri(source), uri=True, timeout=60)) as reading,
@@ -266,12 +267,13 @@ def restore(
     step: Step = silent,
     renew_old: Renew | None = None,
 ) -> tuple[Manifest, Path | None]:
-    """Put a backup in place, in a new generation.
+    """Restore a backup into a data directory, and give the database a new generation.
 
-    keep_in: a directory for a database that is there; None = refuse if there is one.
-    renew_old: for a backup of an older format (storage.upgrade.backups), which keeps that format
-        until the broker starts. None = refuse one.
-    Returns the manifest, and where the old database is, None = there was none.
+    keep_in: the directory to which an existing database is moved. With None, an existing database
+        is an error.
+    renew_old: renews a backup of an older format (storage.upgrade.backups), which keeps that format
+        until the broker starts. Without this function, such a backup is refused.
+    Returns the manifest, and the directory with the replaced database, if there was one.
     Raises StoreLocked if a broker serves ``data``, StoreUnusable, StoreCorrupt, StoreUnavailable,
     OSError. The old database is untouched then.
     """

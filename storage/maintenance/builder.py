@@ -1,8 +1,8 @@
-"""Fills an empty database from values, for a repair or an upgrade.
+"""Builds a consistent new database from messages and consumers, for a repair or an upgrade.
 
-The engine's own functions derive the index, the filter states and the other rows that lead to
-these. Transactions are bounded, and memory grows only with the number of distinct filters. The same
-calls give the same rows.
+The caller supplies only the primary data. The engine's own functions derive the index, the filter
+states and the other lookup rows. Transactions are bounded, and memory grows only with the number of
+distinct filters. The same calls always produce the same rows.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ from storage.rows.records import ConsumerRow, encode_will
 
 BATCH_BYTES: Final = 4 << 20
 ROW_BYTES: Final = 512
-"""The size of a transaction, and what a row counts for besides its value."""
+"""The size limit of a transaction, and the overhead that is counted for each row."""
 
 
 class Builder:
-    """Add consumers first, then blocks and losses, then call ``finish``. The rest has no order.
+    """Fills an empty database.
+
+    Add the consumers first, then blocks and losses, and then call ``finish``. Other rows may be
+    added in any order.
 
     counters: gives head, floor, coarse, seen_ms, bytes_max and the next ids. The rest is derived.
     """
@@ -51,11 +54,11 @@ class Builder:
 
     @property
     def counters(self) -> StoreCounters:
-        """The numbers of the new database. The caller may raise the next ids."""
+        """The counters of the new database. The caller may raise the next ids."""
         return self._history.counters
 
     def defer(self, work: Callable[[WriteTxn], object], size: int = 0) -> None:
-        """Run ``work`` in the next transaction, maybe twice.
+        """Run ``work`` in the next transaction. If that is retried, ``work`` runs again.
 
         size: how many bytes ``work`` writes.
         """
@@ -75,7 +78,7 @@ class Builder:
         self._pending, self._watermarks, self._bytes = [], {}, 0
 
     def row(self, space: Space, key: bytes, raw: bytes) -> None:
-        """Add a row that nothing leads to."""
+        """Add a row unchanged. Only for rows that need no derived lookup rows."""
         self.defer(lambda txn: txn.put(space, key, raw), len(raw))
 
     def consumer(
@@ -108,13 +111,13 @@ class Builder:
             self.defer(partial(self._history.put_block, first=first, raw=raw), len(raw))
 
     def append_block(self, raw: bytes) -> None:
-        """Add a block of new entries, which begins behind the head. Raises Damage."""
+        """Append a block of new entries after the head. Raises Damage."""
         first = self.counters.head + 1
         self.encoded_block(first, raw)
         self.counters.head = self.counters.watermark = self._covered
 
     def _cover(self, last: int, stored_ms: int) -> None:
-        """Say that the entries between the last block and ``last`` were deleted."""
+        """Record that the entries after the previous block, up to ``last``, were deleted."""
         first = self._covered + 1
         if not self._covered:
             self.counters.floor = max(self.counters.floor, last)
@@ -123,7 +126,7 @@ class Builder:
             self.defer(partial(self._history.put_block, first=first, raw=raw))
 
     def lose(self, topic: bytes, offset: int) -> None:
-        """Add the mark of a deleted entry. b"" stands for any topic."""
+        """Record in a topic's watermark that an entry was deleted. b"" stands for any topic."""
         if topic:
             watermarks.merge_into(self._watermarks, {topic: offset})
             self.defer(lambda _: None, len(topic))
@@ -131,7 +134,7 @@ class Builder:
             self.counters.coarse = max(self.counters.coarse, offset)
 
     def ended(self, offset: int) -> None:
-        """Add the mark of a stale entry that has had its receipts."""
+        """Record that an expired or superseded entry has already had its receipts."""
         self.defer(lambda txn: mark_ended(txn, self.counters, offset))
 
     def retained(self, message: Entry) -> None:
@@ -172,15 +175,15 @@ class Builder:
         known: Mapping[bytes, FilterLoss] | None = None,
         deleted: Mapping[bytes, int] | None = None,
     ) -> None:
-        """Derive what each filter has lost, and the index.
+        """Complete the database: derive each filter's deleted messages, and build the index.
 
-        through: delete the entries up to here.
-        known: filter -> its loss, instead of the marks.
-        deleted: filter -> ``FilterState.deleted``, instead of its loss.
+        through: delete the entries up to this offset.
+        known: the losses that are already known, by filter. Other filters use the watermarks.
+        deleted: ``FilterState.deleted`` by filter. The default is the offset of the filter's loss.
         """
         self._cover(self.counters.head, self.counters.seen_ms)
         self._flush()
-        self.counters.forced = self.counters.head  # nobody knows why an entry is missing
+        self.counters.forced = self.counters.head  # the reasons for earlier deletions are unknown
         for topic_filter, marked in self._losses().items():
             lost = (known or {}).get(topic_filter, FilterLoss(marked))
             through_offset = (deleted or {}).get(topic_filter, lost.last.pruned_through)
@@ -197,8 +200,10 @@ class Builder:
             pass
 
     def leave_headroom(self) -> None:
-        """After ``finish``: raise the default limits to twice the totals, so that a backlog can
-        still grow until its client returns."""
+        """Raise the default limits to twice the stored totals. Call this method after ``finish``.
+
+        An existing backlog can then still grow until its client returns.
+        """
         queues = self._database.read(backlog)
         headroom = Headroom(
             max_held_messages=2 * self.counters.messages,

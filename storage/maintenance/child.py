@@ -1,4 +1,4 @@
-"""A process for work that may end the process."""
+"""Runs maintenance in a child process, because reading a damaged LMDB file can crash a process."""
 
 from __future__ import annotations
 

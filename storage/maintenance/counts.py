@@ -1,5 +1,7 @@
-"""Counts of everything in a store, for `check --json`. Damaged and encrypted rows are counted as
-rows, but what is inside them is not."""
+"""Counts the messages, sessions and other contents of a store, for `check --json`.
+
+A row that is damaged or cannot be decrypted counts as a row, but its content is not counted.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +35,13 @@ _COUNTED: Final = {
     "outbox_messages": "outbox",
     "audit": "audit",
 }
-"""Figure -> the kind of row that it counts."""
+"""For each key of the result, the kind of row that it counts."""
 
 
 def store_counts(
     data: Path, found: Inspection, keyring: Keyring | None
 ) -> dict[str, int | str] | None:
-    """Complete the counts of an inspection, None = the store is too damaged. Raises StoreError."""
+    """Return an inspected store's counts, or None if it is too damaged. Raises StoreError."""
     rows, file = found.rows, database_file(data, found.kind)
     if not rows or found.log is None:
         return None

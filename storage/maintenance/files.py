@@ -1,18 +1,18 @@
-"""The files of a data directory, for operations on it while no broker serves it.
+"""Finds, opens and safely replaces the database files of a stopped broker.
 
 A directory holds one database, ``history.mdb`` or ``history.sqlite``, and the files that belong to
 it: the sidecar (storage.disk.identity), the marker (storage.disk.marker), LMDB's ``-lock``,
 SQLite's ``-wal`` and ``-shm``. The name of a database that is being built ends with ``.incoming``.
 
 ``put_in_place`` is the last step of a restore, a migration and a repair. At each moment the
-directory holds a whole database, the old one or the new one; or one of each kind, which no broker
-opens. So a crash never lets a broker start with an empty history.
+directory holds a whole database, either old or new. During a migration it may hold both, and then
+no broker starts. So a crash never lets a broker start with an empty history.
 
-    1. The old files get a second name in the directory that keeps them (hard links).
-    2. The new file takes the place of an old one of its kind: one rename.
-    3. The sidecar of the new one is written. After a crash before that, the next opening mints a
+    1. The old files are hard-linked into the directory that preserves them.
+    2. One rename puts the new file in place, and replaces an old file of the same backend.
+    3. The new sidecar is written. After a crash before that, the next opening starts a new
        generation.
-    4. The old files that are still here are removed; they have their second names.
+    4. The remaining old files are removed from the data directory.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ INCOMING: Final = ".incoming"
 KINDS: Final[tuple[Kind, ...]] = ("lmdb", "sqlite")
 
 COPY_BYTES: Final = 8 << 20
-"""Copied in one transaction: bounds what is in memory."""
+"""The most bytes that one transaction copies, which limits the memory use."""
 ROW_BYTES: Final = 400
-"""Added for each row: it takes more memory than its bytes."""
+"""The memory overhead that is counted for each row."""
 
 Step: TypeAlias = Callable[[str], None]
 """Is called when an operation begins a step, with its name."""
@@ -67,19 +67,19 @@ def silent(_step: str) -> None:
 
 
 def database_file(directory: Path, kind: Kind) -> Path:
-    """Return the file of the database of a kind."""
+    """Return the path of a backend's database file."""
     return directory / FILES[kind]
 
 
 def sidecar_file(directory: Path, kind: Kind) -> Path:
-    """Return the sidecar of the database of a kind."""
+    """Return the path of a backend's sidecar file."""
     return directory / f"{FILES[kind]}{SIDECAR}"
 
 
 def kind_in(directory: Path) -> Kind:
-    """Return the kind of the database in a directory.
+    """Return the backend of the database in a directory.
 
-    Raises StoreUnusable if there is none, or two: an operation died in its last step.
+    Raises StoreUnusable if there is no database, or if an interrupted operation has left two.
     """
     found = [kind for kind in KINDS if database_file(directory, kind).exists()]
     if len(found) == 1:
@@ -124,10 +124,10 @@ def locked(directory: Path) -> Iterator[None]:
 
 @contextmanager
 def replacing(directory: Path, kind: Kind) -> Iterator[Path]:
-    """Lock a data directory, made if it is missing, to build a database for it.
+    """Lock a data directory, and yield the path at which to build its new database.
 
-    Returns the name of the new file. If it is still there at the end, it is removed; so are files
-    of an operation that was killed. Raises StoreLocked, StoreUnavailable, OSError.
+    A missing directory is created. Unfinished files of this operation, or of an interrupted earlier
+    operation, are removed. Raises StoreLocked, StoreUnavailable, OSError.
     """
     make_directory(directory)
     with locked(directory):
@@ -149,16 +149,18 @@ def _remove(files: Iterable[Path]) -> None:
 def open_database(
     file: Path, kind: Kind, *, create: bool = False, is_whole: bool = True
 ) -> Database:
-    """Open a database file in this thread. Identity and sessions stay as they are, other than when
-    a store is opened.
+    """Open a database file in this thread.
 
-    is_whole: False = accept a damaged one, as far as it can be opened at all.
+    Unlike opening a store, this changes neither the identity nor the sessions.
+
+    is_whole: with False, a damaged database is accepted if it can be opened at all.
+
     Raises StoreCorrupt, StoreOfOtherVersion, StoreUnavailable.
     """
     if not create and file.stat().st_size == 0:
         raise StoreCorrupt(str(file.parent), f"{file.name} is empty")
     for path in file.parent.glob(f"{file.name}?*"):
-        if not stat.S_ISREG(path.lstat().st_mode):  # a link would be written through
+        if not stat.S_ISREG(path.lstat().st_mode):  # writes would follow a symbolic link
             raise StoreCorrupt(str(file.parent), f"{path.name} is not a regular file")
     if create:
         own([file])
@@ -195,7 +197,7 @@ def _open_sqlite(file: Path, *, create: bool, is_whole: bool) -> Database:
 
 
 def identity_of(database: Database, directory: Path) -> tuple[Identity, StoreCounters]:
-    """Read identity and ends of a database. Raises StoreCorrupt."""
+    """Read the identity and the counters of a database. Raises StoreCorrupt."""
     try:
         return database.read(lambda txn: (read_identity(txn), read_counters(txn)))
     except MetaDamaged as error:
@@ -203,7 +205,7 @@ def identity_of(database: Database, directory: Path) -> tuple[Identity, StoreCou
 
 
 def opened_with(keyring: Keyring | None, database: Database, data: Path) -> Database:
-    """Return the database as it is read with its keys. Without keys, encrypted rows stay encrypted.
+    """Wrap a database so that reads decrypt. Without a keyring, encrypted rows stay encrypted.
 
     Raises SealKeyMissing, SealKeyWrong, StoreCorrupt.
     """
@@ -252,7 +254,7 @@ def copy_rows(old: ReadTxn, new: Database) -> int:
 def put_in_place(
     incoming: Path, kind: Kind, identity: Identity, head: int, *, keep_in: Path | None
 ) -> Path | None:
-    """Make a closed and complete database the one of its directory. The caller has the lock.
+    """Replace a directory's database with the closed file ``incoming``. The caller has the lock.
 
     identity: the identity of the new database, for its sidecar.
     head: its last offset, for the sidecar.
@@ -266,7 +268,7 @@ def put_in_place(
     old = files_in(directory)
     if old and keep_in is not None:
         keep(old, keep_in)
-    # they belong to the old file, and must not meet the new one
+    # these files belong to the old database, and must not be used with the new database
     _remove(directory / f"{file.name}{suffix}" for suffix in ("-wal", "-shm", "-lock"))
     sync_file(incoming)
     sync_directory(directory)
@@ -279,8 +281,10 @@ def put_in_place(
 
 
 def _end_log(file: Path) -> None:
-    """Move the write-ahead log of a SQLite database into its file, so that the two cannot part.
-    If the database is damaged, the log is kept as it is."""
+    """Merge SQLite's write-ahead log into the database file, so that the file is complete alone.
+
+    If the database is damaged, the log is kept unchanged.
+    """
     if file.exists():
         with suppress(sqlite3.Error), closing(sqlite3.connect(file, timeout=_BUSY_S)) as connection:
             connection.execute("PRAGMA journal_mode = DELETE")
@@ -295,7 +299,7 @@ def make_directory_for(data: Path, directory: Path) -> None:
 
 
 def keep(old: list[Path], keep_in: Path) -> None:
-    """Give files a second name in ``keep_in``. Raises OSError."""
+    """Hard-link or copy files into ``keep_in``. Raises OSError."""
     make_directory_for(old[0].parent, keep_in)
     for path in old:
         kept = keep_in / path.name

@@ -1,4 +1,4 @@
-"""`check`: the inspection of a data directory that no broker serves."""
+"""Implements `check`, which looks for damage in the data directory of a stopped broker."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class Inspection:
     """The findings of a check.
 
     violations: a sentence for each fault.
-    log: the identity and the ends of the history; None means that they are damaged.
-    rows: kind of row -> how many there are, and their bytes.
+    log: the identity, head and floor of the history, or None if they are damaged.
+    rows: the number of rows and their bytes, for each kind of row.
     sessions: how many of the consumers are sessions of clients, or groups.
-    mints: why the next opening will mint a generation; "" means that it will not.
+    mints: why the next opening will start a new generation; "" means that it will not.
     key_ids: the keys that the database is encrypted with.
     unseen: how many rows are encrypted with keys that were not given.
     applied: the number of a replica's last log record (storage.log); 0 means that it is no replica.
@@ -62,7 +62,7 @@ class Inspection:
 def inspect(data: Path, keyring: Keyring | None = None) -> Inspection:
     """Check every invariant. Changes nothing.
 
-    keyring: of an encrypted database. Without it, the contents of encrypted rows are not checked.
+    keyring: the encryption keys. Without them, the contents of encrypted rows are not checked.
     Raises StoreLocked if a broker serves the directory, StoreUnusable if there is no database,
     StoreOfOtherVersion, SealKeyMissing, SealKeyWrong.
     """
@@ -105,7 +105,7 @@ def _walk(database: Database, found: Inspection) -> None:
         found.sessions = database.read(_sessions)
         if found.applied and not found.unseen:
             found.content = database.read(_content)
-    except Exception as error:  # noqa: BLE001 - a damaged file raises what it likes
+    except Exception as error:  # noqa: BLE001 - a damaged file can cause any exception
         found.violations.append(f"the file cannot be read to its end: {error}")
         return
     if fault := _write_fault(database):
@@ -113,7 +113,7 @@ def _walk(database: Database, found: Inspection) -> None:
 
 
 def _count(txn: ReadTxn) -> tuple[dict[str, tuple[int, int]], int]:
-    """Count rows and bytes of each kind, and rows that do not open without keys."""
+    """Count the rows and bytes of each kind, and the rows that remain encrypted."""
     found: dict[str, tuple[int, int]] = {}
     unseen = 0
     for space in Space:
@@ -135,7 +135,8 @@ def _content(txn: ReadTxn) -> str:
     """Return a digest of all rows except those about the replica itself, such as its keys."""
     digest = blake2b(digest_size=8)
     for space in Space:
-        if space in TOPIC_SPACES:  # each replica may blind and so order their keys differently
+        # each replica hashes topics with its own key, so the row order may differ
+        if space in TOPIC_SPACES:
             hashes = (blake2b(key[: TOPIC_SPACES[space]] + raw) for key, raw in txn.scan(space))
             digest.update(b"%x" % sum(int.from_bytes(one.digest(), "big") for one in hashes))
             continue
@@ -146,8 +147,10 @@ def _content(txn: ReadTxn) -> str:
 
 
 def _write_fault(database: Database) -> str:
-    """Return why a write would fail, "" = it would not. Only a write reads the list of free pages,
-    which may be damaged. The transaction is aborted."""
+    """Try a write and abort it. Returns why the write failed, or "" if it worked.
+
+    Only a write reads the list of free pages, which may be damaged.
+    """
 
     def work(txn: WriteTxn) -> None:
         txn.put(Space.META, b"check", b"")
@@ -157,7 +160,7 @@ def _write_fault(database: Database) -> str:
         database.write(work)
     except StoreFull:
         pass
-    except Exception as error:  # noqa: BLE001 - a damaged file raises what it likes
+    except Exception as error:  # noqa: BLE001 - a damaged file can cause any exception
         return str(error)
     return ""
 
@@ -166,12 +169,12 @@ def try_read(database: Database, work: Callable[[ReadTxn], T]) -> T | None:
     """Return what ``work`` returns, or None if a row that it needs is damaged."""
     try:
         return database.read(work)
-    except Exception:  # noqa: BLE001 - a damaged file raises what it likes
+    except Exception:  # noqa: BLE001 - a damaged file can cause any exception
         return None
 
 
 def read_sidecar(data: Path, kind: Kind) -> tuple[Sidecar | None, str]:
-    """Return the sidecar, None = there is none, and why it cannot be read, "" = it can."""
+    """Return the sidecar (None if missing or damaged), and a description of any damage."""
     try:
         return Sidecar.read(sidecar_file(data, kind)), ""
     except (ValueError, OSError):

@@ -1,4 +1,4 @@
-"""Migration: every row of a database is copied to the other kind of database."""
+"""Migrates a store between SQLite and LMDB, by copying every row."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def migrate(
     keyring: Keyring | None = None,
     step: Step = silent,
 ) -> tuple[int, Path | None]:
-    """Move a database to the other kind, in a new generation.
+    """Copy a database to the other backend, and give the copy a new generation.
 
-    to_data: a directory for the new database. With None it takes the place of the old one.
+    to_data: a directory for the new database. With None, the old database is replaced.
     keep_in: where the files of the old database go if it is replaced.
     keyring: as for ``back_up``.
 
-    Returns the number of rows, and where the old files are (None: where they were).
+    Returns the number of rows, and where the old files are (None if they were not moved).
     Raises StoreLocked if a broker serves one of the directories, StoreUnusable, StoreCorrupt,
     StoreUnavailable, OSError. The old database is untouched then, and after a crash.
     """

@@ -1,16 +1,17 @@
-"""``check --repair``: a sound database out of what is left of a damaged one.
+"""Implements ``check --repair``, which builds a valid database from a damaged database.
 
-Nothing is repaired in place. Every sound row goes into a new file (storage.maintenance.builder),
-which is checked before it takes the place of the damaged one. That is kept, with a report (REPORT).
+Nothing is repaired in place. Every intact row is copied to a new file
+(storage.maintenance.builder), which is checked before it replaces the damaged file. The damaged
+file is kept, together with a report (REPORT).
 
-history     It begins above the last damaged block, as if the rest had been pruned: a consumer that
-            had not received all of that is answered 410, wherever its position is kept.
-consumers   If any row of a consumer is damaged, the consumer is left out, and its client receives
-            Session Present = 0. If the journal is damaged, so are all that were connected.
-messages    Retained messages, wills, messages of the outbox and audit records that are damaged are
-            left out.
-identity,   If they are damaged there is a new generation, so every position is answered 409. No
-ends        offset is used again: the head is not below any that the sidecar or a sound row has.
+- The new history begins after the last damaged block, as if all earlier messages had been deleted.
+  A consumer that still needed those messages gets a 410, even if it keeps its own position.
+- A consumer with any damaged row is left out, and its client receives Session Present 0. If the
+  journal is damaged, this applies to all consumers that were online.
+- Damaged retained messages, wills, outbox messages and audit records are left out.
+- If the identity or the counters are damaged, the database gets a new generation, so every position
+  gets a 409. No offset is reused: the head is at least the highest offset in the sidecar or in an
+  intact row.
 """
 
 from __future__ import annotations
@@ -77,9 +78,9 @@ class Repaired:
     """The report of a repair.
 
     minted: why there is a new generation; "" means that there is none.
-    lost_through: no entry up to here is left; 0 means that none was lost.
+    lost_through: all entries up to this offset are gone; 0 means that no entry was lost.
     left_out: a sentence for each row that was left out.
-    resets: client id -> why its next CONNECT begins a new session. A long id is cut.
+    resets: why each affected session will be reset, by client id. A long id is truncated.
     """
 
     identity: Identity
@@ -93,10 +94,11 @@ class Repaired:
 def repair(
     data: Path, *, keep_in: Path, keyring: Keyring | None = None
 ) -> tuple[Inspection, Repaired | None, Path | None]:
-    """Check, and repair what is found.
+    """Check a data directory, and repair any damage.
 
-    Returns the inspection, the report (None = it was sound), and where the damaged files are.
-    Raises as ``inspect``, and StoreCorrupt if it cannot be made sound; then nothing was changed.
+    Returns the inspection, the report, and the directory with the damaged files. The last two are
+    None if there was no damage. Raises as ``inspect`` does, and StoreCorrupt if the database cannot
+    be repaired. Nothing has changed after an error.
     """
     kind = kind_in(data)
     with replacing(data, kind) as incoming:
@@ -120,7 +122,7 @@ def _build(data: Path, kind: Kind, incoming: Path, keyring: Keyring | None, mint
     with ExitStack() as files:
         target = files.enter_context(closing(open_database(incoming, kind, create=True)))
         source: Database | None = None
-        with suppress(StoreCorrupt):  # nothing of it can be read: the new one is empty
+        with suppress(StoreCorrupt):  # if the file cannot be opened, the new database is empty
             source = open_database(database_file(data, kind), kind, is_whole=False)
             files.enter_context(closing(source))
         done = _identified(Salvage(source), sidecar, mints)
@@ -138,7 +140,7 @@ def _build(data: Path, kind: Kind, incoming: Path, keyring: Keyring | None, mint
 def _identified(source: Salvage, sidecar: Sidecar | None, mints: str) -> Repaired:
     """Begin the report with the identity of the new database.
 
-    mints: why the next opening would mint a generation; "" means that it would not.
+    mints: why the next opening would start a new generation; "" means that it would not.
     """
     identity = source.read(read_identity)
     if identity is None or source.read(read_counters) is None:
@@ -150,9 +152,9 @@ def _identified(source: Salvage, sidecar: Sidecar | None, mints: str) -> Repaire
 
 
 class _Rebuild:
-    """Fills the target, which is empty, and the report.
+    """Copies the intact rows into the empty target, and records the losses in the report.
 
-    old: the ends of the damaged database; None means that they are damaged.
+    old: the counters of the damaged database; None means that they are damaged.
     head: the highest offset that is known to have been used.
     """
 
@@ -167,7 +169,7 @@ class _Rebuild:
         self.builder = Builder(target, report.identity, self.old or StoreCounters())
 
     def run(self) -> None:
-        """Take all steps."""
+        """Copy everything that is intact, and complete the report."""
         self._consumers()
         self._messages()
         self._outbox()
@@ -180,7 +182,7 @@ class _Rebuild:
             self.report.left_out.append(f"rows of kind {space.name.lower()} that cannot be read")
 
     def _headroom(self) -> None:
-        """Copy the headroom, if there is one. If it cannot be read, measure it again."""
+        """Copy the raised default limits, if there are any. If damaged, compute them again."""
         if headroom := self.source.read(read_headroom):
             self.target.write(partial(write_headroom, headroom))
         elif not self.source.read(lambda txn: read_headroom(txn) is None):
@@ -211,8 +213,10 @@ class _Rebuild:
             )
 
     def _incomplete(self) -> set[int]:
-        """Consumers that lack a row, because a bit of the consumer's number in its key is flipped.
-        The checksum of a row includes the true number."""
+        """Return the consumers that have lost a row to a flipped bit in the row's key.
+
+        A row's checksum covers its consumer's number, so trying each bit reveals the real consumer.
+        """
         found: set[int] = set()
         for space in OWN_ROWS:
             for key, raw in self.source.all(space):
@@ -226,7 +230,7 @@ class _Rebuild:
         return found
 
     def _name_resets(self, txn: ReadTxn) -> None:
-        """Name the clients whose record is left out, or that had not received what is gone."""
+        """Report the clients whose record was left out, or who still needed a lost message."""
         resets = self.report.resets
         for key, packed_id in self.source.all(Space.CLIENT):
             if txn.get(Space.CONSUMER, packed_id) is None:
@@ -243,8 +247,11 @@ class _Rebuild:
     # -------------------------------------------------------------------------------- history
 
     def _history(self) -> None:
-        """Copy the blocks above the last one whose topics are unknown. Then prune through the last
-        damaged entry, so that the marks of the topics say what is gone."""
+        """Copy the history that follows the last damage.
+
+        Copying starts after the last block whose topics are unreadable. Then everything up to the
+        last damaged entry is pruned, so that the watermarks record which topics have lost messages.
+        """
         counters = self.builder.counters
         floor = counters.floor
         after = self.head = self._head()
@@ -283,7 +290,7 @@ class _Rebuild:
         return self.head
 
     def _watermarks(self) -> None:
-        """Copy the marks. One that is missing may have been of any topic and offset."""
+        """Copy the topic watermarks. If a watermark is missing, assume a loss on every topic."""
         count = 0
         for key, raw in self.source.all(Space.MARK):
             found = watermarks.unpack(key, raw)
@@ -295,14 +302,14 @@ class _Rebuild:
             self.builder.lose(b"", self.old.watermark if has_holes else self.old.floor)
 
     def _ended(self, after: int) -> None:
-        """Copy the marks of the stale entries above an offset that have had their receipts."""
+        """Copy the markers of stale entries above ``after`` that have already had receipts."""
         first, last = CompactionTask.ENDED.key(after + 1), CompactionTask.ENDED.key(self.head)
         for key, _ in self.source.all(Space.CHORE):
             if first <= key <= last and len(key) == len(first):
                 self.builder.ended(int.from_bytes(key[1:], "big"))
 
     def _filter_states(self) -> Iterator[FilterState]:
-        """Yield the sound filter states. The marks answer for the others."""
+        """Yield the intact filter states. Damaged states are rebuilt from the watermarks."""
         for _, raw in self.source.all(Space.FILTER):
             with suppress(MetaDamaged):
                 yield FilterState.unpack(raw)
@@ -319,7 +326,7 @@ class _Rebuild:
                     self.builder.row(space, key, raw)
 
     def _outbox(self) -> None:
-        """Copy messages and audit records. The next numbers are above all of them."""
+        """Copy outbox messages and audit records, and keep their ids from being reused."""
         queues = self._queues()
         for key, raw in self.source.all(Space.OUTBOX):
             counters, number = self.builder.counters, int.from_bytes(key, "big")
@@ -341,7 +348,7 @@ class _Rebuild:
                 self.builder.row(Space.AUDIT, key, raw)
 
     def _queues(self) -> dict[int, bytes]:
-        """Number -> name of each queue. It is stored twice, with the counts and by itself."""
+        """Return each queue's name by its number, from either of the two rows with the name."""
         names: dict[int, bytes] = {}
         for key, raw in self.source.all(Space.OUTBOX_QUEUE):
             if key.startswith(NAME_PREFIX):
@@ -358,7 +365,7 @@ def _text(name: bytes) -> str:
 
 
 def _block(key: bytes, raw: bytes) -> Block | None:
-    """Return a block whose topics are known. Its entries may be damaged."""
+    """Decode a block, or return None if its topics are unreadable. Entries may still be damaged."""
     with suppress(Damage):
         return Block(int.from_bytes(key, "big"), raw)
     return None
@@ -371,7 +378,7 @@ def _fault(
 
 
 def _journal(counters: StoreCounters | None, txn: ReadTxn) -> Journal:
-    """Replay the journal; without the ends, all rows that it has. Raises MetaDamaged."""
+    """Replay the journal, using all its rows if the counters are lost. Raises MetaDamaged."""
     if counters is None:
         numbers = [int.from_bytes(key, "big") for key, _ in txn.scan(Space.JOURNAL)]
         counters = StoreCounters(
@@ -397,7 +404,7 @@ def _consumer(journal: Journal | None, number: int, raw: bytes, txn: ReadTxn) ->
 
 
 def _message(number: int, raw: bytes, txn: ReadTxn) -> tuple[MessageRow, bytes | None] | None:
-    """Read a message of the outbox and its body, None = they do not fit together.
+    """Read an outbox message and its body. Returns None if they are inconsistent.
 
     Raises MessageDamaged.
     """

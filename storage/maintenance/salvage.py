@@ -1,4 +1,7 @@
-"""Reading what can be read of a database that is damaged."""
+"""Reads the intact rows of a damaged database, for a repair.
+
+A scan stops at a damaged page, so a key space is scanned from both ends to reach more rows.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,17 @@ Row: TypeAlias = tuple[bytes, bytes]
 
 PAGE_ROWS: Final = 1000
 PAGE_BYTES: Final = 4 << 20
-"""Read in one transaction: what is in memory at a time."""
+"""The limits of one read transaction, which bound the memory use."""
 
 
 class Salvage:
-    """Reads what is left of a damaged database. None stands for one that cannot be opened.
+    """Reads what is left of a damaged database. ``database`` is None if it cannot be opened.
 
-    Each read has a transaction of its own, since LMDB ends one that met a damaged page.
+    Each read has a transaction of its own, since LMDB aborts a transaction at a damaged page.
 
     unread: the spaces with rows that could not be read.
-    mixed: the spaces whose keys are out of order. The disk wrote a page to the place of another one
-        there, so any row may be missing.
+    mixed: the spaces whose keys are out of order. The disk wrote a page over another page there, so
+        any row may be missing.
     """
 
     def __init__(self, database: Database | None) -> None:
@@ -37,7 +40,7 @@ class Salvage:
         return None if self._database is None else try_read(self._database, work)
 
     def all(self, space: Space) -> Iterator[Row]:
-        """Read every row that can be read: from the first one up, then from the last one down."""
+        """Yield every readable row: forwards up to any damage, then backwards from the end."""
         last = b""
         for last, raw in self.rows(space):
             yield last, raw
@@ -45,7 +48,7 @@ class Salvage:
             yield from self.rows(space, last + b"\x00", reverse=True)
 
     def rows(self, space: Space, start: bytes = b"", *, reverse: bool = False) -> Iterator[Row]:
-        """Read rows from ``start`` up, or from the last one down to it, until one is damaged."""
+        """Yield the rows from ``start`` on, in either direction, until a row is damaged."""
         stop: bytes | None = None
         while True:
             page: list[Row] = []
@@ -66,8 +69,10 @@ class Salvage:
 def _fill(
     page: list[Row], space: Space, start: bytes, stop: bytes | None, reverse: bool, txn: ReadTxn
 ) -> bool:
-    """Fill a page. Returns whether the keys are in order. If a row is damaged, the page has those
-    before it."""
+    """Append the next rows to ``page``, and return whether their keys are in order.
+
+    If a damaged row raises an error, ``page`` keeps the rows that were read before.
+    """
     size = 0
     for key, value in txn.scan(space, start, stop, reverse=reverse):
         if key < start or (stop is not None and key >= stop):

@@ -14,18 +14,22 @@ from typing import Final, Protocol
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _COUNTS_SUSPEND: Final = "+suspend"
-"""Ends a boot id. The monotonic times that releases up to 0.3.0 stored are of another clock."""
+"""The suffix of a boot id.
+
+Releases up to 0.3.0 used a clock that did not count suspends, and the suffix keeps their stored
+times from being compared with this clock.
+"""
 
 
 class Clock(Protocol):
-    """The time, for everything that needs it."""
+    """The source of time, which is passed in so that tests can replace it."""
 
     def now_ms(self) -> int:
         """Return the broker time: about the milliseconds since 1970. It never goes back."""
         ...
 
     def wall_ms(self) -> int:
-        """Return milliseconds since 1970 of the wall clock, for others. It may jump."""
+        """Return the wall clock in milliseconds since 1970, for external use. It may jump."""
         ...
 
     def monotonic(self) -> float:
@@ -33,17 +37,22 @@ class Clock(Protocol):
         ...
 
     def go_on_from(self, ms: int) -> None:
-        """Set ``now_ms`` to the time of the store or the cluster, before anything counts on it."""
+        """Continue ``now_ms`` from the store's or cluster's time.
+
+        Call before ``now_ms`` is used.
+        """
         ...
 
     def boot_id(self) -> str:
-        """Return a name for the start that ``monotonic`` counts from, or "" if there is none."""
+        """Return an id of the boot that ``monotonic`` counts from, or "" if it is unknown."""
         ...
 
 
 class SystemClock:
-    """The wall clock at start, then the monotonic clock. So no deadline changes if the wall clock
-    jumps (HK-13)."""
+    """The real clock. ``now_ms`` starts at the wall clock, and then follows the monotonic clock.
+
+    So no deadline changes if the wall clock jumps (HK-13).
+    """
 
     __slots__ = ("_base_ms",)
 
@@ -76,7 +85,7 @@ else:
 
 
 def let_threads_run() -> None:
-    """Hand the interpreter to a thread that waits for it, which would else wait for 5 ms."""
+    """Release the GIL to a waiting thread, which would otherwise wait for 5 ms."""
     time.sleep(1e-6)  # a sleep of 0 may be over before that thread is awake
 
 

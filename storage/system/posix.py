@@ -168,9 +168,9 @@ def edit_lock(file: Path) -> Iterator[None]:
             locks.callback(os.close, fd)
             fcntl.flock(fd, fcntl.LOCK_EX)
 
-        lock(file.parent)  # the file's own lock would go with its replacement
+        lock(file.parent)  # a lock on the file alone would be lost when the file is replaced
         if file.exists():
-            lock(file)  # a file that is mounted alone has a directory on each side
+            lock(file)  # a file mounted into a container has different parents inside and outside
         yield
 
 

@@ -27,9 +27,9 @@ def schedule(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.T
 
 
 def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Start a task whose result nobody may read. The caller keeps it alive.
+    """Start a background task. The caller must keep a reference, but need not await the task.
 
-    If it ends with an exception, that is a bug, and is logged at once.
+    An exception in the task is a bug, and is logged at once.
     """
     task = schedule(work, getattr(work, "__qualname__", None))
     task.add_done_callback(_log_failure)
@@ -72,7 +72,7 @@ class Tasks:
     async def wait(self, timeout_s: float | None = None) -> None:
         """Wait for the tasks that are running now, and cancel none.
 
-        timeout_s: the longest wait, None = no limit.
+        timeout_s: the longest wait, or None for no limit.
         """
         if self._running:
             await asyncio.wait(self._running, timeout=timeout_s)

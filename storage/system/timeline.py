@@ -1,17 +1,11 @@
-"""Broker time across restarts, on a machine whose wall clock may be wrong.
+"""Keeps the broker's time consistent across restarts, even if the wall clock is wrong.
 
-Every stored time is *broker time* (``Clock.now_ms``). It follows the monotonic clock while the
-broker runs, so no deadline moves when somebody sets the wall clock. The store keeps a ``Timeline``,
-from which the next start continues it.
+If deadlines followed the wall clock, setting that clock could expire every session. So every stored
+time is *broker time* (``Clock.now_ms``), which follows the monotonic clock and never goes back. The
+store keeps a ``Timeline``, from which the next start continues the broker time.
 
-Rule 1. Broker time never goes back.
-Rule 2. While the machine stays up, the monotonic clock measures how long the broker was down.
-Rule 3. After a reboot the wall clock measures that, less the corrections that the broker has seen.
-        If the wall clock was wrong when it last ran, it may have been corrected since or not: the
-        shorter outage counts, unless it is negative.
-        An outage above ``downtime_ms_max`` is taken for a wrong clock, and does not count.
-Rule 4. People and other programs are shown *dates*: broker time, shifted to the wall clock. A
-        correction of the wall clock also corrects the dates since the machine has booted.
+People and other programs are shown *dates*: broker times that are shifted to the wall clock. A
+correction of the wall clock also corrects the dates since the machine's last boot.
 """
 
 from __future__ import annotations
@@ -33,7 +27,7 @@ class ClockReading(NamedTuple):
     """The clocks of the machine at one moment.
 
     boot_id: as ``Clock.boot_id`` returns it.
-    downtime_ms_max: the longest outage that counts (rule 3); None means as at the last start.
+    downtime_ms_max: the longest outage that counts. None keeps the limit of the last start.
     """
 
     wall_ms: int
@@ -55,14 +49,14 @@ class Shift(NamedTuple):
 
 
 class Timeline(NamedTuple):
-    """How broker time relates to the clocks of the machine. The default has never been started.
+    """How broker time relates to the clocks of the machine. The default is for a new store.
 
     now_ms: the broker time at which the clocks were read.
     monotonic_ms: the monotonic clock at that time.
     boot_id: the boot that ``monotonic_ms`` belongs to; "" means that it is not known.
     lag_ms: how far broker time was behind the wall clock when that was last set.
     downtime_ms_max: the longest outage that counts.
-    shifts: the shifts to the wall clock, the oldest first. The last one is of this boot.
+    shifts: the shifts to the wall clock, the oldest first. The last is for this boot.
     """
 
     now_ms: int = 0
@@ -73,10 +67,17 @@ class Timeline(NamedTuple):
     shifts: tuple[Shift, ...] = (Shift(0, 0),)
 
     def resumed(self, reading: ClockReading, seen_ms: int, known_ms: int = 0) -> Timeline:
-        """Return the timeline of a broker that starts now.
+        """Return the timeline of a broker that starts now, with broker time advanced by the outage.
+
+        Without a reboot, the monotonic clock measures the outage. After a reboot the wall clock
+        does, less the corrections that the broker has seen. A wall clock that was wrong in the last
+        run may or may not have been corrected since, so the shorter of the two possible outages
+        counts, unless it is negative. An outage above ``downtime_ms_max`` is then treated as a
+        clock error, and ignored.
 
         seen_ms: the latest broker time in the store, 0 in a new store.
-        known_ms: the broker time now, if the last owner of a cluster has told it.
+
+        known_ms: the current broker time, if the last owner of a cluster has reported it.
         """
         last_ms = max(self.now_ms, seen_ms)
         limit_ms = reading.downtime_ms_max
@@ -137,8 +138,7 @@ class Timeline(NamedTuple):
         return time_ms + next(newest_first, self.shifts[0]).by_ms
 
     def time_of(self, date_ms: int) -> int:
-        """Return the broker time of a date. For a date in an outage that did not count, it is the
-        time at which that outage began."""
+        """Convert a date to broker time. A date in an ignored outage gives that outage's start."""
         until_ms = None
         for shift in reversed(self.shifts):
             time_ms = date_ms - shift.by_ms

@@ -1,4 +1,4 @@
-"""Unix sockets in a data directory, whose path may be longer than an address."""
+"""Reaches a Unix socket in a data directory, even if its path is too long for a socket address."""
 
 from __future__ import annotations
 

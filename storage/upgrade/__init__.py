@@ -1,4 +1,4 @@
-"""Upgrades of stores that earlier releases wrote. A broker imports this only when it finds one.
+"""Upgrades stores that earlier releases wrote. A broker imports this package only for such a store.
 
     trees       the tables of an old SQLite or LMDB file
     layouts     what the released formats have in common

@@ -1,4 +1,4 @@
-"""Backup, restore and check of a store in a released format. None of them upgrades it."""
+"""Backs up, restores and checks a store in an older format, without upgrading the store."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ def summarize(file: Path, kind: Kind) -> Summary:
 
 
 def renew(file: Path, kind: Kind) -> tuple[Identity, int]:
-    """Give a restored old database a new generation, and take it out of its cluster. This needs no
-    keys. Returns its identity and head. Raises as ``open_old``."""
+    """Give a restored old database a new generation, and detach it from its cluster's log.
+
+    This needs no encryption keys. Returns the identity and the head. Raises as ``open_old`` does.
+    """
     with open_old(file, kind, writes=True) as old:
         new = with_new_generation(Identity(*old.identity))
         packed = IDENTITY.pack(bytes.fromhex(new.db_id), bytes.fromhex(new.generation), new.boot)
@@ -37,8 +39,11 @@ def renew(file: Path, kind: Kind) -> tuple[Identity, int]:
 def trial_upgrade(
     data: Path, scratch: Path, keyring: Keyring | None, step: Step
 ) -> tuple[str, list[str]]:
-    """Write the upgraded store to another directory. Returns why the real upgrade will mint a
-    generation ("" = it will not), and the ids of the keys in use. Raises StoreError, OSError."""
+    """Test an upgrade by writing the upgraded store to the directory ``scratch``.
+
+    Returns why the real upgrade will start a new generation ("" if it will not), and the ids of the
+    encryption keys in use. Raises StoreError, OSError.
+    """
     kind = kind_in(data)
     with locked(data), open_old(database_file(data, kind), kind) as old:
         old.unlock(keyring, str(data))

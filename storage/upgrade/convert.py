@@ -73,8 +73,11 @@ _COUNTED: Final = (
 
 @contextmanager
 def open_old(file: Path, kind: Kind, *, writes: bool = False) -> Iterator[OldStore]:
-    """Open a store of a released format. Raises StoreOfOtherVersion, StoreUnavailable, and
-    StoreCorrupt, also for damage that is found while it is open."""
+    """Open a store of an older format with the reader for that format.
+
+    Raises StoreOfOtherVersion, StoreUnavailable, or StoreCorrupt, also for damage that is found
+    inside the ``with`` block.
+    """
     try:
         with open_trees(file, kind, writes=writes) as trees:
             found = format_of(trees)
@@ -194,12 +197,13 @@ def _copy_outbox(old: OldStore, builder: Builder) -> None:
 
 
 def _copy_history(old: OldStore, builder: Builder, step: Step) -> int:
-    """Returns the number of messages."""
+    """Copy the blocks and the watermarks, and return the number of messages."""
     floor, head = old.counters["floor"], old.counters["head"]
     messages = shown = 0
     for block in old.blocks():
         if block.entries:
-            # with its whole range: rows for the gaps could take a full history over its limit
+            # keep the block's whole range: extra rows for gaps could take a full history over its
+            # limit
             raw = encode_sparse(block.first, block.last, block.entries, block.stored_ms)
             builder.encoded_block(block.first, raw)
         messages += len(block.entries)

@@ -1,15 +1,15 @@
-"""The upgrade of a data directory. It keeps the generation, whenever the process is killed.
+"""Upgrades a data directory, and keeps its generation even if the process is killed midway.
 
-    1. The new database is built and verified in DATA/upgrading/, and renamed to `verified` there.
-    2. The old file gets a second name in DATA/format-N/.
-    3. The sidecar is written for the new file. This commits the upgrade.
-    4. The new file takes the place of the old one.
+1. The new database is built and verified in DATA/upgrading/, and renamed to `verified` there.
+2. The old file is hard-linked into DATA/format-N/.
+3. The sidecar is written for the new file. This commits the upgrade.
+4. The new file replaces the old file.
 
-After a kill before step 3 the upgrade starts over; after it, only step 4 is left. With 3 and 4 the
-other way round, a kill between them would look like a copied database (storage.disk.identity).
+After a crash before step 3, the upgrade starts over. After step 3, only step 4 is left. If steps 3
+and 4 were swapped, a crash between them would look like a copied database (storage.disk.identity).
 
-The old file is kept without its sidecar. So whoever goes back to it gets a new generation, as
-after any restore. A cluster's replica has no sidecar, and starts over after any kill.
+The old file is kept without its sidecar, so a rollback starts a new generation, as any restore
+does. A cluster's replica has no sidecar, and starts over after any crash.
 """
 
 from __future__ import annotations
@@ -52,8 +52,11 @@ log = logging.getLogger("amqtt_durable.store")
 
 
 async def upgrade_store(store: DurableStore) -> None:
-    """Upgrade the directory of a store that is being opened, in a thread. A cancellation stops it
-    at its next step, and waits for that: the caller holds the lock."""
+    """Upgrade the directory of a store that is being opened, in a thread.
+
+    A cancellation stops the upgrade at its next step. This function waits for the thread, because
+    the caller must not release the directory's lock earlier.
+    """
     is_cancelled = Event()
 
     def step(text: str) -> None:
@@ -75,8 +78,10 @@ async def upgrade_store(store: DurableStore) -> None:
 
 
 def upgrade(data: Path, *, keyring: Keyring | None, seal_topics: bool = False, step: Step) -> None:
-    """Upgrade a directory whose lock is held. Raises StoreError, OSError; then the old database is
-    still in place."""
+    """Upgrade a directory whose lock the caller holds.
+
+    Raises StoreError or OSError, and then the old database is still in place.
+    """
     must_not_be_a_backup(data)
     kind = kind_in(data)
     file, workspace = database_file(data, kind), data / WORKSPACE
@@ -103,7 +108,7 @@ def upgrade(data: Path, *, keyring: Keyring | None, seal_topics: bool = False, s
 
 
 def why_new_generation(old: OldStore, data: Path) -> str:
-    """Return why the release that wrote a store would mint a generation, "" = it would not."""
+    """Return why the old release would start a new generation, or "" if it would not."""
     if old.applied():
         return ""
     kind = old.trees.kind
@@ -121,7 +126,7 @@ def _is_committed(data: Path, kind: Kind) -> bool:
 def _build(
     data: Path, kind: Kind, keyring: Keyring | None, *, seal_topics: bool, step: Step
 ) -> tuple[int, Sidecar | None]:
-    """Take step 1. Returns the old format, and the sidecar of the new file."""
+    """Build and verify the new database. Returns the old format, and the new file's sidecar."""
     file, new = database_file(data, kind), database_file(data / WORKSPACE, kind)
     with open_old(file, kind) as old:
         old.unlock(keyring, str(data))
@@ -138,14 +143,17 @@ def _build(
 
 
 def _must_be_closed(file: Path) -> None:
-    """SQLite removes its log with the last connection. A log that is left would be missing from the
-    old file, and corrupt the new one."""
+    """Raise StoreUnavailable if another program has the SQLite database open.
+
+    SQLite removes its write-ahead log when the last connection closes. A remaining log would be
+    missing from the preserved old file, and would corrupt the new file.
+    """
     if file.with_name(f"{file.name}-wal").exists():
         raise StoreUnavailable(f"{file} is open in another program: close it, and start again")
 
 
 def _keep_old(file: Path, old_format: int) -> Path:
-    """Take step 2, without replacing what an earlier upgrade has kept. Returns the directory."""
+    """Preserve the old file without replacing that of an earlier upgrade. Returns the directory."""
     _must_be_closed(file)
     directory = file.with_name(f"format-{old_format}")
     numbers = count(2)

@@ -1,7 +1,8 @@
-"""Store format 12, frozen.
+"""Reads store format 12 for an upgrade. The format is released, so these layouts must not change.
 
-Spaces with messages have a tree each. The others share one, where a key begins with 0x7f + the
-number of its space: the table `meta` in SQLite, and `shared` in LMDB.
+Each key space with messages has its own tree (a SQLite table, or a named LMDB database). The other
+spaces share one tree, `meta` in SQLite and `shared` in LMDB, in which a key begins with 0x7f plus
+the number of its space.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _ALL_DELETED: Final = 1
 
 
 class Format12(OldStore):
-    """See OldStore."""
+    """The reader for format 12."""
 
     FORMAT = 12
     CONSUMER = FixedLayout(
@@ -82,8 +83,11 @@ class Format12(OldStore):
         return Subscription(names[size:], qos, start, options, identifier, due)
 
     def unlock(self, keyring: Keyring | None, path: str) -> None:
-        """A key row has the id that rows are bound to, and an encrypted byte: 1 = there may be
-        plain rows."""
+        """Find the keys of an encrypted store.
+
+        A key row contains the id that rows are bound to, and an encrypted byte that is 1 if there
+        may be plaintext rows.
+        """
         has_plain = False
         for key, packed in self._key_rows():
             self._bound_id = packed[:16]

@@ -1,7 +1,7 @@
-"""Store format 13, frozen.
+"""Reads store format 13 for an upgrade. The format is released, so these layouts must not change.
 
-The trees are those of format 12, and the journal, the marks and the losses have one each. The
-layouts that are new:
+The trees are those of format 12, and the journal, the topic watermarks (``mark``) and the lost
+backlogs each have their own tree. These layouts are new:
 
     journal  number u64 -> the steps of one commit in MessagePack; checksum
     mark     highest offset u64 -> topic -> last deleted offset, in MessagePack; checksum
@@ -67,7 +67,7 @@ StoredClaim = tuple[int, list[tuple[int, int, int, int, int]], int]
 
 
 class _StoredLoss(NamedTuple):
-    """A lost backlog, as the array that a row has."""
+    """A lost backlog, with the fields in the order of the stored MessagePack array."""
 
     client_id: bytes
     at_ms: int
@@ -83,7 +83,7 @@ class _StoredLoss(NamedTuple):
 class _JournalStep(NamedTuple):
     """A change of one consumer.
 
-    cursor: None = the consumer went offline, and its rows are current.
+    cursor: None if the consumer went offline, and its rows are current.
     incarnation: set in the step that brings the consumer online, which has its whole state.
     """
 
@@ -129,7 +129,7 @@ def unpacked(packed: bytes, layout: type[T], what: str) -> T:
 
 
 class Format13(Format12):
-    """See OldStore."""
+    """The reader for format 13."""
 
     FORMAT = 13
     CONSUMER = FixedLayout(
@@ -189,7 +189,7 @@ class Format13(Format12):
         return Subscription(names[size:], retained=due, **fields)
 
     def unlock(self, keyring: Keyring | None, path: str) -> None:
-        """A key row is as in format 12. With `seal_topics`, the topic key follows its byte."""
+        """Find the keys as for format 12. With `seal_topics`, a key row also has the topic key."""
         has_plain = False
         spaces: set[str] = set()
         for key, packed in self._key_rows():
@@ -212,7 +212,7 @@ class Format13(Format12):
 
     @cached_property
     def _online(self) -> dict[int, _JournalState]:
-        """Consumer id -> its state after the last row of the journal."""
+        """The state of each online consumer after replaying the journal, by consumer id."""
         online: dict[int, _JournalState] = {}
         for step in self._journal_steps():
             if step.incarnation:
@@ -248,7 +248,7 @@ class Format13(Format12):
         return sorted(state.inbound) if state else super().inbound(owner)
 
     def count(self, space: str) -> int:
-        """What the journal has counts as rows, too."""
+        """Count the rows of a space, including claims and packet ids that are in the journal."""
         rows = super().count(space)
         if space == "claim":
             rows += sum(len(state.claims) for state in self._online.values())
@@ -259,14 +259,14 @@ class Format13(Format12):
     # ------------------------------------------------------------------------- losses and limits
 
     def marks(self) -> Iterator[tuple[bytes, int]]:
-        """A topic may come several times. Its highest offset counts."""
+        """Yield the topic watermarks. If a topic occurs repeatedly, its highest offset counts."""
         for key, raw in self._rows("mark"):
             highest = int.from_bytes(key)
             what = f"the row of marks up to {highest}"
             yield from unpacked(checked(raw, highest, what), dict[bytes, int], what).items()
 
     def _filters(self) -> Iterator[tuple[bytes, bytes, dict[str, Any]]]:
-        """Yield each filter, the topic that it has lost, and its numbers."""
+        """Yield each filter, the topic of its last lost message, and its numeric fields."""
         for _, raw in self._rows("filter"):
             fields, names = self.FILTER.read(checked(raw, 0, "a filter of its sessions"))
             size = fields["topic_bytes"]

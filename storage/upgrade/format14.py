@@ -1,4 +1,4 @@
-"""Store format 14, frozen.
+"""Reads store format 14 for an upgrade. The format is released, so these layouts must not change.
 
 The trees are those of format 13. What differs:
 
@@ -41,7 +41,7 @@ class _JournalStep14(NamedTuple):
 
 
 class Format14(Format13):
-    """See OldStore."""
+    """The reader for format 14."""
 
     FORMAT = 14
     SUBSCRIPTION = FixedLayout(

@@ -1,6 +1,6 @@
-"""Store format 15, frozen.
+"""Reads store format 15 for an upgrade. The format is released, so these layouts must not change.
 
-The trees are those of format 14, and the states have one. What differs:
+The trees are those of format 14, plus a tree for the states. What differs:
 
     state         key -> the value in MessagePack; checksum, begun with that of the key
     chore         u8 6, offset u64 -> nothing: a stale entry has had its receipts
@@ -43,7 +43,7 @@ _NOTICE_BY_KIND: Final = {
 class _JournalStep15(NamedTuple):
     """As in format 14.
 
-    qos0_through: the session may have been sent QoS 0 up to this offset. None = unchanged.
+    qos0_through: the session may have been sent QoS 0 up to this offset. None if unchanged.
     """
 
     consumer_id: int
@@ -60,7 +60,7 @@ class _JournalStep15(NamedTuple):
 
 
 class _StoredLoss15(NamedTuple):
-    """A lost backlog, as the array that a row has."""
+    """A lost backlog, with the fields in the order of the stored MessagePack array."""
 
     client_id: bytes
     at_ms: int
@@ -77,7 +77,7 @@ class _StoredLoss15(NamedTuple):
 
 
 class Notice15(NamedTuple):
-    """What CONNACK has to report, as the array that a consumer's row has."""
+    """What the next CONNACK must report, in the order of the stored MessagePack array."""
 
     kind: str
     code: int
@@ -98,7 +98,7 @@ class Notice15(NamedTuple):
 
 
 class Format15(Format14):
-    """See OldStore."""
+    """The reader for format 15."""
 
     FORMAT = 15
     CONSUMER = FixedLayout(
@@ -123,14 +123,15 @@ class Format15(Format14):
             names = fields["client_id"]
             fields["client_id"] = names[size:]
             notice = unpacked(names[:size], Notice15, f"consumer {number}").upgraded()
-            # next_packet_id alone says whether a reset is pending: a bridge's notice outlasts that
+            # Only next_packet_id says whether a reset is pending. A bridge's record can keep an
+            # outdated notice.
             if notice.is_reset == (fields["next_packet_id"] == 0):
                 fields["notice"] = notice
         return fields
 
     @cached_property
     def _announced(self) -> dict[int, int]:
-        """Consumer id -> its last ``qos0_through`` in the journal."""
+        """The last ``qos0_through`` in the journal, by consumer id."""
         steps = (step for step in self._journal_steps() if step.qos0_through is not None)
         return {step.consumer_id: step.qos0_through for step in steps}
 
@@ -162,5 +163,5 @@ class Format15(Format14):
         return (int.from_bytes(key[1:]) for key, _ in self._rows("chore", _ENDED))
 
     def count(self, space: str) -> int:
-        """States count as wills, as in the formats before."""
+        """Count the rows of a space. States count as wills, as earlier formats stored them."""
         return super().count(space) + (super().count("state") if space == "will" else 0)

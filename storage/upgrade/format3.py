@@ -1,4 +1,4 @@
-"""Store format 3, frozen.
+"""Reads store format 3 for an upgrade. The format is released, so these layouts must not change.
 
 Each space has a tree of its name, and each record begins with a version byte. With `seal_topics`,
 topics and filters are encrypted too, and keys hold hashes of them: so names are read from values.
@@ -42,7 +42,7 @@ def _body_seed(offset: int, bits: int, topic: int, origin: int) -> int:
 
 
 class Format3(OldStore):
-    """See OldStore."""
+    """The reader for format 3."""
 
     FORMAT = 3
     CONSUMER = FixedLayout(
@@ -95,7 +95,10 @@ class Format3(OldStore):
         return self.count("retained")
 
     def unlock(self, keyring: Keyring | None, path: str) -> None:
-        """The encrypted row b"seal" has u8 version, u8 flags, and the key that hashes topics."""
+        """Find the keys of an encrypted store.
+
+        The encrypted row b"seal" has u8 version, u8 flags, and the key that hashes topics.
+        """
         rows = self._key_rows()
         if not rows:
             return
@@ -110,6 +113,6 @@ class Format3(OldStore):
             )
 
     def retained(self) -> Iterator[Entry]:
-        """Retained messages had no numbers."""
+        """Yield the retained messages, and number them, because format 3 stored no numbers."""
         for number, message in enumerate(super().retained(), start=1):
             yield message._replace(offset=number)

@@ -1,4 +1,4 @@
-"""The layouts that the released store formats share. They are frozen. All numbers are big-endian.
+"""The base class and the shared layouts for reading older store formats. Numbers are big-endian.
 
     meta        b"format" -> u32; b"identity" -> 16s db_id, 16s generation, u64 boot
     mark        topic id u64 -> last deleted offset u64; up to format 12
@@ -10,7 +10,8 @@
 
 A *record* ends with a CRC-32 that starts from the numbers in its key. A *block* has a header, names
 (u16 length, bytes), a table (ENTRY) and the bodies. A single message is a block at offset 0.
-An encrypted row is bound to the database, the number of its space and its key.
+An encrypted row is bound to the database, the number of its space and its key. These layouts are
+released, so they must not change.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ MESSAGE_SPACES: Final = frozenset({"history", "held", "retained", "will", "outbo
 
 
 class OldBlock(NamedTuple):
-    """The offsets from first to last, and those of their entries that are not deleted."""
+    """A decoded block: the range of offsets that it covers, and its remaining entries."""
 
     first: int
     last: int
@@ -137,8 +138,8 @@ def decode_entries(
 ) -> list[Entry]:
     """Decode the parts of a block, without tombstones. Raises Damaged.
 
-    seed_of: (offset, bits, topic, origin) -> where the CRC of a body starts. None = at 0.
-    distances: of each entry from the first offset. None = the entries have no gaps.
+    seed_of: computes a body's initial CRC from offset, bits, topic and origin. The default is 0.
+    distances: each entry's distance from the first offset, or None if there are no gaps.
     flag_bits: the bits that are ``Entry.flags``.
     """
     names: list[bytes] = []
@@ -171,9 +172,9 @@ def decode_entries(
 class OldStore(ABC):
     """Reads a store of a released format. Every method may raise Damaged.
 
-    counters: counters, by their names in storage.rows.meta.StoreCounters.
+    counters: the store's counters, by their names in storage.rows.meta.StoreCounters.
     messages: how many entries the history has.
-    encrypted: encrypted space -> whether it may have plain rows, too. ``unlock`` fills it in.
+    encrypted: for each encrypted space, whether it may also have plain rows. Set by ``unlock``.
     """
 
     FORMAT: ClassVar[int]
@@ -221,25 +222,30 @@ class OldStore(ABC):
         """Find the keys of an encrypted store. Raises SealKeyMissing, SealKeyWrong."""
 
     def applied(self) -> tuple[int, bytes] | None:
-        """Return the last log record of a cluster's replica. None = it is no replica."""
+        """Return the last log record that a replica has applied, or None outside a cluster."""
         return None
 
     def lent(self) -> Iterator[tuple[bytes, Entry | None]]:
-        """Return the rows about payloads that retained copies share
-        (storage.engine.consumers.retained_copies)."""
+        """Return the rows of the payloads that several in-flight retained messages share.
+
+        See storage.engine.consumers.retained_copies.
+        """
         return iter(())
 
     def filter_losses(self) -> dict[bytes, tuple[Loss, bytes, Loss]]:
-        """Return filter -> its last lost entry, that entry's publisher, and the last lost entry of
-        any other publisher. The marks answer for filters that are left out."""
+        """Return what each filter has lost. Filters that are left out use the watermarks.
+
+        Each value has the last lost entry, that entry's publisher, and the last lost entry of any
+        other publisher.
+        """
         return {}
 
     def filter_deletions(self) -> dict[bytes, int]:
-        """Return filter -> its last deleted entry. For a filter that is left out, its loss."""
+        """Return each filter's last deleted offset. The default is the filter's last loss."""
         return {}
 
     def timeline(self) -> bytes:
-        """Return the row of the timeline, b"" = there is none. Its layout has not changed."""
+        """Return the timeline's row, whose layout is still current, or b"" if it is missing."""
         return b""
 
     def lost_backlogs(self) -> list[LostBacklog]:
@@ -259,7 +265,7 @@ class OldStore(ABC):
         return ALL_OFFSETS
 
     def headroom(self) -> Headroom | None:
-        """Return the raised default limits, None = the store has none."""
+        """Return the raised default limits, or None if the store has not raised them."""
         return None
 
     # -------------------------------------------------------------------------------------- rows
@@ -274,7 +280,7 @@ class OldStore(ABC):
             yield key, raw if is_plain else self._decrypt(space, key, raw)
 
     def _get(self, space: str, key: bytes) -> bytes:
-        """Return a row, b"" = there is none."""
+        """Return the value of a row, or b"" if the row is missing."""
         return dict(self._rows(space, key)).get(key, b"")
 
     def _meta(self, key: bytes) -> bytes:
@@ -314,7 +320,7 @@ class OldStore(ABC):
             raise SealKeyWrong(path, reason, key_id) from None
 
     def _message(self, raw: bytes) -> Entry:
-        """Decode a single message. Its number stands where a block has its time."""
+        """Decode a single message, whose number is stored in the block's time field."""
         block = self._block(0, raw)
         return block.entries[0]._replace(offset=block.stored_ms)
 
@@ -425,12 +431,14 @@ class OldStore(ABC):
             yield Will(client_id, incarnation, user, message, delay_s, due_ms, number)
 
     def queues(self) -> dict[int, bytes]:
-        """Return number -> name of the queues of the outbox."""
+        """Return the name of each outbox queue, by its number."""
         return {int.from_bytes(number): key[1:] for key, number in self._rows("outbox_queue", b"n")}
 
     def outbox(self) -> Iterator[tuple[dict[str, Any], Entry | None, bytes]]:
-        """Return each message of the outbox: its fields by their names in
-        storage.outbox.rows.MessageRow, its body, and what its receiver answered."""
+        """Yield the fields, the body and the receiver's response of each outbox message.
+
+        The fields are named as in storage.outbox.rows.MessageRow.
+        """
         for key, raw in self._rows("outbox"):
             number = int.from_bytes(key)
             packed = self._record(raw, number, f"message {number} of the outbox")

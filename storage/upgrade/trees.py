@@ -1,4 +1,7 @@
-"""The trees of an old database file, by name: tables of SQLite, or named databases of LMDB."""
+"""Gives an upgrade raw access to an old database file, which the current backends would refuse.
+
+A *tree* is a SQLite table or a named LMDB database, with rows in key order.
+"""
 
 from __future__ import annotations
 
