@@ -1,4 +1,7 @@
-"""Finds the client id in the first bytes of a connection. Whoever serves the client checks them."""
+"""Reads the client id from the first bytes of a connection, to choose the client's shard.
+
+The CONNECT may still be incomplete. It is validated later, by the shard that serves the client.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,16 @@ from broker_ext.wire.kinds import CONNECT
 
 _NAME_SIZES: Final = (len("MQTT"), len("MQIsdp"))
 _VERSIONS: Final = {3: 3, 4: 4, 5: 5, 0x83: 3, 0x84: 4}
-"""By protocol level. A bridge of Mosquitto sets the highest bit."""
+"""The MQTT version by protocol level. A Mosquitto bridge sets the highest bit."""
 _LENGTH_BYTES_MAX: Final = 4
 
 
 class ConnectHead(NamedTuple):
-    """The beginning of a CONNECT.
+    """The fields of a CONNECT that routing needs.
 
-    client_id: b"" = any shard can answer, because the id is empty or the packet will be refused.
-    version: the MQTT version, 0 = not known.
+    client_id: is empty if the client sent no id or the packet is invalid. Any shard can then
+        answer.
+    version: the MQTT version, or 0 if unknown.
     """
 
     client_id: bytes
@@ -27,10 +31,10 @@ _REFUSED: Final = ConnectHead(b"", 0)
 
 
 def read_head(data: bytes | bytearray, connect_bytes_max: int) -> ConnectHead | None:
-    """Return the beginning of a CONNECT, None = more bytes are needed. Pure.
+    """Parse the beginning of a CONNECT. Returns None if more bytes are needed.
 
-    data: all that the client has sent.
-    connect_bytes_max: the largest CONNECT. With so many bytes the answer is never None.
+    data: everything that the client has sent so far.
+    connect_bytes_max: the size limit of a CONNECT. With that much data, the result is never None.
     """
     end = connect_bytes_max
     try:
@@ -48,7 +52,7 @@ def read_head(data: bytes | bytearray, connect_bytes_max: int) -> ConnectHead | 
 
 
 def _read_body(data: bytes | bytearray, at: int, end: int) -> ConnectHead | None:
-    """Raises IndexError where the data ends, and ValueError."""
+    """Parse up to the client id. Raises IndexError if data is missing, ValueError if invalid."""
     size = data[at] << 8 | data[at + 1]
     if size not in _NAME_SIZES:
         return _REFUSED

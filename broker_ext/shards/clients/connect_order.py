@@ -1,8 +1,9 @@
-"""The order of one client id's CONNECTs, by the time at which they have reached the host.
+"""Refuses a stale CONNECT that a newer CONNECT of the same client has overtaken.
 
-A CONNECT may lie in the socket of a shard that hangs. Its client gives up, and connects again
-through another shard. When the first one wakes, the abandoned CONNECT must not take the newer
-session over, or delete it (P7). Linux knows how long the bytes of a socket have been waiting.
+A CONNECT can wait in the socket of a hanging shard, while the client gives up and reconnects
+through another shard. When the first shard wakes up, the abandoned CONNECT must not take over or
+delete the newer session (P7). So CONNECTs are compared by the time at which they reached the host,
+which Linux records for each socket.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 from storage.system.clock import SystemClock
 
 MOMENT_S: Final = 0.1
-"""CONNECTs that are closer together have no order: the kernel counts in steps of up to 10 ms."""
+"""CONNECTs within this time count as simultaneous. The kernel's clock has steps of up to 10 ms."""
 REMEMBERED_S: Final = 60.0
 """Longer than the supervisor lets a shard hang."""
 REMEMBERED_MAX: Final = 65_536
@@ -26,9 +27,9 @@ _LAST_DATA_RECV_MS: Final = Struct("52xI")
 
 
 def reached_s(sock: socket.socket) -> float:
-    """Return when the last bytes of a client have reached this host, by its monotonic clock."""
+    """Return the monotonic time at which the client's latest bytes reached this host."""
     now_s, waited_ms = _monotonic_s(), 0
-    with suppress(OSError):  # it is no TCP socket, so it has not waited in one
+    with suppress(OSError):  # not a TCP socket, so use the current time
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV_MS.size)
         (waited_ms,) = _LAST_DATA_RECV_MS.unpack(info)
     return now_s - waited_ms / 1000
@@ -39,14 +40,14 @@ class ConnectOrder:
 
     def __init__(self) -> None:
         self._latest: OrderedDict[int, float] = OrderedDict()
-        """Hash of client id and user -> when their latest CONNECT has reached the host."""
+        """The arrival time of the latest CONNECT, by hash of client id and user."""
         self._forgotten_s = 0.0
-        """The latest of these times that is not remembered. It counts for all clients."""
+        """The latest evicted arrival time, which is assumed for clients without an entry."""
 
     def admits(self, client_id: bytes, user: bytes, at_s: float) -> bool:
-        """Note a CONNECT, and return whether none is known that has reached the host after it.
+        """Record a CONNECT. Returns False if a later CONNECT may already have been admitted.
 
-        at_s: see ``reached_s``. 0 = the CONNECT has come through no shard's listener.
+        at_s: the result of ``reached_s``, or 0 if the CONNECT did not come through a listener.
         """
         latest, key = self._latest, hash((client_id, user))
         if not at_s:

@@ -1,15 +1,15 @@
-"""Hands sockets to another shard of this host, over a lasting connection to its Unix socket.
+"""Passes a client's socket from the shard that accepted it to the client's home shard.
 
-    frame    u32 size of the client, u32 size of its bytes, HandedOverClient in MessagePack,
-             the bytes
+Each shard of a host listens on a Unix socket. Other shards keep a connection to that socket, and
+send one frame per client:
 
-The socket goes with the first byte of its frame (SCM_RIGHTS). Nothing comes back, and a client that
-was handed over does not depend on this connection.
+    u32  size of the description
+    u32  size of the data
+    ...  the description: ``HandedOverClient`` in MessagePack
+    ...  the data that was already read from the client
 
-Rule 1. A client is refused at once if nothing listens at its home.
-Rule 2. Shards that start together are not ready together. For START_S, clients wait for a home that
-        has not been reached yet.
-Rule 3. Clients wait for a home that is busy, but only so many and so long.
+The client's file descriptor travels with the frame's first byte (SCM_RIGHTS). There is no reply,
+and after the handover the client does not depend on this connection.
 """
 
 from __future__ import annotations
@@ -35,11 +35,13 @@ from storage.system.unix_sockets import address
 START_S: Final = 5.0
 RETRY_S: Final = 0.05
 WAITING_BYTES_MAX: Final = 8 << 20
-"""Of the clients that wait for one home. Their number is limited to BACKLOG, and to an eighth of
-the file descriptors."""
+"""The memory limit for clients that wait for one shard.
+
+Their number is also limited, to BACKLOG and to an eighth of the file descriptors.
+"""
 READ_BYTES: Final = 16 << 10
 DESCRIPTORS_MAX: Final = 16
-"""In one read. Linux returns one."""
+"""The most file descriptors to accept in one read. Linux returns only one."""
 
 _SIZES: Final = Struct(">II")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -57,11 +59,15 @@ class _Handover(NamedTuple):
 
 
 class HomeLink:
-    """The way to one other shard.
+    """Sends clients to one other shard.
 
-    path: that shard's socket.
+    If that shard is busy, a limited number of clients wait. If the shard is not listening, clients
+    are refused immediately. But shards that start together are not ready together, so for the first
+    START_S, clients also wait for a shard that was never reached.
+
+    path: the other shard's Unix socket.
     wait_s: how long a client may wait for the shard.
-    refuse: takes over a client that cannot be handed over, with the arguments of ``hand_over``.
+    refuse: is called with the arguments of ``hand_over`` if a client cannot be handed over.
     """
 
     def __init__(
@@ -80,15 +86,15 @@ class HomeLink:
         limit = native.open_files_limit()
         self._waiting_max = BACKLOG if limit is None else min(BACKLOG, limit // 8)
         self._sent = 0
-        """Bytes of the first frame that the socket has taken."""
+        """How many bytes of the first waiting frame have been sent."""
         self._patient_until_s = self._loop.time() + START_S
         self._retry: asyncio.TimerHandle | None = None
         self._is_down = False
 
     def hand_over(self, sock: socket.socket, client: HandedOverClient, first: bytes) -> None:
-        """Take over a socket.
+        """Take ownership of a socket, and send it to the other shard or refuse the client.
 
-        first: the bytes that were read from the socket.
+        first: the bytes that were already read from the socket.
         """
         if len(self._waiting) >= self._waiting_max or self._waiting_bytes >= WAITING_BYTES_MAX:
             self._refuse(sock, client, first)
@@ -112,7 +118,7 @@ class HomeLink:
             if self._socket is not None:
                 self._loop.add_writer(self._socket, self._writable)
         except OSError as error:
-            if error.errno != errno.ETOOMANYREFS:  # else too many sockets are on their way
+            if error.errno != errno.ETOOMANYREFS:  # too many descriptors in flight: retry later
                 self._unreachable(error)
         if self._waiting and self._retry is None:
             self._retry = self._loop.call_later(RETRY_S, self._try_again)
@@ -152,7 +158,7 @@ class HomeLink:
     def _try_again(self) -> None:
         self._retry = None
         while self._waiting and self._waiting[0].due_s <= self._loop.time():
-            if self._sent:  # no other frame can follow a part of this one
+            if self._sent:  # a partly sent frame would corrupt the next frame
                 self._disconnect()
             self._refuse_first()
         self._flush()
@@ -197,9 +203,10 @@ class HomeLink:
 
 
 class HandoverListener:
-    """Takes the sockets that other shards hand over. The constructor raises OSError.
+    """Receives the sockets that other shards hand over. The constructor raises OSError.
 
-    path: where to listen. Only this user may connect, because a caller says who a client is.
+    path: where to listen. Only this system user may connect, because the sender is trusted to state
+        the client's identity.
     handler: is called with each client.
     """
 
@@ -256,7 +263,7 @@ class HandoverListener:
 async def handle_passed(
     handler: PassedHandler, sock: socket.socket, client: HandedOverClient, first: bytes
 ) -> None:
-    """Call a handler, and close the socket if the handler does not take it."""
+    """Call a handler, and close the socket if the handler raises OSError or is cancelled."""
     try:
         await handler(sock, client, first)
     except (OSError, asyncio.CancelledError):  # the client left, or the shard stops
@@ -286,7 +293,7 @@ class _Frames:
                 sock.setblocking(False)
                 self._sockets.append(sock)
             if not data or flags & socket.MSG_CTRUNC:
-                # without one of its sockets, a frame would be paired with that of another client
+                # After a lost descriptor, frames would be paired with the wrong clients' sockets.
                 raise ConnectionError("the shard has left, or no file descriptor is free")
             self._data += data
             self._split(take)

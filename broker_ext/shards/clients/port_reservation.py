@@ -1,8 +1,8 @@
-"""The supervisor's claim on the ports of its shards.
+"""Keeps two sharded brokers from listening on the same port.
 
-Shards bind with SO_REUSEPORT, so they would silently share a port, and its clients, with the shards
-of another broker. The supervisor therefore tries each port without that option. Until its shards
-listen, an abstract Unix socket with the port's name keeps other supervisors away.
+Shards bind with SO_REUSEPORT, so they would silently share a port and its clients with the shards
+of another broker. The supervisor therefore first binds each port without that option, as a test. An
+abstract Unix socket, named after the port, excludes other supervisors until the shards listen.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def addresses_of(listeners: Iterable[BindAddress], shards: ShardSettings) -> lis
 
 
 def reserve(addresses: Iterable[BindAddress]) -> ExitStack:
-    """Claim addresses until the result is closed. Raises OSError, whose file is the address."""
+    """Reserve addresses until the result is closed. Raises OSError, which names the address."""
     with ExitStack() as claims:
         for address in addresses:
             with _naming(address):
@@ -49,10 +49,11 @@ def reserve(addresses: Iterable[BindAddress]) -> ExitStack:
 
 
 def bound_at(address: BindAddress, held: ExitStack, *, is_shared: bool) -> list[socket.socket]:
-    """Bind a socket at each address that a host stands for, until ``held`` is closed.
+    """Bind a socket for each IP address of a host. Closing ``held`` closes the sockets.
 
-    is_shared: other sockets may listen there too.
-    Raises OSError, whose file is the address.
+    Raises OSError, which names the address.
+
+    is_shared: set SO_REUSEPORT, so that other sockets can bind the same address.
     """
     sockets = []
     with _naming(address):

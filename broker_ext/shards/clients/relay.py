@@ -1,9 +1,14 @@
-"""Carries the plain MQTT of a TLS or WebSocket client to its home shard, through a socket pair.
+"""Relays a TLS or WebSocket client to its home shard.
 
-Rule 1. Neither side is read while the other does not take what was read, so memory is bounded.
-Rule 2. All that the client has sent reaches its home, also after it has hung up.
-Rule 3. The home has the timeouts. A relay ends LINGER_S after its home has closed, at the latest.
-Rule 4. Only a relay that is lost closes the pair before the home does (``listeners.handed_over``).
+The state of TLS or WebSocket cannot move to another process. So the accepting shard keeps the
+client's socket, and exchanges plain MQTT with the home shard through a socket pair. Reading from
+one side pauses while the other side cannot be written, so memory is bounded.
+
+The home shard enforces all MQTT timeouts. A relay ends at most LINGER_S after the home has closed.
+
+When the client disconnects, the relay forwards the remaining bytes and then only half-closes the
+pair. A fully closed pair therefore tells the home that the relay was lost, rather than the client
+(``listeners.handed_over``).
 """
 
 from __future__ import annotations
@@ -65,7 +70,7 @@ class Relay(asyncio.Protocol):
         self._is_writable = True
         self._unsent = bytearray()
         self._answers: bytes | None = b""
-        """What the home has sent before its CONNACK. None = the CONNACK has come."""
+        """The home's bytes so far, which are searched for the CONNACK. None after the CONNACK."""
         self._timer: asyncio.TimerHandle | None = None
         connection_set.loop.add_reader(home, self._read_home)
 
@@ -84,7 +89,7 @@ class Relay(asyncio.Protocol):
                 self._client.pause_reading()
 
     def count_unauthenticated(self, size: int) -> None:
-        """Count bytes of the client, until its home has answered its CONNECT."""
+        """Count bytes against the limit for unauthenticated clients, until the CONNACK."""
         if self._answers is not None:
             self.connection_set.unauthenticated.received(self, size)
 
@@ -94,7 +99,7 @@ class Relay(asyncio.Protocol):
             del self._unsent[: home.send(self._unsent)]
         except BlockingIOError:
             return False
-        except OSError:  # reading finds the end, behind the home's last answers
+        except OSError:  # ``_read_home`` notices the close, after the home's last packets
             self._unsent.clear()
         return not self._unsent
 
@@ -108,7 +113,7 @@ class Relay(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._hang_up()
-        self._set_timer(self._abort_client)  # it may never read what is still to be sent
+        self._set_timer(self._abort_client)  # the client may never read the remaining output
         return False
 
     def stop_writing(self) -> None:
@@ -122,7 +127,7 @@ class Relay(asyncio.Protocol):
 
     def _hang_up(self) -> None:
         self._has_hung_up, self._is_writable = True, False
-        self.resume_writing()  # the answers are discarded, so that the home reads on
+        self.resume_writing()  # discard the home's output, so that the home keeps reading
         if not self._unsent:
             self._tell_hang_up()
 
@@ -165,7 +170,7 @@ class Relay(asyncio.Protocol):
             self.connection_set.loop.add_reader(self._home, self._read_home)
 
     def _check_home(self) -> None:
-        """Find the end of a pair that is not read, because the client does not read."""
+        """Check whether the home has closed the pair while a slow client has paused reading."""
         if self._home is None or not self.congested:
             return
         if is_closed_whole(self._home.fileno()):
@@ -176,11 +181,11 @@ class Relay(asyncio.Protocol):
     # ----------------------------------------------------------------------------------- the end
 
     def finish(self, close_reason: CloseReason) -> None:  # noqa: ARG002 - only the home can tell a client why
-        """Disconnect the client. Its home takes this relay for lost, and holds the will back."""
+        """Disconnect the client. The home sees a lost relay, and delays the will."""
         self.give_way()
 
     def give_way(self) -> None:
-        """End at once."""
+        """Close both sides immediately."""
         self._close_home()
         self._abort_client()
 
@@ -194,13 +199,13 @@ class Relay(asyncio.Protocol):
             self._end_if_closed()
 
     def _close_client(self) -> None:
-        """End our side only, as ``Channel.close`` does, so that the client reads its answers."""
+        """Half-close the client's connection, so that the client can read the last packets."""
         if self._client is None or not self._is_writable:
             return
         self._set_timer(self._abort_client)
         try:
             self._client.write_eof()
-        except OSError:  # the client has reset it just now
+        except OSError:  # the client has just reset the connection
             self._abort_client()
         else:
             self._client.resume_reading()
@@ -223,10 +228,10 @@ class Relay(asyncio.Protocol):
 
 
 class RelayedClient(asyncio.Protocol):
-    """The protocol of the pair's other end, at the home. It tells a lost relay from a lost client.
+    """The home's end of the socket pair, which distinguishes a lost relay from a lost client.
 
     connection: the client's connection.
-    descriptor: that of the socket.
+    descriptor: the file descriptor of this end.
     """
 
     __slots__ = ("_connection", "_descriptor")

@@ -1,11 +1,13 @@
-"""Takes each client that this shard has accepted to its home shard.
+"""Routes each accepted client to its *home*, the shard that its client id hashes to.
 
-    at home                  is served here, like an empty client id and a malformed CONNECT
-    plain TCP                its socket is handed over, and is a direct connection from then on
-    TLS or WebSocket         stays here with a ``Relay``, whose other end is handed over
+The kernel gives a new connection to any shard. That shard reads the client id, and then:
 
-Until its client id has come, a client has the timeout and the memory of an unauthenticated
-connection. It counts for ``max_connections`` only at its home.
+- Serves the client, if this shard is the home, the id is empty or the CONNECT is malformed.
+- Hands a plain TCP socket over to the home, which then talks to the client directly.
+- Keeps a TLS or WebSocket connection, and hands over the other end of a ``Relay``.
+
+Until its id arrives, a client has the timeout and memory limit of an unauthenticated connection.
+The client counts towards ``max_connections`` only at its home.
 """
 
 from __future__ import annotations
@@ -33,14 +35,14 @@ from storage.system.tasks import Tasks
 
 PEEK_BYTES: Final = 1024
 STOP_S: Final = 1.0
-"""How long relays go on when this shard stops. If their homes stop too, they have last answers."""
+"""How long relays continue during a stop, to forward the last packets of stopping homes."""
 POLL_S: Final = 0.01
 
 log = logging.getLogger("amqtt_durable.connection")
 
 
 class RoutingResult(Enum):
-    """What a first look at a socket has found."""
+    """The result of peeking at a new socket."""
 
     AT_HOME = auto()
     HANDED_OVER = auto()
@@ -48,13 +50,13 @@ class RoutingResult(Enum):
 
 
 class AcceptedSocket(NamedTuple):
-    """A client as its listener knows it.
+    """What a listener knows about a client that it has accepted.
 
-    peername: its address, for the log.
-    describe: returns what its home has to know, given its MQTT version.
-    admit: makes its connection at this shard, given its transport.
+    peername: the client's address, for logging.
+    describe: returns the description for the home shard, given the client's MQTT version.
+    admit: creates the client's connection on this shard, given the transport.
     on_relay: is called if the client is relayed.
-    is_plain: its transport is that of its socket, without TLS or WebSocket.
+    is_plain: the connection uses neither TLS nor WebSocket.
     """
 
     peername: str
@@ -65,7 +67,7 @@ class AcceptedSocket(NamedTuple):
 
 
 class ClientRouter:
-    """The clients of one shard that are on their way home.
+    """Sends the clients that this shard accepts to their home shards.
 
     sockets: where this shard and the others listen.
     connection_set: the connections of this shard.
@@ -90,7 +92,7 @@ class ClientRouter:
         self._listener: HandoverListener | None = None
 
     def open(self, serve: PassedHandler) -> None:
-        """Take the clients that other shards pass on, and pass on theirs. Raises OSError."""
+        """Start exchanging clients with the other shards. Raises OSError."""
         sockets = self.sockets
         self._listener = sockets.listen(serve)
         self._links = {
@@ -104,7 +106,7 @@ class ClientRouter:
         self._refusals.spawn(handle_passed(self._refuse, sock, client, first))
 
     def _link_for(self, head: ConnectHead) -> HomeLink | None:
-        """Return the way to a client's home, None = this shard answers it."""
+        """Return the link to a client's home, or None if this shard answers the client."""
         if not head.client_id:
             return None
         return self._links.get(home_of(head.client_id, self.sockets.count))
@@ -112,12 +114,12 @@ class ClientRouter:
     async def look_at(
         self, sock: socket.socket, describe: Callable[[int], HandedOverClient], *, is_plain: bool
     ) -> RoutingResult:
-        """Hand a plain socket over if it already has a client id of another shard.
+        """Peek at a plain socket, and hand it over if its client id belongs to another shard.
 
-        When a fleet reconnects nearly all have, and this spares them a transport.
+        When a fleet reconnects, nearly every CONNECT has arrived before its socket is accepted.
+        This shortcut avoids creating a transport for those clients. Raises OSError.
 
         describe, is_plain: see ``AcceptedSocket``.
-        Raises OSError.
         """
         await self._opened.wait()
         if not is_plain:
@@ -137,9 +139,9 @@ class ClientRouter:
     def direct(
         self, transport: Transport, accepted: AcceptedSocket, head: ConnectHead, first: bytes
     ) -> Connection | Relay | None:
-        """Return what gets the bytes of a client from now on. None = it was handed over.
+        """Route a client whose id is known. Returns its new protocol, or None after a handover.
 
-        first: all that the client has sent.
+        first: everything that the client has sent so far.
         """
         link = self._link_for(head)
         if link is None:
@@ -175,7 +177,7 @@ class ClientRouter:
         return relay
 
     def close(self) -> None:
-        """Take no more clients, and pass none on. Idempotent."""
+        """Stop exchanging clients, and disconnect the unrouted clients. Idempotent."""
         if self._listener is not None:
             self._listener.close()
         links, self._links = self._links, {}
@@ -213,7 +215,7 @@ class ShardAcceptor(Acceptor):
 
 
 def _take_socket(transport: asyncio.Transport) -> socket.socket:
-    """End a transport, and keep its connection open. Raises OSError."""
+    """Close a transport, and return a duplicate of its still open socket. Raises OSError."""
     sock = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
     sock.setblocking(False)
     transport.abort()
@@ -221,9 +223,9 @@ def _take_socket(transport: asyncio.Transport) -> socket.socket:
 
 
 class UnroutedClient(asyncio.Protocol):
-    """The protocol of a client until its client id has come.
+    """Buffers a client's bytes until the client id has arrived, and then routes the client.
 
-    transport: has ``set_protocol``, as those of the event loop, TLS and WebSocket do.
+    transport: must have ``set_protocol``, as the TCP, TLS and WebSocket transports do.
     """
 
     __slots__ = (
@@ -247,7 +249,7 @@ class UnroutedClient(asyncio.Protocol):
         self._accepted = accepted
         self._transport = transport
         self._data: bytearray | None = bytearray()
-        """None when the client has gone on, or has left."""
+        """The received bytes, or None once the client is routed or disconnected."""
         self._timer = self.connection_set.loop.call_later(client_router.timeout_s, self._timed_out)
         client_router.unknown.add(self)
 
@@ -269,7 +271,7 @@ class UnroutedClient(asyncio.Protocol):
             successor.data_received(first)
 
     def count_unauthenticated(self, size: int) -> None:
-        """Count bytes of the client."""
+        """Count bytes against the memory limit for unauthenticated clients."""
         if self._data is not None:
             self.connection_set.unauthenticated.received(self, size)
 
@@ -280,7 +282,7 @@ class UnroutedClient(asyncio.Protocol):
         self.congested = False
 
     def stop_writing(self) -> None:
-        """Do nothing, because an arrival does not write."""
+        """Do nothing, because nothing is written to an unrouted client."""
 
     def eof_received(self) -> bool:
         return False

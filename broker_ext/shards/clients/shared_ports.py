@@ -1,11 +1,12 @@
-"""The sockets at which all shards of a host accept clients.
+"""Listening sockets that all shards of a host share, so that a hung shard blocks no client.
 
-Each shard has a socket of its own at a listener's port, and Linux spreads the clients among those
-that listen (SO_REUSEPORT), also to that of a shard that hangs. So the supervisor binds the sockets,
-and every shard inherits them all: it takes the clients that another one leaves waiting.
+Each shard has its own socket on a listener's port. Linux distributes new connections among these
+sockets (SO_REUSEPORT), even if a socket's shard hangs. So the supervisor binds the sockets, and
+every shard inherits all of them. A shard can then accept connections that another shard leaves
+waiting.
 
-A socket outlives its shard, because other processes have it too. Whoever finds that a shard accepts
-no more, the shard itself or the supervisor, ends the listening.
+A socket stays open when its shard exits, because other processes hold it too. So the shard or the
+supervisor must explicitly stop the socket from listening.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from broker_ext.shards.clients.port_reservation import bound_at
 class SharedPorts(NamedTuple):
     """File descriptors, which have the same numbers in the supervisor and in its shards.
 
-    descriptors: for each listener, and each address that its host stands for, one for each shard.
+    descriptors: indexed by listener, then by the listener's IP address, and then by shard.
     """
 
     descriptors: Mapping[BindAddress, Sequence[Sequence[int]]]
 
     @classmethod
     def bind(cls, listeners: Iterable[BindAddress], count: int, held: ExitStack) -> Self:
-        """Bind the sockets of so many shards, until ``held`` is closed. Raises OSError."""
+        """Bind sockets for ``count`` shards. Closing ``held`` closes them. Raises OSError."""
         descriptors = {}
         for listener in listeners:
             by_shard = [bound_at(listener, held, is_shared=True) for _ in range(count)]
@@ -46,18 +47,18 @@ class SharedPorts(NamedTuple):
 
     @property
     def all(self) -> list[int]:
-        """What a shard has to inherit."""
+        """All descriptors, which every shard must inherit."""
         return [descriptor for group in self._groups for descriptor in group]
 
     def withdraw(self, index: int) -> None:
-        """Have no more clients wait for a shard that has ended."""
+        """Stop listening on the sockets of a shard that has exited."""
         for group in self._groups:
             own = socket.socket(fileno=group[index])
             stop_listening(own)
             own.detach()
 
     def of_shard(self, index: int) -> dict[BindAddress, list[PortShare]]:
-        """Take the descriptors over, in the process of a shard."""
+        """Wrap the inherited descriptors in sockets. Call this in the shard's process."""
         shares: dict[BindAddress, list[PortShare]] = {}
         for listener, groups in self.descriptors.items():
             for group in groups:

@@ -1,4 +1,8 @@
-"""Where one shard listens, as an owner or as a standby."""
+"""Opens the sockets on which one shard listens.
+
+These are the ports that all shards share, an optional port of the shard's own for a proxy, and a
+Unix socket for clients that other shards hand over.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +27,14 @@ PORT_MAX: Final = 65_535
 class ShardSockets:
     """Implements ``broker_ext.cluster.host.HostShard``.
 
-    data: the data directory of this shard. Those of the others are beside it.
-    index: this shard.
-    count: how many shards there are.
-    port_step: see ``ShardSettings``.
+    data: this shard's data directory. The other shards' directories have the same parent.
+    index: the number of this shard.
+    count: the number of shards.
+    port_step: the distance between the shards' own ports, or 0 for no such ports.
     """
 
     inherited: ClassVar[Mapping[BindAddress, Sequence[PortShare]]] = {}
-    """What the supervisor has bound for this process."""
+    """The sockets that the supervisor has bound for this process."""
 
     def __init__(self, data: Path, index: int, count: int, port_step: int) -> None:
         self.index = index
@@ -40,7 +44,7 @@ class ShardSockets:
 
     @classmethod
     def of(cls, settings: Settings) -> ShardSockets | None:
-        """Return the sockets of a broker, None = it is no shard."""
+        """Return the sockets of a broker, or None if the broker is not a shard."""
         shards = settings.shards
         if shards is None or shards.index is None:
             return None
@@ -54,9 +58,9 @@ class ShardSockets:
         return await bind(host, port, is_shared=True)
 
     async def bind(self, host: str | None, port: int) -> list[socket.socket]:
-        """Bind the shared port and this shard's own. Only an owner does, so a proxy can find it.
+        """Bind the shared port and this shard's own port. Raises OSError.
 
-        Raises OSError.
+        In a cluster, only the shard's owner binds the own port, so a proxy can find the owner.
         """
         own_port = port + (self.index + 1) * self._port_step
         if own_port > PORT_MAX:
@@ -72,9 +76,9 @@ class ShardSockets:
         return sockets
 
     def listen(self, handler: PassedHandler) -> HandoverListener:
-        """Take the clients that other shards pass on. Raises OSError."""
+        """Listen for clients that other shards hand over. Raises OSError."""
         return HandoverListener(self._data / SOCKET_NAME, handler)
 
     def path_of(self, index: int) -> Path:
-        """Return the socket at which another shard takes its clients."""
+        """Return the path of the Unix socket on which a shard receives clients."""
         return shard_directory(self._data.parent, index) / SOCKET_NAME

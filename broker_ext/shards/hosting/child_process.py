@@ -1,13 +1,10 @@
-"""A child process of the supervisor, which is started again whenever it ends.
+"""Runs one child of the supervisor, a shard or nats-server, and restarts it when it exits.
 
-Rule 1. No child outlives the supervisor: Linux kills it when the thread that started it ends. So
-        only the main thread starts children.
-Rule 2. A child that fails before it has served once has refused to start, and is not started again,
-        unless the others can do without it. A crash is a failure; SIGKILL and SIGTERM are not.
-Rule 3. A child stays in the process group, so the terminal's signals reach it. It starts with
-        SIGINT and SIGHUP ignored, and handles what it wants to.
-Rule 4. A child that shows no sign of life is killed. Its silence is counted in looks of the
-        supervisor, so a pause of the whole machine kills nobody.
+The child reports its state as lines on a socket, the *channel*. A child that shows no sign of life
+for too long is killed and restarted.
+
+No child outlives the supervisor: Linux kills a child when the thread that started it ends. So only
+the main thread may start children.
 """
 
 from __future__ import annotations
@@ -29,18 +26,18 @@ from storage.system.tasks import spawn
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
 STEADY_S: Final = 10.0
-"""A child that has run for so long is started again after the shortest pause."""
+"""If a child has run for this long, the delay before its restart is reset to the minimum."""
 STOP_S: Final = 30.0
 """How long a child may take to stop, before it is killed."""
 LAST_WORDS_S: Final = 1.0
-"""How long the channel of a child that has ended is read: its own children may hold it open."""
+"""How long to read the channel after an exit. The child's own children may keep it open."""
 LOOK_S: Final = 1.0
 LATE_S: Final = 5.0
-"""A silence that the log warns of."""
+"""After this much silence, a warning is logged."""
 HUNG_S: Final = 30.0
-"""The silence at which a child is killed."""
+"""After this much silence, a child is killed."""
 HUNG_AT_START_S: Final = 300.0
-"""Likewise before it serves: a start may read much in one go."""
+"""The silence limit before a child serves, because a start may read a lot without a break."""
 RESTART: Final = os.EX_TEMPFAIL
 """The exit code of a child that wants to be started again."""
 
@@ -55,10 +52,10 @@ class ChildFailed(Exception):
 
 
 class ChildStatus(Enum):
-    """What a line of a child means. Each is a sign of life.
+    """The meaning of a line from a child. Every line is also a sign of life.
 
-    FAILS: it ends, for a reason that the other children would have too.
-    IS_UNFIT: it ends, because of its own data.
+    - FAILS: the child is exiting for a reason that would affect the other children too.
+    - IS_UNFIT: the child is exiting because of its own data.
     """
 
     NOTHING = auto()
@@ -69,18 +66,18 @@ class ChildStatus(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LaunchOptions:
-    """How a child is started and understood.
+    """How to start a child and interpret its output.
 
     command: the program and its arguments, which every user of the machine can read.
-    environment: all its variables.
-    channel: the child's stream that is a socket to the supervisor.
+    environment: the child's complete environment.
+    channel: the child's standard stream that is connected to the supervisor.
     read: interprets a line from the channel. With FAILS and IS_UNFIT, the text is the reason.
-    given: what is sent through the channel at each start.
-    inherited: further file descriptors that the child gets.
-    silence_s_max: see HUNG_S.
-    is_dispensable: the others go on if its first start fails, except with FAILS.
-    before: is called before each start, which it prevents by raising OSError.
-    after: is called after each end.
+    given: bytes to send through the channel at each start.
+    inherited: further file descriptors that the child inherits.
+    silence_s_max: how long a serving child may be silent before it is killed.
+    is_dispensable: keep retrying if the first start fails, unless the child reports FAILS.
+    before: is called before each start, and can prevent the start by raising OSError.
+    after: is called after each exit.
     """
 
     command: Sequence[str]
@@ -96,13 +93,13 @@ class LaunchOptions:
 
 
 class ChildProcess:
-    """Keeps one program running, from ``keep`` to ``stop``.
+    """Keeps one program running, from ``keep`` until ``stop``.
 
-    name: for the log.
+    name: the child's name in log messages.
     has_served: is set when the child first serves, and stays set.
-    has_tried: is set when it first serves or fails.
-    failure: why it has last ended without being asked to, "" = it has not.
-    restarts: how often it has.
+    has_tried: is set when the child first serves or fails.
+    failure: the reason for the last unexpected exit, or "" if there was none.
+    restarts: the number of unexpected exits.
     """
 
     def __init__(self, name: str, launch: LaunchOptions) -> None:
@@ -116,13 +113,14 @@ class ChildProcess:
         self._stopping = asyncio.Event()
         self._reason = ""
         self._last_report = ChildStatus.NOTHING
-        """The last one of this run, other than NOTHING."""
+        """The last status of the current run, other than NOTHING."""
         self._silent_s = 0.0
 
     async def keep(self) -> None:
-        """Run the program again and again, until it has ended after ``stop``.
+        """Run the program, and restart it after each exit until ``stop`` is called.
 
-        Raises ChildFailed (rule 2).
+        Raises ChildFailed if the child fails before it has ever served, unless the child is
+        dispensable. A crash counts as a failure, but SIGKILL and SIGTERM do not.
         """
         loop = asyncio.get_running_loop()
         pause_s = PAUSE_S_MIN
@@ -156,7 +154,7 @@ class ChildProcess:
             self._reason = f"it cannot be started: {error.strerror or error}"
             return 1
         self._process = process
-        if self._stopping.is_set():  # it came while the process was made
+        if self._stopping.is_set():  # ``stop`` was called while the process was being created
             self.signal(signal.SIGTERM)
         listening = spawn(self._listen(channel, process.pid))
         watching = spawn(self._watch())
@@ -210,11 +208,14 @@ class ChildProcess:
             writer.close()
 
     def note_life(self) -> None:
-        """Take a sign of life."""
+        """Record a sign of life."""
         self._silent_s = 0.0
 
     async def _watch(self) -> None:
-        """Rule 4. A stop has a limit of its own."""
+        """Kill the child if it stays silent. ``stop`` has its own timeout.
+
+        Silence is counted in ticks, so a pause of the whole machine does not kill a child.
+        """
         while not self._stopping.is_set():
             await asyncio.sleep(LOOK_S)
             self._silent_s += LOOK_S
@@ -254,7 +255,7 @@ class ChildProcess:
 
 
 async def _next_line(reader: asyncio.StreamReader) -> bytes:
-    """Return b"" at the end. A line that is too long for the reader counts as an empty one."""
+    """Read a line, or b"" at the end of the stream. An overlong line is returned as blank."""
     try:
         return await reader.readline()
     except ValueError:
@@ -268,12 +269,17 @@ def _ending(code: int) -> str:
 
 
 def _tether() -> Callable[[], None]:
-    """Return what a child does between fork and exec (rules 1 and 3). It takes no lock."""
+    """Return the function that a child runs between fork and exec. It must not take a lock.
+
+    The function makes Linux kill the child when the supervisor dies. The child stays in the process
+    group and receives the terminal's signals, so it ignores SIGINT and SIGHUP until it installs its
+    own handlers.
+    """
     prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
 
     def tether() -> None:
         prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-        if os.getppid() != parent:  # it has died before that
+        if os.getppid() != parent:  # the supervisor died before the prctl call
             os._exit(1)
         for number in (signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)

@@ -75,7 +75,7 @@ def haproxy_config(
 
 
 def _backend(name: str, hosts: Sequence[str], port: int) -> str:
-    """With ``port``, a check only connects: it costs the shard no TLS handshake."""
+    """Return a backend section. ``port`` makes the health check skip the TLS handshake."""
     servers = [
         f"    server host-{number} {BindAddress(host, port)} port {port}\n"
         for number, host in enumerate(hosts, start=1)

@@ -1,14 +1,11 @@
-"""The nats-server of a sharded broker on one machine.
+"""Runs the nats-server that stores the shared log of a sharded broker on one machine.
 
-It listens on loopback, where every user of the machine can connect. So it has a random password,
-which is only in the server's environment and in the memory of the shards.
+The server listens on loopback, where every user of the machine can connect. So it has a random
+password, which exists only in the server's environment and in the memory of the broker.
 
-Rule 1. After one failed write the server takes no record until it is restarted. The supervisor does
-        that as soon as the disk has room.
-Rule 2. The server never starts without room, because it may then fail to open its stream. A file
-        keeps that room free, so that the broker starts on a full disk.
-Rule 3. That file also has room to trim a large log (``log.log_disk``). A failed write releases
-        that.
+After one failed write, nats-server accepts no more records. The supervisor therefore restarts the
+server as soon as the disk has space. A *reserve* file sets space aside, so that the server can
+start and trim its log even on a full disk.
 """
 
 from __future__ import annotations
@@ -45,7 +42,7 @@ ROOM_BYTES: Final = 1 << 20
 START_BYTES: Final = 4 << 20
 RESERVE_BYTES: Final = START_BYTES + RESERVE_BYTES_MAX
 SPARE_BYTES: Final = 40 << 20
-"""Free space from which the reserve is taken again."""
+"""The reserve file is recreated once this much space is free."""
 
 _PASSWORD: Final = "AMQTT_DURABLE_NATS_PASSWORD"  # noqa: S105 - the name of a variable
 _CONFIG: Final = Template("""\
@@ -79,13 +76,13 @@ _LINE: Final = re.compile(r"(?:\[\d+\] )?\[(INF|WRN|ERR|FTL)\] ?(.*)")
 _WRITE_FAILED: Final = re.compile(
     "Critical write error|failed to store a msg|will be DISABLED|Error recreating stream"
 )
-"""What the server logs, depending on its version and on where the write was."""
+"""The server's log messages for a failed write, which vary by version and kind of write."""
 
 log = logging.getLogger("amqtt_durable.nats")
 
 
 def find_nats_server() -> str | None:
-    """Return the nats-server of this Python's environment or of the PATH, None = there is none."""
+    """Return the path of nats-server in this Python environment or on the PATH, or None."""
     return shutil.which("nats-server", path=Path(sys.executable).parent) or shutil.which(
         "nats-server"
     )
@@ -102,7 +99,7 @@ class LocalNats:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         make_directory(directory)
-        # nats-server locks nothing, so it inherits this lock, which then lasts as long as it does
+        # nats-server takes no lock itself. It inherits this lock, and so holds it until it exits.
         self._lock = open_own(directory / "lock")
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -113,7 +110,7 @@ class LocalNats:
             ) from None
         self._reserve = directory / "reserve"
         self._has_failed = False
-        # while the server is down, the system gives a bound port to nobody who asks for a free one
+        # Keep the port bound, so that the system does not assign it while the server is down.
         self._reservation = socket.socket()
         self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._reservation.bind((HOST, 0))
@@ -145,7 +142,10 @@ class LocalNats:
         )
 
     def _make_room(self) -> None:
-        """Prepare a start of the server (rule 2). Raises OSError."""
+        """Ensure free space for a start, by deleting the reserve if needed. Raises OSError.
+
+        A server that starts without free space may fail to open its stream.
+        """
         self._has_failed = False
         if not self._has_room():
             self._reserve.unlink(missing_ok=True)
@@ -153,7 +153,7 @@ class LocalNats:
                 raise OSError(errno.ENOSPC, f"nothing can be written to {self._directory}")
 
     def _has_room(self) -> bool:
-        """Try it out: free space says nothing of quotas, inodes and read-only disks."""
+        """Try to allocate a file. Free space alone ignores quotas, inodes and read-only disks."""
         trial = self._directory / "trial"
         has_room = _allocate(trial, ROOM_BYTES)
         with suppress(OSError):  # it was not made
@@ -167,7 +167,10 @@ class LocalNats:
                 _allocate(self._reserve, RESERVE_BYTES)
 
     def _finds_room(self) -> bool:
-        """Return whether the server can start again, if need be by rule 3."""
+        """Return whether there is space to restart the server after a failed write.
+
+        If the log is large, part of the reserve is released for trimming (``log.log_disk``).
+        """
         if self._has_room():
             return True
         with suppress(OSError):  # there is no reserve
@@ -178,7 +181,7 @@ class LocalNats:
         return self._has_room()
 
     async def watch(self, server: ChildProcess) -> None:
-        """Look after the server, until this is cancelled."""
+        """Probe the server, maintain the reserve, and restart the server after a failed write."""
         while True:
             if await self._greets():
                 server.note_life()
@@ -189,7 +192,7 @@ class LocalNats:
             await asyncio.sleep(LOOK_S)
 
     async def _greets(self) -> bool:
-        with suppress(OSError):  # TimeoutError is one
+        with suppress(OSError):  # includes TimeoutError
             async with asyncio.timeout(LOOK_S):
                 reader, writer = await asyncio.open_connection(HOST, self._port)
                 try:
@@ -199,12 +202,12 @@ class LocalNats:
         return False
 
     def close(self) -> None:
-        """Give up the port and the directory."""
+        """Release the port and the lock on the directory."""
         self._reservation.close()
         os.close(self._lock)
 
     def _read(self, line: str) -> tuple[ChildStatus, str]:
-        """Pass a line of the server's log on to ours."""
+        """Log a line of the server's output, and return the status that the line indicates."""
         found = _LINE.fullmatch(line)
         level, text = found.groups() if found else ("", line)
         if text == "Server is ready":
@@ -219,7 +222,7 @@ class LocalNats:
 
 
 def _allocate(file: Path, size: int) -> bool:
-    """Make a file that takes so much of its disk. Returns False, and leaves none, if that fails."""
+    """Allocate ``size`` bytes for a file. On failure, remove the file and return False."""
     try:
         with os.fdopen(open_own(file), "wb") as opened:
             os.posix_fallocate(opened.fileno(), 0, size)

@@ -1,13 +1,8 @@
-"""Spreads the owners of the shards over the hosts of a cluster. No clock, no socket.
+"""Balances the owners of the shards across the hosts of a cluster. Uses no clock or I/O.
 
-Whichever standby is fastest takes a shard over, and a host that returns owns nothing. So each
-supervisor looks at all shards, and all compute the same next move. Only the host that would get the
-shard asks for it.
-
-Rule 1. A move disconnects the shard's clients, so it needs a difference of two shards or more.
-Rule 2. Nothing moves while a shard has no owner, or the cluster looks other than at the last look.
-Rule 3. A host takes a shard only after it could have done so for ``spread_after``: a host that
-        comes and goes gets none.
+The fastest standby takes over a shard, and a host that returns owns nothing, so the load becomes
+uneven. Every supervisor therefore watches all shards, and computes the same next move. Only the
+host that would receive the shard requests the move.
 """
 
 from __future__ import annotations
@@ -27,9 +22,10 @@ class ShardMove(NamedTuple):
 
 
 def next_move(shards: Sequence[Sequence[NodeState]]) -> ShardMove | None:
-    """Return the move from the busiest host to the idlest one; None = there is none to make.
+    """Return the next move from the busiest host to the least busy host, or None.
 
-    Shard 0 goes last, because it has the sinks and bridges.
+    A move disconnects the shard's clients, so the hosts must differ by at least two shards. Nothing
+    moves while a shard has no owner. Shard 0 moves last, because it has the sinks and bridges.
 
     shards: the nodes of each shard.
     """
@@ -51,10 +47,11 @@ def next_move(shards: Sequence[Sequence[NodeState]]) -> ShardMove | None:
 
 
 class OwnerPlacement:
-    """Decides which shard one host asks for.
+    """Decides which shard one host requests.
 
     node: the host's name in the cluster.
-    after_s: see rule 3.
+    after_s: how long the host must have been able to take over a shard (``spread_after``). An
+        unstable host therefore gets no shards.
     """
 
     def __init__(self, node: str, after_s: float) -> None:
@@ -64,9 +61,9 @@ class OwnerPlacement:
         self._last: ShardMove | None = None
 
     def look(self, shards: Sequence[Sequence[NodeState]], now_s: float) -> int | None:
-        """Return the shard to ask for now, None = none.
+        """Return the shard to request now, or None. Two calls in a row must find the same move.
 
-        shards: the nodes of each shard; none if this host's process does not answer.
+        shards: the nodes of each shard. A list is empty if the local process does not answer.
         """
         self._fit_since_s = {
             shard: self._fit_since_s.get(shard, now_s)

@@ -1,7 +1,7 @@
-"""The files that `cluster-init --shards` writes: those of a cluster, and those of HAProxy.
+"""Generates the files of `cluster-init --shards`: a cluster's files, and files for HAProxy.
 
-Each host gets a second listener, for HAProxy alone. Anybody may send it a PROXY header, but only a
-certificate of the proxy CA gets further.
+Each host gets a second listener for HAProxy. That listener accepts a PROXY header from any address,
+but then requires a client certificate from the proxy CA.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PROXY_FOLDER: Final = "_haproxy"
 PROXIED_PORT: Final = 8884
 PORT_STEP: Final = 10
 LOGS_MIB: Final = 1024
-"""The logs that replicate the shards have this size together, as the log of a cluster without."""
+"""The total size of the shards' replication logs, the same as for an unsharded cluster."""
 LOG_MIB_MIN: Final = 256
 """Twice what the default limits need (``broker_ext.cluster.node.check``)."""
 
@@ -38,10 +38,10 @@ LOG_MIB_MIN: Final = 256
 class ShardedDeployment(Deployment):
     """A cluster with shards. The constructor raises ValueError.
 
-    Only the first host may begin the logs, because it may have the stores of a broker that was
-    split. The owners spread later (``broker_ext.shards.hosting.owner_placement``).
+    Only the first host may create the logs, because that host may have the stores from a split. The
+    owners are balanced later (``broker_ext.shards.hosting.owner_placement``).
 
-    count: how many shards there are.
+    count: the number of shards.
     """
 
     count: int

@@ -116,7 +116,7 @@ class SharedLogReader:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the shard cannot read until somebody does something."""
+        """Whether an unreadable record, or a full or failing disk, has stopped the reader."""
         committer = self._committer
         is_failing = committer.failing_since is not None and not committer.takes_reserved
         return bool(self.problem) or self.lacks_space or is_failing or self.is_disk_late

@@ -32,7 +32,7 @@ from storage.system.tasks import Tasks
 
 ANSWER_S: Final = 2.0
 SETTLE_S: Final = 0.2
-"""Well above the time in which a shard reads the stream's configuration and writes it back."""
+"""Much longer than a shard needs to read the stream's configuration and write it back."""
 READ_BYTES_MAX: Final = 1 << 20
 PUSHED_BYTES_MAX: Final = 16 << 20
 """The buffer for pushed records. Records that do not fit are dropped, and fetched later."""

@@ -67,8 +67,7 @@ class ShardGroups:
         self._announcing: PendingRecord | None = None
         self._changed: set[bytes] = set()
         self._blocked_since: dict[bytes, tuple[tuple[int, int], float]] = {}
-        """For each blocked group, a summary of its in-flight messages and when that last changed.
-        """
+        """For each blocked group, a summary of its in-flight messages and its last change time."""
         self._busy: set[bytes] = set()
         """Groups whose record is being made, or whose backlog is being handed back."""
         self._leaving: dict[tuple[bytes, int], GroupDelivery] = {}
