@@ -1,10 +1,10 @@
-"""`split`: a stopped store becomes N shards, or N shards become a multiple of N.
+"""`split` divides a stopped store into N shards, or N shards into a multiple of N.
 
-Each new shard is built from one store of the source, and gets a *portion* of it.
+Each new shard is built from a part of exactly one source store.
 
-    directories    the steps of a split, and what is refused
-    source         a store of the source: its private copy, upgraded and checked
-    placement      which of a store's new shards gets what
-    groups         the records and backlogs of shared subscriptions
+    directories    checks the directories, and runs the steps of a split
+    source         copies, upgrades and checks a source store
+    placement      decides which new shard gets each client
+    groups         divides the records and backlogs of shared subscriptions
     shard_builder  builds the store of one new shard
 """

@@ -1,11 +1,11 @@
-"""The steps of a split.
+"""Splits a data directory into a new directory with more shards, without changing the source.
 
-    1. Lock the source and the target, and mark the target as unfinished (``layout``).
-    2. Copy each store of the source to TARGET/splitting/, and check it.
-    3. Build and check the store of each new shard.
-    4. Write the labels, and then the manifest. Now a broker can start.
+The split locks both directories, and marks the target as unfinished (``maintenance.layout``). It
+copies each source store to TARGET/splitting/ and checks the copy. It then builds and checks the
+store of each new shard. The labels and the manifest are written last, and only then can a broker
+start.
 
-The source is only read. After a kill the split starts over; after an error it empties the target.
+After a kill, the next split starts over. After an error, the split empties the target.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ from storage.system.files import make_directory, sync_directory, sync_file
 
 WORKSPACE: Final = "splitting"
 _HARMLESS: Final = frozenset({"lock", "lost+found", f"{MANIFEST}.new"})
-"""What an empty target may hold."""
+"""A target that contains only these names counts as empty."""
 
 
 class NewShard(NamedTuple):
-    """A shard that a split has made.
+    """A shard that a split has created.
 
-    sessions: how many it has.
-    why_unchecked: why its sessions resume unchecked, as they would in the source. "" = they are
-        checked.
+    sessions: the number of sessions on the shard.
+    why_unchecked: why the sessions will resume unchecked, as they would have in the source. It is
+        empty if their positions can be checked.
     """
 
     directory: Path
@@ -125,7 +125,7 @@ def _must_be_empty(target: Path) -> None:
 
 
 def _remove_stores(target: Path) -> None:
-    """Remove what a split has written to a directory that it has marked."""
+    """Remove the workspace and the shards from a target that is marked as unfinished."""
     shards = (shard_directory(target, index) for index in range(SHARDS_MAX))
     for directory in (target / WORKSPACE, *shards):
         if directory.exists():
@@ -162,7 +162,7 @@ def _fill(
 
 
 def _must_be_level(sources: Sequence[SourceStore]) -> None:
-    """Refuse shards that may not have stored all of their log: the new shards get a new one."""
+    """Refuse shards whose log may have unstored messages, because the log is not copied."""
     if finding := why_log_is_needed([source.position for source in sources]):
         advice = "start the broker, stop its publishers, stop it with SIGTERM, and split again"
         raise StoreUnusable(str(sources[0].directory.parent), f"{finding}: {advice}")
@@ -200,7 +200,7 @@ def _build(
     identity = read_identity(txn)
     if (
         source.why_unchecked or index != placement.first
-    ):  # else two shards would give out one position
+    ):  # only one shard may keep the generation, or a position would be ambiguous
         identity = with_new_generation(identity)
     make_directory_for(directory.parent, directory)
     file = database_file(directory, source.kind)

@@ -1,11 +1,14 @@
-"""The groups of a store that is split.
+"""Divides the groups of shared subscriptions among the new shards of a split.
 
-Rule 1. Each new shard with durable members gets the group's record, which follows the group's
-        private copies (broker_ext.routing.private_copies).
-Rule 2. The first of these shards is the *heir*. It alone gets what the group is still owed. If the
-        store had no shards, these messages are appended to its history as private copies.
-Rule 3. A delivery stays with its member, and keeps its offset and topic. Those without a member go
-        to the heir.
+A group's members may end up on several shards, but each message must still reach only one member.
+
+Each new shard with durable members gets a record of the group, which reads the group's private
+copies (broker_ext.routing.private_copies). The first of these shards is the *heir*, and only the
+heir gets the group's backlog. If the source had no shards, the backlog is appended to the heir's
+history as private copies.
+
+A delivery moves with its member, and keeps its offset and topic. Deliveries without a member go to
+the heir.
 """
 
 from __future__ import annotations
@@ -30,13 +33,13 @@ from storage.topics.filters import is_shared
 
 @dataclass(frozen=True, slots=True)
 class DividedGroup:
-    """One group, and what each new shard gets of it.
+    """One group, and each new shard's part of the group.
 
     name: the whole subscription, ``$share/GROUP/filter``.
-    followed: the subscription that the record has in the source. None = the group has ended, and
-        only waits for its last deliveries.
+    followed: the subscription through which the group reads the source's history. It is None if the
+        group has ended, and only waits for its last deliveries.
     with_members: the shards that have durable members.
-    claims: shard -> its claims.
+    claims: the claims of each shard.
     """
 
     record: ConsumerRow
@@ -58,7 +61,7 @@ class DividedGroup:
         follows = private_filter(self.name)
         subs = [Subscription(self.name, 0, head)]
         if index == self.heir and self.followed is not None:
-            # the position stays, so that a gap behind it is still reported
+            # Keep the position, so that messages deleted after it are still reported as a gap.
             return self.record, [*subs, self.followed._replace(filter=follows)]
         if index in self.with_members:
             subs.append(Subscription(follows, QOS, head))
@@ -82,9 +85,9 @@ class DividedGroup:
 
 
 def divide_groups(txn: ReadTxn, journal: Journal, placement: Placement) -> list[DividedGroup]:
-    """Read the groups of a sound store.
+    """Read the groups of a checked store, and divide each group among the new shards.
 
-    A record without a name, or a second one of a name, is left out: a start would delete it.
+    A record with a missing or duplicate group name is left out, because a start would delete it.
     """
     with_members = _shards_with_members(txn, placement)
     groups: dict[bytes, DividedGroup] = {}
@@ -122,11 +125,11 @@ def _shards_with_members(txn: ReadTxn, placement: Placement) -> defaultdict[byte
 def _divide_claim(
     claim: Claim, index: int, heir: int, *, has_members: bool
 ) -> Iterator[tuple[int, Claim]]:
-    """Yield the shards that get a claim, each with its part.
+    """Yield each shard that gets a part of a claim, together with that part.
 
     index: the shard of the claim's member.
-    has_members: that shard has durable members. If not, the member has unsubscribed, and the group
-        would end there and drop the deliveries with QoS 1. So these go to the heir.
+    has_members: that shard has durable members. Otherwise the member has unsubscribed, and the
+        group would end there and drop its QoS 1 deliveries. So those deliveries go to the heir.
     """
     if has_members or index == heir:
         yield index, claim

@@ -1,4 +1,8 @@
-"""Which of the new shards of one store gets what."""
+"""Decides which new shard gets each client and consumer of a store that is split.
+
+The new number of shards is a multiple of the old number. So the clients of old shard ``first`` hash
+only to the shards ``first``, ``first + before``, and so on.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,13 @@ from storage.rows.records import ConsumerRow
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The new shards of one store.
+    """The new shards of one source store.
 
-    first: the index of the store, 0 without shards. The new shard of that index keeps the store's
-        generation, and gets all that belongs to no client: sinks, bridges, the outbox.
-    before: how many shards there were, 1 without shards.
-    count: how many there will be.
+    first: the source's shard number, or 0 if it is not sharded. The new shard with this number
+        keeps the generation, and gets everything that belongs to no client, such as sinks, bridges
+        and the outbox.
+    before: the old number of shards, or 1 if the source is not sharded.
+    count: the new number of shards.
     """
 
     first: int
@@ -25,19 +30,19 @@ class Placement:
 
     @property
     def indexes(self) -> range:
-        """The new shards."""
+        """The numbers of the new shards."""
         return range(self.first, self.count, self.before)
 
     def is_foreign(self, client_id: bytes) -> bool:
-        """Return whether a client cannot have had its session in this store."""
+        """Return whether a client id belongs to a different source shard."""
         return is_client(client_id) and home_of(client_id, self.before) != self.first
 
     def of_name(self, name: bytes) -> int:
-        """Return the shard for what is stored under a client id, or under another name."""
+        """Return the new shard for a client id. Any other name belongs to shard ``first``."""
         if not is_client(name) or self.is_foreign(name):
             return self.first
         return home_of(name, self.count)
 
     def of_record(self, record: ConsumerRow) -> int:
-        """Return the shard of a consumer that is no group."""
+        """Return the new shard of a consumer other than a group."""
         return self.of_name(record.dropped.subscriber if record.dropped else record.client_id)

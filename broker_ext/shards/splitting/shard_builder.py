@@ -1,15 +1,15 @@
-"""Builds the store of one new shard from a sound store (storage.maintenance.builder).
+"""Builds one new shard by copying its part of a checked store (storage.maintenance.builder).
 
-| what | which new shard gets it |
+| data | new shard |
 |---|---|
 | a client's session, wills, losses, dead letters, unpublished events | the client's home |
-| retained messages, marks, the timeline, the filters of receipts, expired notices | each |
-| a message of the history, and its mark ENDED | each that needs it, under the same offset |
+| retained messages, watermarks, the timeline, receipt filters, expired notices | every shard |
+| a message of the history, with its offset and ENDED mark | every shard that needs the message |
 | groups | see ``groups`` |
-| the position in the shared log, the members on other shards | none: the log will be new |
-| all else, such as sinks, bridges, their outbox and ``history_filters`` | the first |
+| the position in the shared log, group memberships | none, because the log will be new |
+| the rest, such as sinks, bridges, their outbox and ``history_filters`` | ``Placement.first`` |
 
-Nothing is deleted by an operation of the store, so there are no losses, events or receipts.
+Other rows are left out instead of being deleted, so a split causes no losses, events or receipts.
 """
 
 from __future__ import annotations
@@ -68,13 +68,13 @@ from storage.topics.filters import Filters, matches
 
 
 class ShardBuilder:
-    """One new shard, while it is built. Call ``build`` once.
+    """Builds the store of one new shard. Call ``build`` once.
 
     source: a transaction of the store that is split.
     target: the empty database of the shard.
-    identity: that of the new database.
-    rebinds: positions of the source's generation are bound to the new one. False = the source would
-        have got a new generation, too.
+    identity: the identity of the new database.
+    rebinds: move positions from the source's generation to the new generation, so that they stay
+        valid. Pass False if the source itself would have got a new generation at its next start.
     """
 
     def __init__(
@@ -97,11 +97,11 @@ class ShardBuilder:
         self._generation = identity.generation
         self._rebound = read_identity(source).generation if rebinds else ""
         self._starts: Filters[int] = Filters()
-        """Filter -> the offset above which a consumer of this shard needs its messages."""
+        """For each filter, the offset after which a consumer of this shard needs messages."""
         self._in_flight: set[int] = set()
         self._lenders: set[int] = set()
         self.sessions = 0
-        """How many sessions the shard has got."""
+        """The number of sessions copied to the shard."""
 
     @property
     def head(self) -> int:
@@ -162,12 +162,12 @@ class ShardBuilder:
         self._builder.consumer(consumer, subs, claims, {}, progress.inbound)
         self._in_flight.update(progress.in_flight())
         for sub in filter(needs, subs):
-            # the readers of history_filters keep their own positions, which may be any
+            # Followers of history_filters keep their own positions, so they may need any message.
             start = 0 if record.client_id == HISTORY_CLIENT_ID else start_of(sub, record.cursor)
             self._starts[sub.filter] = min(start, self._starts.get(sub.filter, start))
 
     def _retained_copies(self, consumer_id: int) -> None:
-        """Copy them as rows, so that a large payload stays stored once (engine.retained_copies)."""
+        """Copy a session's retained copies as raw rows, so that large payloads stay shared."""
         builder = self._builder
         for number, raw in rows_of(self._source, Space.HELD, consumer_id):
             key = U64.pack(consumer_id) + number
@@ -177,7 +177,7 @@ class ShardBuilder:
                 self._lenders.add(lender)
 
     def _retained(self) -> None:
-        """Add the retained messages, and the replaced ones whose payloads copies still need."""
+        """Copy the retained messages, and replaced payloads that retained copies refer to."""
         for key, raw in self._source.scan(Space.RETAINED):
             self._builder.row(Space.RETAINED, key, raw)
         for key in map(U64.pack, sorted(self._lenders)):
@@ -193,7 +193,7 @@ class ShardBuilder:
 
     def _states(self) -> None:
         for key, changes in states.of_kind(self._source, JOURNAL):
-            # without the connections that began on other shards
+            # Leave out the connections of clients that belong to other shards.
             own = {
                 one: name for one, name in changes.items() if name is None or self._is_here(name)
             }
@@ -205,7 +205,10 @@ class ShardBuilder:
                 self._builder.row(Space.STATE, key, raw)
 
     def _missing_sessions(self) -> None:
-        """The shard's new generation is no sign that it lacks sessions, unless the source's was."""
+        """Keep the split's new generation from being mistaken for a restore that lost sessions.
+
+        If the source may lack sessions, the new shard inherits that state.
+        """
         stored = MISSING.decode(states.read(self._source, MISSING.prefix))
         generation, until_ms = stored or ("", 0)
         is_due = generation != self._rebound and is_later_generation(self._rebound)
@@ -213,8 +216,11 @@ class ShardBuilder:
             self._builder.state(MISSING.put((self._generation, until_ms)))
 
     def _unresolved(self, key: bytes, report: Unresolved) -> None:
-        """Each shard resolves its own consumers. But a group follows other messages from now on,
-        so its heir gets the report as the source would have made it."""
+        """Copy a deletion report whose affected subscribers are not determined yet.
+
+        Each shard later resolves the report for its own consumers. But a group reads different
+        messages after the split, so its part is resolved now, from the source, for the heir.
+        """
         source, filters = self._source, receipt_filters(self._source)
         heirs = {group.record.id: group.heir for group in self._groups}
         inherited = (one for one in report.consumer_ids if heirs.get(one) == self._index)
@@ -241,11 +247,11 @@ class ShardBuilder:
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):
             return self._is_here(report.client_id)
-        # each resolves these for its own consumers
+        # Every shard gets the AWAITED states, and resolves them for its own consumers.
         return AWAITED.has(key) or self._is_here(key)
 
     def _outbox(self) -> None:
-        """A dead letter of a session or a group goes where it can be reissued."""
+        """Copy the outbox. Dead letters follow their session or group, to allow a reissue."""
         source, builder, first = self._source, self._builder, self._placement.first
         names = source.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX)
         queues = {int.from_bytes(raw, "big"): key[1:] for key, raw in names}
@@ -278,7 +284,8 @@ class ShardBuilder:
         inherited = [group for group in self._groups if group.heir == self._index]
         for group in inherited:
             self._append_backlog(group)
-        # what was left out above is no loss to anybody here, whatever its marks say
+        # The messages left out above have raised watermarks, but no consumer here has lost them. So
+        # keep each filter's losses as the source recorded them.
         states = [FilterState.unpack(raw) for _, raw in self._source.scan(Space.FILTER)]
         known = {state.filter: state.lost for state in states}
         for group in inherited:
@@ -292,8 +299,10 @@ class ShardBuilder:
             yield Block(int.from_bytes(key, "big"), raw)
 
     def _keep_needed(self, block: Block) -> None:
-        """Add the entries of a block that are needed here. The others leave marks, as they do in
-        compaction."""
+        """Copy the messages of a block that this shard needs.
+
+        The other messages raise the watermarks of their topics, as in compaction.
+        """
         offsets = block.offsets
         kept = {at for at, offset in enumerate(offsets) if offset in self._in_flight}
         for topic, positions in block.positions().items():

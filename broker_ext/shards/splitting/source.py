@@ -1,5 +1,8 @@
-"""A store of the source. Its files are copied, and only the copy is opened: opening a database
-changes its files, and so does an upgrade."""
+"""Prepares a source store for a split, without changing the original.
+
+Opening or upgrading a database changes its files. So the files are copied first, and only the copy
+is opened, upgraded and checked.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ def locked_unchanged(directory: Path) -> Iterator[None]:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError:
-                pass  # the usual way names the holder
+                pass  # ``locked`` below raises an error that names the lock's holder
             else:
                 yield
                 return
@@ -55,14 +58,14 @@ def locked_unchanged(directory: Path) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class SourceStore:
-    """The sound copy of a store, in the current format.
+    """The checked copy of a store, in the current format.
 
     directory: the data directory of the original.
     file: the copy.
     keyring: the keys of an encrypted store.
-    key_rows: the rows about these keys, which each new store needs.
-    why_unchecked: why the next start of the original would mint a generation, "" = it would not.
-    position: the place of a shard in the shared log. None = it has read nothing.
+    key_rows: the rows that describe these keys, which each new store needs.
+    why_unchecked: why the original would get a new generation at its next start, or "".
+    position: a shard's position in the shared log, or None if the store has no position.
     """
 
     directory: Path
@@ -134,7 +137,7 @@ def _upgrade_if_old(
 
 
 def _unlocked(database: Database, keyring: Keyring | None, directory: Path) -> Database:
-    """Raises SealKeyMissing also if no keys are given, other than ``files.opened_with``."""
+    """Apply the keys. Unlike ``files.opened_with``, raise SealKeyMissing even without a keyring."""
     keys = unlock(database, keyring, path=str(directory), is_readonly=True)
     return with_encryption(database, keys)
 
