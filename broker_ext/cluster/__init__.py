@@ -1,1 +1,1 @@
-"""Failover between nodes. ``node`` is this node, and ``storage.log`` is the log that all share."""
+"""Failover between brokers. ``node`` runs this node, and ``storage.log`` replicates its store."""

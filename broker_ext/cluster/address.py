@@ -34,7 +34,7 @@ def _sources(servers: Iterable[str]) -> Iterator[str]:
         try:
             found = socket.getaddrinfo(urlsplit(server).hostname, 4222, type=socket.SOCK_DGRAM)
         except OSError:
-            continue  # the others will do
+            continue  # another server may resolve
         for family, kind, protocol, _, address in found:
             with suppress(OSError), socket.socket(family, kind, protocol) as probe:
                 probe.connect(address)  # sends nothing

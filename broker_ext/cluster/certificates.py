@@ -43,11 +43,11 @@ class CertifiedKey(NamedTuple):
 
 
 def issue(name: str, ca: CertifiedKey | None = None, hosts: Sequence[str] = ()) -> CertifiedKey:
-    """Make a key and its certificate.
+    """Create a private key and its certificate.
 
     name: the Common Name.
-    ca: the signer. Without one, the certificate is that of a self-signed CA.
-    hosts: the names and addresses of a server. Without any, the certificate is only for a client.
+    ca: the signer. With None, the result is a self-signed CA certificate.
+    hosts: the names and addresses of a server. Without hosts, the certificate is only for a client.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     signer = key if ca is None else ca.key

@@ -1,7 +1,8 @@
-"""The files that `cluster-init` writes: configurations and certificates for named hosts.
+"""Generates the files of `cluster-init`: a configuration and certificates for each host.
 
-There are three CAs, so that no certificate is good for more than its own job: a node's does not
-admit a NATS server to the routes, and devices trust nothing that has to do with NATS.
+NATS clients, NATS routes and MQTT each have their own CA, so that a certificate serves only one
+purpose. A node's certificate cannot be used to join the NATS cluster as a server, and devices trust
+no NATS certificate.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from storage.system.files import make_directory, write_file
 
 NATS_PORT, ROUTE_PORT, PEER_PORT, MQTT_PORT = 4222, 6222, 7222, 8883
 CA_FOLDER: Final = "_ca"
-"""No host can have this name."""
+"""The folder for the CAs' keys. The underscore prevents a clash with a host's folder."""
 USER: Final = "amqtt-durable"
 
 _LABEL: Final = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -130,7 +131,7 @@ class Deployment:
             write_file(folder / "passwd", "")
             for job, ca in cas.items():
                 write_file(folder / f"{job}-ca.pem", ca.certificate_pem)
-            # the owner does the handshakes of all nodes' clients, so it needs all names
+            # The owner performs the TLS handshake for forwarded clients, so it needs every name.
             mqtt = issue("MQTT broker", cas["mqtt"], [*self.hosts, *self.mqtt_names])
             write_identity(folder, "mqtt", mqtt)
             write_identity(folder, "node", issue(USER, cas["nats"]))
@@ -141,7 +142,7 @@ class Deployment:
         self._write_more(target, cas["mqtt"])
 
     def _write_more(self, target: Path, mqtt_ca: CertifiedKey) -> None:
-        """Write what another kind of cluster needs besides."""
+        """Let a subclass write additional files."""
 
     def _permissions(self) -> tuple[list[str], list[str]]:
         """Return the subjects to which a node may publish, and those to which it may subscribe."""
@@ -216,5 +217,8 @@ def write_identity(folder: Path, name: str, identity: CertifiedKey) -> None:
 
 
 def listening(host: str, port: int) -> BindAddress:
-    """A host may resolve its own name to a loopback address, so a name is never bound."""
+    """Return the address to bind: the host's IP address, or all interfaces for a host name.
+
+    A name is never bound, because a host may resolve its own name to a loopback address.
+    """
     return BindAddress(host if is_address(host) else "0.0.0.0", port)  # noqa: S104

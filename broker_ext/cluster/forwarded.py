@@ -17,15 +17,18 @@ from storage.system.tasks import Tasks
 async def serve_tunnel(
     listeners: HostListeners, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    """Serve the clients of one standby. Each gets a socket pair, so a listener treats it like any
-    other client. If the standby is lost, the wills of its clients wait as after a crash."""
+    """Serve the clients that one standby forwards, until the tunnel ends.
+
+    Each client gets a socket pair, so a listener can treat it like a direct client. If the standby
+    is lost, the wills of its clients are delayed, as after a crash.
+    """
     handshakes = Tasks()
 
     async def take(
         origin: Origin | HandedOverClient, client: socket.socket, made: list[ServedClient]
     ) -> None:
         try:
-            if isinstance(origin, HandedOverClient):  # its socket pair tells it of a lost standby
+            if isinstance(origin, HandedOverClient):  # the closed pair signals a lost standby
                 await listeners.take_passed(client, origin, b"")
             else:
                 came_from = origin.host, origin.port

@@ -1,9 +1,10 @@
-"""The listeners of a standby, which forward its clients to the owner.
+"""Lets clients connect to a standby, although only the owner serves sessions.
 
-Rule 1. Forwarded clients are disconnected as soon as another owner is heard.
-Rule 2. Missing heartbeats alone end nothing: the tunnel has pings of its own.
-Rule 3. Without a tunnel a new client waits as long as a failover takes, and is then closed.
-Rule 4. A standby of a shard also forwards the clients that the other shards of its host pass to it.
+The standby binds the broker's listeners, and forwards each connection through a ``tunnel``. A
+standby shard also forwards the clients that other shards of its host hand over.
+
+Forwarded clients are disconnected as soon as a new owner sends a heartbeat. Missing heartbeats
+alone disconnect nobody, because the tunnel has its own pings.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class Forwarder:
     async def _forward_passed(
         self, sock: socket.socket, client: HandedOverClient, first: bytes
     ) -> None:
-        """Pass a client of another shard to the tunnel, or refuse it. Raises OSError."""
+        """Forward a client that another shard handed over, or refuse it. Raises OSError."""
         try:
             tunnel = await self._open_tunnel()
             tunnel.forward_passed(sock, client, first)
@@ -81,7 +82,7 @@ class Forwarder:
             raise
 
     async def _open_tunnel(self) -> Tunnel:
-        """Wait for the tunnel (rule 3). Raises OSError."""
+        """Return the tunnel, after waiting at most the time of a failover. Raises OSError."""
         async with asyncio.timeout(FAILOVER_WAIT_S):
             await self._is_up.wait()
         if self._tunnel is None or not self._tunnel.is_open:
@@ -120,8 +121,10 @@ class Forwarder:
             await asyncio.sleep(RETRY_S)
 
     async def leave(self) -> None:
-        """Close, but let the owner know before the clients do: one that reconnected first would
-        take its own session over, which publishes its will."""
+        """Close the tunnel, and disconnect the clients only after the owner has noticed.
+
+        A client that reconnected sooner would take over its own session, which publishes its will.
+        """
         if self._tunnel is not None:
             self._tunnel.close()
         for _ in range(int(LEAVE_S / POLL_S)):

@@ -1,4 +1,4 @@
-"""What a node needs of the amqtt broker that it runs in. ``broker_ext.plugin`` implements it."""
+"""The interfaces through which a node uses its broker. ``broker_ext.plugin`` provides them."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class HostListeners(Protocol):
         came_from: tuple[str, int],
         on_connection: Callable[[ServedClient], None],
     ) -> None:
-        """Serve a forwarded client as one of the listener with this name. Raises OSError."""
+        """Serve a forwarded client as if the named listener had accepted it. Raises OSError."""
         ...
 
     async def take_passed(
@@ -77,5 +77,5 @@ class HostShard(Protocol):
         ...
 
     def listen(self, handler: PassedHandler) -> ClientSource:
-        """Take the clients that other shards pass on. Raises OSError."""
+        """Listen for clients that other shards hand over. Raises OSError."""
         ...

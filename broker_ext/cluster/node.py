@@ -1,7 +1,8 @@
-"""This broker as a node of a cluster.
+"""Runs this broker as a node of a cluster.
 
-A standby waits in the store's ``open``, and its listeners forward clients. When it takes over, it
-starts as any broker does (broker_ext.plugin.lifecycle).
+Every node starts as a standby: opening its store blocks while another node is the owner, and its
+listeners forward clients. When the node takes over, ``open`` returns, and the broker starts as
+usual (broker_ext.plugin.lifecycle). An owner that loses leadership restarts as a standby.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from storage.system.files import make_directory
 from storage.system.tasks import Tasks
 
 SYNC_S: Final = 1.0
-"""How often a replica is flushed to its disk: long before a full log drops the same records."""
+"""How often a replica is synced. This must happen long before a full log drops the records."""
 TRIM_S: Final = 60.0
 RETRY_S: Final = 2.0
 
@@ -50,8 +51,10 @@ log = logging.getLogger("amqtt_durable.cluster")
 
 
 def check(config: Settings) -> None:
-    """Read the files of the ``cluster`` section, and check it against the other options. Raises
-    StoreUnusable, ValueError."""
+    """Read the files that the ``cluster`` section names, and check the size of the log.
+
+    Raises StoreUnusable, ValueError.
+    """
     cluster = config.cluster
     assert cluster is not None
     login_of(cluster).options(cluster.servers[0])
@@ -111,7 +114,7 @@ class ClusterNode:
         listeners: Mapping[str, tuple[str | None, int]],
         shard: HostShard | None = None,
     ) -> ReplicatedStore:
-        """Return the store to be opened.
+        """Connect to NATS, start forwarding clients, and return the replicated store to open.
 
         shard: the sockets of this node, if it is a shard.
         Raises StoreUnusable, StoreUnavailable, OSError.
@@ -175,9 +178,9 @@ class ClusterNode:
         self._tasks.spawn(self._sync())
 
     def reload(self) -> list[str]:
-        """Read the certificates and credentials for NATS again. Returns what has failed."""
+        """Reload the certificates and credentials for NATS, and return any error messages."""
         try:
-            if hasattr(self, "_log"):  # else it still waits for NATS
+            if hasattr(self, "_log"):  # else the node is still waiting for NATS
                 self._log.links.reload()
         except StoreUnusable as error:
             return [str(error)]
@@ -186,13 +189,14 @@ class ClusterNode:
     async def _sync(self) -> None:
         while True:
             await asyncio.sleep(SYNC_S)
-            with suppress(StoreUnavailable):  # it is being replaced, or the next commit reports it
+            # Either a snapshot is replacing the replica, or the next commit reports the error.
+            with suppress(StoreUnavailable):
                 await self._replica.disk.sync()
 
     # ------------------------------------------------------------------------ as the owner
 
     def _took_over(self, opened: Opened) -> None:
-        """Settle the limits, before the broker reads its settings."""
+        """Inherit the previous owner's limits, before the broker reads its settings."""
         self._lifecycle.waiting = None
         replica, broker = self._replica, self._broker
         before: Limits = {}
@@ -217,7 +221,7 @@ class ClusterNode:
         await self._forwarder.close()
 
     def serve(self, listeners: HostListeners) -> None:
-        """Take the clients of other nodes, and send snapshots to those that need one."""
+        """Start serving the tunnels, snapshot requests and admin requests of standbys."""
         listeners.reference = self._settings.server_reference
         handlers: dict[int, Handler] = {
             Purpose.TUNNEL: partial(serve_tunnel, listeners),

@@ -1,8 +1,9 @@
-"""Compares the options of nodes, and keeps a failover from deleting by a stricter limit.
+"""Compares the options of nodes, and keeps a failover from deleting data.
 
-Of the limit in force and its own, a node that takes over uses the one that keeps more. A limit
-stops being inherited when the node whose configuration it came from is seen with another value, or
-when an operator says so.
+A standby may be configured with stricter limits than the owner, and would delete data as soon as it
+took over. So for each limit, a new owner uses the more generous of its own value and the value in
+force. An inherited value ends when the node that configured it announces another value, or when an
+operator asks for the new owner's limits.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ LIMITS: Final = (
     "filters",
     "history_filters",
 )
-"""Options by which the broker deletes what is stored."""
+"""The options that make the broker delete stored data."""
 COMBINED: Final = ("filters", "history_filters")
 """Limits that several nodes can contribute to. Each contribution is an entry ``OPTION@NODE``."""
 LOCAL: Final = frozenset(
@@ -121,7 +122,8 @@ def inherit(
             continue
         value = nodes[source].get(name, _DEFAULTS[name]) if source in nodes else recorded
         if name == "filters":
-            if settings.filters and value != own[name]:  # rules have no order: use none
+            # Neither set of rules is clearly more generous, so apply no rules.
+            if settings.filters and value != own[name]:
                 limits[f"{name}@{source}"] = value, source
                 limits[name], changes[name] = (value, source), ()
         elif name == "history_filters":

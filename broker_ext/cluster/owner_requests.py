@@ -1,8 +1,8 @@
-"""A question of a standby to the owner, and its answer, over a connection between nodes.
+"""Sends an admin request from a standby to the owner, which alone has the live sessions.
 
-    both ways   u32 length (big-endian), bytes
-
-The caller closes the connection. ``broker_ext.admin.forwarding`` gives the bytes their meaning.
+Each request uses a new peer connection, which the standby closes. The request and the response are
+each a big-endian u32 length, followed by that many bytes. ``broker_ext.admin.forwarding`` defines
+the content.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from broker_ext.metrics.nodes import Answerer, OwnerUnreachable
 from storage.log.heartbeats import Heartbeat
 
 QUESTION_BYTES_MAX: Final = 1 << 20
-"""More than a request of the admin API may have."""
+"""Larger than any request that the admin API accepts."""
 ANSWER_BYTES_MAX: Final = 1 << 28
 ANSWER_S: Final = 15.0
-"""How long a question and its answer may take. It is less than the supervisor waits."""
+"""The timeout for a request and its response. It is shorter than the supervisor's timeout."""
 _LENGTH_BYTES: Final = 4
 
 

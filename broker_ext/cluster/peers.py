@@ -1,8 +1,8 @@
-"""Connections between nodes: TLS 1.3, authenticated through the heartbeats.
+"""Connections between nodes, with TLS 1.3 and no certificate files to manage.
 
-Each run of a node makes a certificate and a random key, and announces the certificate's digest and
-the key in its heartbeats. A caller compares the digest, and only then shows the key. So exactly
-those can connect who may use the log in NATS, and there are no files to manage.
+At each start, a node generates a certificate and a random key. Its heartbeats announce the
+certificate's digest and the key. A caller verifies the digest, and only then sends the key. So a
+process can connect if and only if it has access to the cluster's subjects in NATS.
 
     caller   u8 VERSION, u8 Purpose, 16s key
     owner    u8 VERSION, if it accepts
@@ -30,7 +30,7 @@ from storage.log.heartbeats import VERSION, Heartbeat
 
 GREETING_S: Final = 5.0
 UNAUTHENTICATED_MAX: Final = 100
-"""Most connections that have not shown the key yet."""
+"""The limit on connections that have not sent the key yet."""
 
 Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -129,7 +129,7 @@ class PeerListener:
             writer = asyncio.StreamWriter(transport, protocol, reader, loop)
             writer.write(bytes((VERSION,)))
             await handlers[greeting[0]](reader, writer)
-        except (OSError, EOFError) as error:  # a node reports it at its end
+        except (OSError, EOFError) as error:  # the calling node reports the error
             log.debug("a connection to the peer listener has ended: %s", error)
         finally:
             if transport is not None:

@@ -1,17 +1,14 @@
-"""All clients of a standby, over one connection to the owner.
+"""Multiplexes all clients of a standby over one connection to the owner.
 
-A client's bytes travel as they are, PROXY header and TLS included, so the owner sees the client's
-own certificate. One connection spares a TLS handshake and its buffers for each client, and lets the
-owner tell a client that left from a standby that did.
+A client's bytes travel unchanged, including the PROXY header and TLS, so the owner sees the
+client's own certificate. A single connection saves a TLS handshake and buffers per client, and lets
+the owner distinguish a lost client from a lost standby.
 
-A client that another shard has passed to the standby travels as plain MQTT instead, with what that
-shard has found out. Only shards send PASSED and LOST, so the cluster protocol keeps its version.
+A client that another shard has handed to the standby travels as plain MQTT, preceded by its
+``HandedOverClient``. Only shards send PASSED and LOST, so these frames need no new protocol
+version.
 
     frame    u8 kind, u32 stream, u16 length, body
-
-Rule 1. A socket is not read while WINDOW_BYTES of it are not yet written at the other end. So a
-        slow client holds up no other, and memory is bounded.
-Rule 2. No socket is read while QUEUED_BYTES_MAX wait for the connection.
 """
 
 from __future__ import annotations
@@ -36,7 +33,7 @@ QUEUED_BYTES_MAX: Final = 256 << 10
 PING_S: Final = 0.5
 SILENT_PINGS: Final = 8
 LINGER_S: Final = 30.0
-"""Time that a socket has to take its last bytes and close, after the other end has."""
+"""How long a socket may take to drain and close, after the other end of its stream has closed."""
 
 _HEAD: Final = Struct(">BIH")
 _BODY_BYTES_MAX: Final = 0xFFFF
@@ -63,8 +60,10 @@ class Origin(NamedTuple):
 
 
 Accept: TypeAlias = Callable[[Origin | HandedOverClient], tuple[socket.socket, Callable[[], None]]]
-"""Returns the socket for a new client, and what to call if the tunnel ends before the client does.
-Raises OSError."""
+"""Returns the socket for a new client, and a callback in case the tunnel ends first.
+
+Raises OSError.
+"""
 
 
 class _StreamState(Enum):
@@ -75,7 +74,11 @@ class _StreamState(Enum):
 
 
 class _Stream:
-    """One socket at one end of a tunnel.
+    """One client's socket at one end of a tunnel.
+
+    Reading pauses while WINDOW_BYTES from the socket are still unwritten at the other end, which
+    reports its progress in CREDIT frames. So a slow client delays no other client, and memory is
+    bounded.
 
     is_relayed: the socket leads to a process that relays the client (``listeners.handed_over``).
     """
@@ -93,7 +96,7 @@ class _Stream:
         self._credit = WINDOW_BYTES
         self._unwritten = bytearray()
         self._written = 0
-        """Bytes for which the other end has no credit yet."""
+        """Bytes written to the socket since the last CREDIT frame."""
         self._linger: asyncio.TimerHandle | None = None
         sock.setblocking(False)
         self.resume()
@@ -140,7 +143,7 @@ class _Stream:
             size = self._socket.send(self._unwritten)
         except BlockingIOError:
             return False
-        except OSError:  # reading finds the end, after what the socket has still received
+        except OSError:  # ``_read`` notices the close, after the last received bytes
             size = len(self._unwritten)
         del self._unwritten[:size]
         self._written += size
@@ -226,13 +229,13 @@ class Tunnel:
         return number
 
     def send(self, kind: _Frame, number: int = 0, body: bytes = b"") -> None:
-        """Queue a frame. Those of one turn of the event loop are written together."""
+        """Queue a frame. All frames from one turn of the event loop are written together."""
         self._queued += _HEAD.pack(kind, number, len(body))
         self._queued += body
         self._has_queued.set()
 
     def pauses(self, stream: _Stream) -> bool:
-        """Whether a stream has to wait (rule 2). If so, the tunnel resumes the stream later."""
+        """Return True if the send queue is full. The tunnel then resumes the stream later."""
         if len(self._queued) < QUEUED_BYTES_MAX:
             return False
         self._paused.append(stream)
@@ -284,7 +287,7 @@ class Tunnel:
             stream.lose()
 
     async def _write(self) -> None:
-        with suppress(OSError):  # reading finds the end, too
+        with suppress(OSError):  # ``run`` also notices the closed connection
             while await self._has_queued.wait() and not self._writer.is_closing():
                 self._has_queued.clear()
                 self._writer.write(bytes(self._queued))

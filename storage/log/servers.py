@@ -1,7 +1,8 @@
-"""The settings of the NATS servers that the promises of a node depend on.
+"""Checks that the NATS servers sync each record, and finds their message size limit.
 
-The servers tell them to a NATS account that may ask (`cluster-init` writes the export and
-the import for that). Otherwise nobody can know them.
+A server without ``sync_interval: always`` can lose acknowledged records in a power cut. Servers
+reveal this setting only to an account that may query them, which `cluster-init` configures. Without
+that permission, the setting cannot be checked.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ from storage.log.links import NatsConnection, NatsLinks
 QUESTION: Final = "$SYS.REQ.SERVER.PING.VARZ"
 LOOK_S: Final = 0.02
 LOOKS_MAX: Final = 100
-"""A silent server must not stop a start. Counted in looks, so that a stall of this process is not
-blamed on a server."""
+"""How often to poll for answers, so that a silent server cannot block a start.
+
+The wait is counted in polls, so a pause of this process is not blamed on a server.
+"""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -41,10 +44,11 @@ class ServerSettings(NamedTuple):
 
 
 async def ask(links: NatsLinks, expected: set[str]) -> list[ServerSettings]:
-    """The settings of all servers that answer; [] = this account may not ask.
+    """Return the settings of all servers that answer. The list is empty without permission.
 
-    It asks on each connection as that comes up, since the routes between the servers may be down.
-    expected: names of the servers to wait for. Those that stay silent are logged.
+    The request is sent on every connection, because the routes between the servers may be down.
+
+    expected: the names of the servers to wait for. Servers that stay silent are logged.
     """
     found: dict[str, ServerSettings] = {}
     missing = set(expected)
@@ -78,10 +82,9 @@ async def ask(links: NatsLinks, expected: set[str]) -> list[ServerSettings]:
 
 
 async def check(links: NatsLinks, expected: set[str], *, must_sync: bool) -> int:
-    """Refuse servers that lose what they acknowledged.
+    """Check the servers, and return the largest message size that all of them accept.
 
-    must_sync: not even a power failure may take what is acknowledged. Returns how large a message
-    may be. Raises StoreUnusable.
+    must_sync: raise StoreUnusable if a server acknowledges messages before syncing them.
     """
     found = await ask(links, expected)
     lazy = sorted(one.name for one in found if not one.is_synced)

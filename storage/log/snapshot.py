@@ -1,7 +1,8 @@
-"""A snapshot is an online backup that keeps its generation and its place in the log.
+"""Takes and installs snapshots, for a node that cannot catch up from the log.
 
-The owner takes one for a node that cannot catch up from the log. ``python -m storage.log.snapshot
-DATA TARGET`` does the work: LMDB must not be opened twice in one process.
+A snapshot is an online backup of the owner's store that keeps its generation and its position in
+the log. The backup runs in a child process, ``python -m storage.log.snapshot DATA TARGET``, because
+LMDB must not be opened twice in one process.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ SPARE_BYTES: Final = 64 << 20
 
 @contextmanager
 def workspace(data: Path, size: int) -> Iterator[Path]:
-    """An empty folder for so many bytes, until the block ends. Raises StoreUnavailable, OSError."""
+    """Yield a temporary folder with space for ``size`` bytes. Raises StoreUnavailable, OSError."""
     folder = data / TRANSFER
     if shutil.disk_usage(data).free < size + SPARE_BYTES:
         raise StoreUnavailable(f"{data} needs {size + SPARE_BYTES} free bytes for a snapshot")
@@ -50,7 +51,7 @@ def workspace(data: Path, size: int) -> Iterator[Path]:
 
 
 def clean_up(data: Path) -> None:
-    """Remove the workspace, also that of a node that was killed."""
+    """Remove the workspace, which a killed node may also have left behind."""
     shutil.rmtree(data / TRANSFER, ignore_errors=True)
 
 
@@ -72,8 +73,11 @@ async def take(data: Path, folder: Path) -> tuple[Path, Manifest]:
 
 
 def install(folder: Path, sha256: str, data: Path, kind: Kind) -> None:
-    """Put the database in a workspace in place of a closed replica, converted to its kind. After a
-    crash one of the two is there whole. Raises StoreError, OSError."""
+    """Replace a closed replica with the snapshot in ``folder``, converted to backend ``kind``.
+
+    A crash leaves either the complete old replica or the complete snapshot. Raises StoreError,
+    OSError.
+    """
     source = kind_in(folder)
     file = database_file(folder, source)
     with file.open("rb") as reading:

@@ -1,6 +1,6 @@
-"""The settings of a JetStream stream that the promises of a node or a shard depend on.
+"""Checks that the settings of a JetStream stream cannot lose or refuse records.
 
-Each creates a suitable stream. An operator may have created another one before, or edited it.
+Nodes and shards create suitable streams, but an operator may have created or edited the stream.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import Any, Final
 from storage.log.links import NatsConnection
 
 RECORD_BYTES_MAX: Final = 256 << 10
-"""A record must not delay heartbeats, ours or NATS's: this takes 0.1 s at 20 Mbit/s."""
+"""Small enough not to delay our heartbeats or those of NATS: 0.1 s at 20 Mbit/s."""
 HEADERS_BYTES: Final = 1024
-"""Of the largest message, kept for what is sent beside a record."""
+"""The part of NATS's message size limit that is reserved for headers."""
 MESSAGE_BYTES_MIN: Final = 4096
 VERSION_LEAST: Final = (2, 11)
-"""The first one that is asked for many records at once."""
+"""The first version of nats-server that returns many records for one direct get."""
 
 
 class UnsuitableError(Exception):
