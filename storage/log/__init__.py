@@ -1,6 +1,6 @@
-"""Several nodes with one store: every commit is a record of a log that a majority has.
+"""Replicates a store across the nodes of a cluster, so that it survives the loss of a node.
 
-Each node applies the records in their order to a store of its own, its *replica*. One node, the
-*owner*, writes; another one takes over when it is gone. Nothing of this is imported where a store
-is alone.
+One node, the *owner*, appends every commit to a log that a majority of servers stores. Each node
+applies the log's records in order to its own store, its *replica*. When the owner fails, another
+node takes over. A single broker does not use this package.
 """

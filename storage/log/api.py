@@ -1,12 +1,4 @@
-"""What a log must offer: a few calls, so that another engine can take the place of JetStream.
-
-Rule 1. Records have numbers without gaps: 1, 2, 3, ... The oldest ones may be deleted.
-Rule 2. ``append`` states the number of the record before. Of two who state the same one wins.
-Rule 3. What was appended is with a majority of the engine's members, on their disks.
-Rule 4. Heartbeats are for speed and never for safety: they may be lost, late, repeated, or lie.
-Rule 5. ``append`` and ``look`` are called in the thread that commits, and return when the log has
-        answered, or after a few seconds. All other methods are called in the event loop.
-"""
+"""The interface of the replicated log, kept small so that JetStream could be replaced."""
 
 from __future__ import annotations
 
@@ -15,45 +7,61 @@ from typing import NamedTuple, Protocol
 
 
 class LogEnds(NamedTuple):
-    """The oldest record that is there and the last one. Of an empty log: last + 1, and last."""
+    """The numbers of the oldest and newest record. In an empty log, ``first`` is ``last + 1``."""
 
     first: int
     last: int
 
 
 class Log(Protocol):
-    """One log, as one node sees it."""
+    """A log of records that are numbered 1, 2, 3, ... Only the oldest records may be deleted.
+
+    ``append`` and ``look`` are called in the store's commit thread, and block until the log answers
+    or a few seconds have passed. All other methods are called in the event loop.
+    """
 
     record_bytes_max: int
 
     def append(self, before: int, record: bytes) -> bool:
-        """Append behind record number ``before``. False = it was refused, or nobody knows: look at
-        what is there before anything else is done."""
+        """Append a record, provided that the log still ends with record number ``before``.
+
+        Of two writers that state the same number, only one succeeds. True means that a majority of
+        the servers has the record on disk. False means that the record was refused or the outcome
+        is unknown, so the caller must ``look`` before doing anything else.
+        """
         ...
 
     def look(self, number: int) -> bytes | None:
-        """``entry``, for the thread that commits."""
+        """Like ``entry``, but blocking, for the commit thread."""
         ...
 
     async def ends(self) -> LogEnds:
-        """As whoever decides on appends has them. Raises StoreUnavailable."""
+        """Ask the log's leader for the first and last record number. Raises StoreUnavailable."""
         ...
 
     async def entry(self, number: int) -> bytes | None:
-        """One record, as whoever decides on appends has it; None = it has none of this number (yet,
-        or any more). Raises StoreUnavailable."""
+        """Fetch a record from the log's leader. Raises StoreUnavailable.
+
+        Returns None if the record does not exist yet, or was deleted.
+        """
         ...
 
     async def read_on(self, after: int) -> list[bytes]:
-        """The next records, of any member; [] = it has no more. Raises StoreUnavailable."""
+        """Fetch the records that follow ``after`` from any server. Raises StoreUnavailable.
+
+        The list is empty if that server does not have the next record.
+        """
         ...
 
     async def heartbeat(self, heartbeat: bytes) -> None:
-        """Say something to all nodes that listen now."""
+        """Broadcast a heartbeat to the nodes that are listening.
+
+        Safety must never depend on heartbeats, which may be lost, late, repeated or wrong.
+        """
         ...
 
     async def listen(self, heard: Callable[[bytes], None]) -> None:
-        """Have ``heard`` called with each heartbeat, those of this node too."""
+        """Call ``heard`` with every heartbeat from now on, including this node's heartbeats."""
         ...
 
     async def close(self) -> None:

@@ -1,4 +1,8 @@
-"""Applies the records of the log to a node's replica, and checks that the two fit."""
+"""Keeps a standby's replica up to date, by applying the records of the log.
+
+Applying records to the wrong store would corrupt it. So the follower checks that each record
+continues the replica's last record, and that each new owner has the same store.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,10 @@ from storage.rows import meta
 from storage.rows.meta import Applied
 
 MISMATCH_CHECKS: Final = 50
-"""How often a log may seem to end before a replica does, while its engine chooses another
-leader."""
+"""How many checks may find the log shorter than the replica, before that is a mismatch.
+
+The log can seem shorter while its servers elect a new leader.
+"""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
@@ -32,14 +38,14 @@ class ReplicaOutdated(Exception):
 class LogFollower:
     """Applies the records of the log to the replica of one node.
 
-    The coroutines raise StoreUnavailable, Outdated, and StoreUnusable if the node has to stop.
+    The coroutines raise StoreUnavailable, ReplicaOutdated, and StoreUnusable if the node must stop.
 
     disk: the replica.
     shared: the log.
     node: the name of this node.
     heartbeat_s: the time between two heartbeats.
-    saw: is called for each record, and for a takeover again with its number.
-    report: is called with the reason why the replica stands still.
+    saw: is called with each record's header and 0, and for a takeover again with its number.
+    report: is called with the reason why the replica makes no progress.
     """
 
     def __init__(
@@ -59,15 +65,15 @@ class LogFollower:
         self._report = report
         self._opened_at = 0
         self.store = ""
-        """Id and generation of the replica, "" = it is empty."""
+        """The id and generation of the replica, or "" if the replica is empty."""
         self.upgrades = False
-        """The last record is of an older store format."""
+        """The last applied record may have an older store format, so a takeover is an upgrade."""
         self.at = Applied()
-        """The last record that was read, while another node writes."""
+        """The last record that this node has read as a standby."""
         self._fragments: list[bytes] = []
-        """Of a batch whose last record was not read yet."""
+        """The records of a batch whose last record has not been read yet."""
         self._batches: list[tuple[Batch, Applied]] = []
-        """That were read to their last record, which stands beside them, and are not applied."""
+        """Complete batches that are not applied yet, each with the position of its last record."""
 
     async def open(self) -> None:
         """Open the replica, or create an empty one."""
@@ -78,8 +84,7 @@ class LogFollower:
         self._batches.clear()
 
     async def compare(self) -> None:
-        """Raise ReplicaMismatch if the log has another record in the place of the last one
-        applied."""
+        """Raise ReplicaMismatch if the last applied record differs from the log's record."""
         at = self.at
         if not at.sequence:
             return
@@ -91,15 +96,16 @@ class LogFollower:
             self.upgrades = read_head(found or b"").store_format < meta.FORMAT
 
     async def catch_up(self, announced: int | None) -> None:
-        """Read as far as the owner says that it has committed. To read a large batch while it is
-        being written would take bandwidth from the commit that everybody waits for.
+        """Apply the records that the owner has announced as committed.
 
-        announced: None = no owner is heard.
+        Reading a large batch while it is being written would take bandwidth from that commit.
+
+        announced: the owner's last committed record, or None without a heartbeat from an owner.
         """
         before = self.at.sequence
         if announced is None:
             await self._read_on()
-            if before == self.at.sequence:  # a log that was trimmed past it gives nothing, too
+            if before == self.at.sequence:  # check whether the next record was trimmed
                 await self.read_to_the_end()
             return
         await self._read_on(announced)
@@ -108,8 +114,10 @@ class LogFollower:
             await self.read_to_the_end()
 
     async def peek(self) -> None:
-        """Read once beyond what was announced, unless a large batch is being written: the owner
-        may have died, and its last records should not delay the takeover."""
+        """Read once beyond the announced record, unless a large batch is being written.
+
+        The owner may have died, and reading its last records should not delay the takeover.
+        """
         if not self._fragments:
             await self._read_on(self.at.sequence + 1)
 
@@ -120,7 +128,11 @@ class LogFollower:
             await self._apply()
 
     async def read_to_the_end(self) -> None:
-        """Apply every record there is now. Raises ReplicaMismatch where that cannot be."""
+        """Apply all records up to the log's current end.
+
+        Raises ReplicaOutdated if a needed record was trimmed, and ReplicaMismatch if the replica is
+        ahead of the log.
+        """
         looks = 0
         while True:
             first, last = await self._log.ends()
@@ -141,11 +153,11 @@ class LogFollower:
                 await self._apply()
 
     async def _take(self, record: bytes) -> None:
-        """Look at the next record of the log; ``_apply`` applies it."""
+        """Validate the next record, and queue its batch for ``_apply`` once it is complete."""
         number = self.at.sequence + 1
         try:
             head = read_head(record)
-        except ValueError:  # this member of the engine may be the only one that has it so
+        except ValueError:  # only one server's copy may be damaged, so ask the leader
             record = await self._log.entry(number) or record
             try:
                 head = read_head(record)
@@ -154,7 +166,7 @@ class LogFollower:
                     f"record {number} of the log cannot be read: {error}"
                 ) from error
         at = Applied(number, digest(record))
-        if at.digest == self.at.digest:  # it is there twice: both of two tries arrived
+        if at.digest == self.at.digest:  # a retried append was stored twice
             self.at = at
             return
         if head.format > FORMAT:
@@ -174,7 +186,7 @@ class LogFollower:
             await self._gather(await self._unpack(fragments, at.sequence), at, head)
 
     async def _unpack(self, fragments: list[bytes], number: int) -> Batch:
-        """The batch that ends with a record. If this node lacks its key, wait until it has it."""
+        """Decode a batch. If its key is missing from the keyring, wait for the key to be added."""
         while True:
             try:
                 return unpack(fragments, self.disk.keyring)
@@ -187,10 +199,10 @@ class LogFollower:
                 await asyncio.sleep(1)
 
     async def _gather(self, batch: Batch, at: Applied, head: Head) -> None:
-        """Have a batch applied, with others if it can be."""
+        """Queue a batch for ``_apply``. A takeover is first checked against the replica."""
         for op in batch.ops:
             if type(op) is TakeOver:
-                await self._apply()  # all before it, to compare what is there then
+                await self._apply()  # the check needs the state just before the takeover
                 self._must_fit(op, at, await self.disk.log())
                 if head.upgrades and op.node != self.node.encode():
                     raise ReplicaOutdated("the cluster was upgraded to another store format")
@@ -202,7 +214,7 @@ class LogFollower:
         self._batches.append((batch, at))
 
     async def _apply(self) -> None:
-        """Commit what another node has logged, in one transaction, however long it takes."""
+        """Commit the queued batches in one transaction. Retries while the store is unavailable."""
         if not self._batches:
             return
         batches, ends = zip(*self._batches, strict=True)
@@ -214,14 +226,14 @@ class LogFollower:
                 self._report(f"the replica cannot take record {ends[-1].sequence}: {error}")
                 await asyncio.sleep(1)
             except Exception as error:
-                # its owner could: the replicas differ, or one of us has a bug
+                # The owner could apply these batches, so the replicas differ or there is a bug.
                 reason = f"records up to {ends[-1].sequence} cannot be applied"
                 raise self.mismatch(reason) from error
             else:
                 return
 
     def _must_fit(self, op: TakeOver, at: Applied, state: LogState) -> None:
-        """Raise ReplicaMismatch if whoever takes over has another store than this one."""
+        """Raise ReplicaMismatch if the new owner's store differs from this replica."""
         fits = (op.db_id, op.boot, op.head) == (state.db_id, state.boot + 1, state.head)
         if at.sequence == 1 and not state.boot:
             if op.boot > 1:
@@ -243,5 +255,5 @@ class LogFollower:
 
 
 def store_of(state: LogState | TakeOver) -> str:
-    """Id and generation of a store, "" = it was never used."""
+    """Return the id and generation of a store, or "" if the store was never used."""
     return f"{state.db_id}/{state.generation}" if state.boot else ""

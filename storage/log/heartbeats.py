@@ -1,4 +1,8 @@
-"""What the nodes of a cluster say to each other, a few times a second."""
+"""The heartbeats by which cluster nodes find the owner and notice its failure.
+
+Each node broadcasts its state a few times a second. Timeouts are counted in the heartbeats that a
+node receives from itself. So a node that is cut off or paused does not blame the other nodes.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,14 @@ from typing import Final, TypeAlias
 import msgspec
 
 VERSION: Final = 2
-"""Of heartbeats, and of everything that nodes send to each other directly."""
+"""The version of the cluster protocol: heartbeats, and direct connections between nodes."""
 
 SILENT_HEARTBEATS: Final = 6
-"""An owner that was not heard for so long, and wrote nothing, is taken to be gone. If it is not, it
-has lost its leadership. A broker writes something every second."""
+"""A standby takes over after this many heartbeats without a sign of life from the owner.
+
+Heartbeats and records both count, and a broker writes every second. An owner that is still alive
+then loses its leadership.
+"""
 GONE_HEARTBEATS: Final = 300
 """How long a node that is silent is remembered."""
 RESTART_HEARTBEATS: Final = 50
@@ -26,7 +33,7 @@ log = logging.getLogger("amqtt_durable.cluster")
 
 Value: TypeAlias = bool | int | float | str | None
 Limits: TypeAlias = dict[str, tuple[Value, str]]
-"""Option -> the value in force, and the node whose configuration it comes from."""
+"""For each option, the value in force and the node that configured the value."""
 
 
 class Profile(msgspec.Struct, omit_defaults=True):
@@ -46,19 +53,19 @@ class Profile(msgspec.Struct, omit_defaults=True):
 
 
 class _Envelope(msgspec.Struct, array_like=True, frozen=True):
-    """The part of a heartbeat that never changes, so that nodes of any versions see each other.
+    """The fields that every protocol version shares, so that all nodes can see each other.
 
-    node: the name of the node; "" means an operator.
-    mark: a random value for this run of the node.
+    node: the name of the node. It is empty in an operator's request to move the sessions.
+    mark: a random value that identifies this run of the node.
     applied: the number of the last record that the node's replica has.
-    owns: the number of the record that made the node the owner; 0 means that it is a standby.
-    leaves: the node stops, so nobody needs to wait for its silence.
+    owns: the number of the record that made the node the owner, or 0 for a standby.
+    leaves: the node is stopping, so other nodes need not wait for a timeout.
     address: the address of the node's peer listener.
-    key: what other nodes have to show at that listener.
-    heir: the next owner. An operator names it first, and then the owner that leaves.
+    key: the secret that other nodes must send to that listener.
+    heir: the next owner, as requested by an operator and repeated by the departing owner.
     trouble: why the node cannot take over.
     now_ms: the node's broker time.
-    version: the version of what follows. Version 1 ended before this field.
+    version: the protocol version of the remaining fields. Version 1 ended before this field.
     """
 
     node: str
@@ -75,9 +82,10 @@ class _Envelope(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Heartbeat(_Envelope, frozen=True):
-    """What a node says of itself, a few times a second.
+    """The state that a node broadcasts.
 
-    serial: counts the heartbeats of a run, since each arrives through every server.
+    serial: a counter that reveals duplicates, because a heartbeat is sent through every server.
+
     store: the id and generation of the node's replica; "" means that the replica is empty.
     store_format: the format of the replica.
     applies_limits: the operator wants the heir's own limits in force.
@@ -95,7 +103,10 @@ _read_whole: Final = msgspec.msgpack.Decoder(Heartbeat).decode
 
 
 def read_heartbeat(said: bytes) -> Heartbeat:
-    """Read a heartbeat; of another version, only its envelope. Raises msgspec.DecodeError."""
+    """Decode a heartbeat, or only its envelope if the protocol version differs.
+
+    Raises msgspec.DecodeError.
+    """
     envelope = _read_envelope(said)
     if envelope.version == VERSION:
         return _read_whole(said)
@@ -104,9 +115,9 @@ def read_heartbeat(said: bytes) -> Heartbeat:
 
 @dataclass(slots=True)
 class Node:
-    """A node as it was heard last.
+    """A node's last heartbeat.
 
-    silent: how many heartbeats this node has sent since then.
+    silent: the age of that heartbeat, counted in the local node's heartbeats.
     """
 
     heartbeat: Heartbeat
@@ -124,7 +135,7 @@ class PeerNodes:
         self._nodes: dict[str, Node] = {}
         self._serials: dict[bytes, int] = {}
         self._namesakes = 0
-        """Heartbeats of other runs of this node, or of another node with its name."""
+        """Counts heartbeats that have this node's name, but come from another process."""
 
     def is_new(self, heartbeat: Heartbeat) -> bool:
         """Whether a heartbeat is neither a repetition nor overtaken by a later one."""
@@ -137,12 +148,12 @@ class PeerNodes:
         return heartbeat.serial > last
 
     def age(self) -> None:
-        """This node has heard itself."""
+        """Advance the time by one heartbeat. Called when this node receives its own heartbeat."""
         for node in self._nodes.values():
             node.silent += 1
 
     def hear(self, heartbeat: Heartbeat) -> None:
-        """Another node, or another run of this one, says something."""
+        """Record a heartbeat from another node, or from another run of this node."""
         if heartbeat.node == self._name:
             self._namesakes += 1
             if self._namesakes == NAMESAKE_HEARTBEATS:
@@ -151,7 +162,7 @@ class PeerNodes:
             self._nodes[heartbeat.node] = Node(heartbeat)
 
     def near(self) -> list[Node]:
-        """Those that are there, were a moment ago, or have left in trouble."""
+        """Return the nodes with a recent heartbeat, except nodes that stopped without trouble."""
         return [
             node
             for name, node in self._nodes.items()
@@ -171,7 +182,7 @@ class PeerNodes:
         )
 
     def owner(self) -> Heartbeat | None:
-        """The last heartbeat of the node that owns the log, if it is heard."""
+        """Return the owner's last heartbeat, or None if no owner is sending heartbeats."""
         owners = [
             node.heartbeat
             for node in self._nodes.values()

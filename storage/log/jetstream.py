@@ -50,13 +50,15 @@ SLOWEST_BYTES_PER_S: Final = 64 << 10
 ANSWER_S_MAX: Final = 30.0
 INFO_TICKS: Final = 5
 CONNECT_S: Final = 5.0
-"""How long a node tries before it says that it waits for NATS."""
+"""How long a node tries to connect before it logs that it is waiting for NATS."""
 
 LEADER_READ_RECORDS: Final = 32
 DIRECT_S: Final = 0.4
 LEADER_READS_S: Final = 5.0
-"""Direct get is cheap, but NATS hands it to any replica, also a silent one. When one is unanswered
-for DIRECT_S, the leader is asked instead for this long."""
+"""How long to read from the leader, after a direct get was unanswered for DIRECT_S.
+
+A direct get is cheaper, but NATS may route it to an unresponsive server.
+"""
 
 _EXPECTED: Final = "Nats-Expected-Last-Sequence"
 _NOTE: Final = "amqtt-durable"
@@ -128,9 +130,9 @@ class LogServer(NamedTuple):
 
 
 class JetStream:
-    """storage.log.api.Log. Made by ``connect``.
+    """Implements ``storage.log.api.Log``. Create instances with ``connect``.
 
-    note: what an owner has left with ``configure``, as of the last ``ends``.
+    note: the text that an owner stored with ``configure``, as of the last ``ends``.
     """
 
     def __init__(
@@ -148,10 +150,10 @@ class JetStream:
         self._loop = asyncio.get_running_loop()
         self._heard: Callable[[bytes], None] = lambda _: None
         self._leader: str | None = None
-        """The server that leads the stream; None = it has to be asked for."""
+        """The server that leads the stream, or None if the leader must be looked up."""
         self._appends = count()
         self._awaited: dict[str, Future[bytes]] = {}
-        """Reply subject -> the answer that the committing thread waits for."""
+        """The reply that the commit thread is waiting for, by reply subject."""
         self._direct_from_s = 0.0
         self._leader_reads = 1
         self._reported_faults = ""
@@ -161,7 +163,10 @@ class JetStream:
     # ------------------------------------------------------------------------- setting up
 
     async def _subscribe(self, client: NatsConnection) -> None:
-        """Also tries each subject, so that a missing permission shows now, not at a failover."""
+        """Subscribe on a new connection to heartbeats and acknowledgements.
+
+        Also tries the needed subjects, so that a missing permission shows up before a failover.
+        """
 
         async def told(message: Msg) -> None:
             if message.data:
@@ -181,8 +186,10 @@ class JetStream:
         await client.publish(subjects.log, headers={_EXPECTED: str(1 << 59)})  # never stored
 
     async def prepare(self, *, must_sync: bool) -> None:
-        """See that the stream is there, and keeps what it takes. Raises StoreUnavailable,
-        StoreUnusable."""
+        """Find or create the stream, and check its settings and the servers.
+
+        Raises StoreUnavailable, StoreUnusable.
+        """
         client = self.links.clients()[0]
         try:
             check_version(client)
@@ -213,7 +220,7 @@ class JetStream:
         return "; ".join(faults(config, self._subjects.log, self._subjects.heartbeat))
 
     def _servers_up(self, cluster: Mapping[str, Any]) -> set[str]:
-        """The servers that this node is connected to, and those online that have the stream."""
+        """Return the names of the connected servers, and of the stream's online servers."""
         names: list[str | None] = [link.server for link in self.links.all if link.client]
         if replicas := cluster.get("replicas"):
             names.append(cluster.get("leader"))
@@ -227,7 +234,7 @@ class JetStream:
         return await requests.find(ask, subjects) or await requests.create(ask, subjects, settings)
 
     def _lasting(self, error: StoreUnavailable, client: NatsConnection) -> str:
-        """Return why it is no use to ask again, "" = the servers may be starting."""
+        """Return why an error is permanent, or "" if the servers may just be starting."""
         is_disabled = "JetStream is not enabled on the server, or for this account"
         if not isinstance(error, NatsRefusal):
             if client.denied:
@@ -247,8 +254,10 @@ class JetStream:
         return StoreUnusable(f"stream {self._subjects.stream}", reason)
 
     async def configure(self, note: str) -> None:
-        """As the owner: set the size of the stream, turn its expiry off, and leave a note for the
-        next owner. Raises StoreUnavailable."""
+        """Set the stream's size, turn off its expiry, and store a note for the next owner.
+
+        Only the owner calls this. Raises StoreUnavailable.
+        """
         config = (await self._info())["config"]
         reason = self._faults(config)
         if reason and reason != self._reported_faults:
@@ -274,8 +283,10 @@ class JetStream:
     # --------------------------------------------------------------- reaching the leader
 
     async def _info(self) -> dict[str, Any]:
-        """The leader's description of the stream. The question is repeated each tick through
-        another server, so a new leader is found at once. Raises StoreUnavailable."""
+        """Fetch the leader's description of the stream. Raises StoreUnavailable.
+
+        The request is repeated each tick through another server, to find a new leader quickly.
+        """
         failure = StoreUnavailable("JetStream: no answer")
         answer: asyncio.Future[dict[str, Any]] = self._loop.create_future()
 
@@ -305,15 +316,20 @@ class JetStream:
         raise failure
 
     async def _at_leader(self, work: Callable[[Client], Coroutine[Any, Any, T]], size: int) -> T:
-        """Make requests that move about ``size`` bytes. Raises StoreUnavailable."""
+        """Run requests that transfer about ``size`` bytes, preferably on the leader's link.
+
+        Raises StoreUnavailable.
+        """
         client = self.links.clients(self._leader or "")[0]
         return await self._while_leading(work(client), client, self._leader, size)
 
     async def _while_leading(
         self, work: Awaitable[T] | Future[T], client: Client, leader: str | None, size: int
     ) -> T:
-        """Wait for a slow answer, but not for one of a server that has lost the lead. Raises
-        StoreUnavailable."""
+        """Wait for an answer, with a timeout that grows with ``size``.
+
+        Raises StoreUnavailable at the timeout, or once the leader changes or the connection closes.
+        """
 
         async def deposed() -> None:
             while client.is_connected and self._leader == leader:
@@ -342,15 +358,17 @@ class JetStream:
         return await self._at_leader(lambda client: _request(client, subject, question), size)
 
     def _wait_for(self, work: Coroutine[Any, Any, T]) -> T:
-        """From the thread that commits. Raises StoreUnavailable."""
+        """Block the commit thread while the loop runs ``work``. Raises StoreUnavailable."""
         with unanswered():
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(ANSWER_S_MAX)
 
     # ---------------------------------------------------------------------------- records
 
     def append(self, before: int, record: bytes) -> bool:
-        """Every commit waits for this, so the answer goes straight to the thread. Through nats-py's
-        ``request`` it would take several more turns of a busy event loop."""
+        """Append a record, and pass the reply directly to the commit thread.
+
+        Every commit waits here. nats-py's ``request`` would add several turns of a busy event loop.
+        """
         leader = self._leader
         answer: Future[bytes] = Future()
         try:
@@ -380,7 +398,7 @@ class JetStream:
         return LogEnds(state["first_seq"] or last + 1, last)
 
     async def members(self) -> list[LogServer]:
-        """Who has the log. Raises StoreUnavailable."""
+        """Return the servers that store the log. Raises StoreUnavailable."""
         found = (await self._info()).get("cluster", {})
         members = [LogServer(found.get("leader", ""), "leader")]
         for one in found.get("replicas") or []:
@@ -400,14 +418,14 @@ class JetStream:
         return await self._read_from_leader(after)
 
     async def _read_from_leader(self, after: int) -> list[bytes]:
-        """The leader gives one record for each request. Small ones are asked for together."""
+        """Fetch records from the leader, with one request each, concurrently if they are small."""
         last = min((await self.ends()).last, after + self._leader_reads)
 
         async def fetch(client: Client) -> list[dict[str, Any]]:
             get, numbers = self._subjects.get, range(after + 1, last + 1)
             return await asyncio.gather(*(_request(client, get, {"seq": n}) for n in numbers))
 
-        self._leader_reads = 1  # if it fails
+        self._leader_reads = 1  # after a failure, fetch only one record
         found: list[bytes] = []
         for answer in await self._at_leader(fetch, RECORD_BYTES_MAX):
             if (record := record_in(answer)) is None:
@@ -431,5 +449,8 @@ class JetStream:
 
 
 async def _request(client: Client, subject: str, question: Mapping[str, Any]) -> requests.Answer:
-    """Ask with the longest timeout: the callers have their own. Raises StoreUnavailable."""
+    """Send a request with the longest timeout, because callers apply shorter timeouts.
+
+    Raises StoreUnavailable.
+    """
     return await requests.request(client, subject, question, ANSWER_S_MAX)

@@ -28,7 +28,7 @@ TICK_S: Final = 0.25
 SILENT_TICKS: Final = 12
 CONNECT_S: Final = 2
 SERVERS: Final = 3
-"""If fewer are configured, those that the servers advertise are used too."""
+"""If fewer servers are configured, the servers that NATS advertises are used too."""
 LINKS_MAX: Final = 16
 
 log = logging.getLogger("amqtt_durable.cluster")
@@ -46,14 +46,14 @@ class ReadProgress(NamedTuple):
 
 
 class NatsConnection(Client):
-    """Adds what nats-py keeps private."""
+    """A nats-py client that exposes the private state which the links need."""
 
     inbox = ""
     """Prefix of the subjects for answers to appends."""
     denied = ""
     """The server's error when it refused a subject that the node needs."""
     denied_optional: frozenset[str] = frozenset()
-    """The optional subjects that it has refused."""
+    """The optional subjects that the server has refused."""
 
     @property
     def greeting(self) -> dict[str, Any]:
@@ -71,8 +71,10 @@ class NatsConnection(Client):
         return ReadProgress(self.stats["in_msgs"], len(self._ps.buf))
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
-        """Take over the ``max_payload`` of the account. The server tells it in a second INFO after
-        the login, and nats-py keeps the server's limit from the first one."""
+        """Adopt the account's ``max_payload``, which arrives in a second INFO after the login.
+
+        nats-py would keep the server-wide limit from the first INFO.
+        """
         self._max_payload = info.get("max_payload", self._max_payload)
         await super()._process_info(info, initial_connection)
 
@@ -80,7 +82,7 @@ class NatsConnection(Client):
         """Close without waiting for a server that may be silent."""
         if self.tcp is not None:
             self.tcp.transport.abort()
-        # `close` ends their tasks only after a last write, which fails on a dead connection
+        # `close` ends the subscriptions' tasks only after a write, which fails on a dead link.
         for subscription in self._subs.values():
             subscription._stop_processing()  # noqa: SLF001 - `unsubscribe` would write, too
         with suppress(Error, OSError, RuntimeError):  # uvloop refuses a write after the abort
@@ -143,7 +145,10 @@ class NatsLinks:
         self._options = self._login.options(self.all[0].url)
 
     def clients(self, preferred: str = "") -> list[NatsConnection]:
-        """A connection to each server, responsive ones first. Raises StoreUnavailable if none."""
+        """Return a connection to each server, responsive servers first.
+
+        Raises StoreUnavailable if no server is connected.
+        """
         ranked = sorted(self.all, key=lambda link: (link.silent > 0, link.server != preferred))
         found: dict[str, NatsConnection] = {}
         for link in ranked:
@@ -155,7 +160,7 @@ class NatsLinks:
         return list(found.values())
 
     def check_refusals(self) -> None:
-        """Raise StoreUnusable if every server was tried in vain, and one refused this node."""
+        """Raise StoreUnusable if all connections have failed, and a server refused this node."""
         if all(link.problem for link in self.all):
             for link in self.all:
                 if link.is_refused:
@@ -207,7 +212,7 @@ class NatsLinks:
         link.problem, link.is_refused, link.silent = "", False, 0
 
     async def _ping(self, link: NatsLink, client: NatsConnection) -> None:
-        """Watch a connection. Raises when it is of no use any more."""
+        """Ping a server until the connection closes, is denied or falls silent. Then raise."""
         while client.is_connected and not client.denied:
             self._discover(link, client)
             pong = asyncio.ensure_future(client.flush(3600))
@@ -244,7 +249,7 @@ class NatsLinks:
         link.problem, link.is_refused = problem, bool(refusal)
 
     def _refusal(self, client: NatsConnection, error: Exception, *, was_up: bool) -> str:
-        """What is wrong between the configurations of node and server; "" = nothing is known."""
+        """Return the configuration mistake that explains an error, or "" if none is known."""
         text = str(error).lower()
         reason = ""
         if client.denied:
@@ -281,7 +286,10 @@ def is_address(host: str | None) -> bool:
 
 
 def _rejects_certificate(client: NatsConnection, error: Exception) -> bool:
-    """In TLS 1.3 the verdict follows the handshake, and a reset may overtake the alert."""
+    """Return whether an error suggests that the server rejected the client certificate.
+
+    In TLS 1.3, the rejection follows the handshake, and a TCP reset may overtake the alert.
+    """
     if isinstance(error, ssl.SSLError):
         return "ALERT" in str(error)
     return isinstance(error, ConnectionError) and bool(client.greeting.get("tls_verify"))

@@ -23,16 +23,16 @@ def _default_tls(*, ca_file: str) -> ssl.SSLContext:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """What a node shows to NATS, and whom the node trusts.
+    """The credentials and TLS settings for connections to NATS.
 
-    With any TLS option, nothing is sent without TLS, whatever the scheme of an address says.
+    With any TLS option, nothing is sent without TLS, regardless of the URL's scheme.
 
-    credentials: a file as `nsc` writes it.
+    credentials: a credentials file, as `nsc` writes it.
     ca_file: the CA that signs the servers' certificates.
     cert_file: the client certificate.
     key_file: the key of the client certificate.
-    handshake_first: whether the servers expect TLS before they greet.
-    make_tls: makes a context that trusts the keyword argument ``ca_file``, "" = the system's CAs.
+    handshake_first: the servers expect the TLS handshake before they send INFO.
+    make_tls: creates a context that trusts its argument ``ca_file``, or the system's CAs for "".
     """
 
     credentials: Path | None = None
@@ -43,8 +43,10 @@ class Login:
     make_tls: Callable[..., ssl.SSLContext] = _default_tls
 
     def options(self, server: str) -> dict[str, Any]:
-        """Read the files, and return options for nats-py. A user and password in ``server`` count
-        for all servers. Raises StoreUnusable."""
+        """Read the files, and return the options for nats-py. Raises StoreUnusable.
+
+        A user and password in the URL ``server`` apply to all servers.
+        """
         options: dict[str, Any] = {"tls_handshake_first": self.handshake_first}
         address = urlparse(server)
         if address.password is not None:
@@ -69,7 +71,7 @@ class Login:
 def _reading(file: object, content: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, ValueError) as error:  # its text may hold a part of the file
+    except (OSError, ValueError) as error:  # the error's text may quote a secret from the file
         raise StoreUnusable(str(file), f"it cannot be read as {content}") from error
 
 

@@ -1,34 +1,29 @@
-"""A batch as a record of the log, and back.
+"""Encodes a batch as records of the cluster's log, and decodes the records.
 
     u8   FORMAT
-    u8   flags: 1 = the batch continues in the next record, 2 = it is encrypted, 4 = rule 6
-    16s  digest of the record before
-    8s   mark of the node that wrote it, a new one for each of its runs
-    16s  digest of everything else in this record (the first ones of SHA-256)
-    u16  format of the store, which is the layout of the blocks and the meaning of the operations.
-         Records of FORMAT 1 lack it, and are of store format 12
-    ...  its fragment of the batch: in MessagePack, [stored_ms, blocks, [[kind, fields], ..]], and
-         that compressed (LZ4), because many messages of one device are much alike
+    u8   flags: 1 = the batch continues in the next record, 2 = encrypted, 4 = ``Head.upgrades``
+    16s  digest of the previous record
+    8s   mark of the writing node, which is new for each run
+    16s  digest of the rest of this record (the first bytes of SHA-256)
+    u16  store format, which defines the layout of blocks and the meaning of operations.
+         Records of FORMAT 1 lack this field, and have store format 12
+    ...  a fragment of the batch
 
-A batch is encrypted as a whole, if the store is: then its fragments are those of
+The batch is ``[stored_ms, blocks, [[kind, fields], ..]]`` in MessagePack. It is compressed with
+LZ4, because a device's messages are often alike. The owner has already encoded the blocks of the
+history, so every replica stores the same bytes. If the store is encrypted, the whole batch is
+encrypted before it is split into fragments:
 
-    u8   length of the id of the key
-    ...  id of the key
-    ...  the batch, encrypted as a row is (storage.encryption.cipher); the number of the key is 0
+    u8   length of the key id
+    ...  key id
+    ...  the batch, encrypted like a row (storage.encryption.cipher), with key number 0
 
-Rule 1. A batch that does not fit in one record goes into several. It counts when the last one is
-        there; if another node writes before that, it never happened.
-Rule 2. The digests make a chain: a replica that has record n, and finds another digest in record
-        n + 1, is no replica of this log.
-Rule 3. Nodes of the version before have written records, and are still there during an upgrade.
-        Numbers of kinds are never given again; a new field has a default, and stands behind the
-        others in what has no names (Entry, Claim, ...). What is new is refused by who does not know
-        it.
-Rule 4. The owner has made the blocks of history, and every replica stores the same bytes.
-Rule 5. An encrypted batch is bound to the digest of the record before: in another place it cannot
-        be decrypted. A node with keys takes plain batches, too: they may be older than its keys.
-Rule 6. Replicas that were upgraded at different records have the same messages in different rows.
-        So the first takeover in a new store format is marked, and the others fetch a snapshot.
+A batch takes effect at its last fragment, and is discarded if another node writes before that. The
+digests form a chain, by which a replica detects a log that does not continue its last record.
+
+During an upgrade, nodes read the records of the previous release. So a new field needs a default,
+and must come last in types that are encoded without field names (Entry, Claim, ...). A node refuses
+operations and fields that it does not know.
 """
 
 from __future__ import annotations
@@ -104,19 +99,21 @@ NUMBERED: Final = (
     "ChangeExpiry",
     "ExpireWaiting",
 )
-"""The place of an operation is its number in a record. One that is retired keeps its place."""
+"""An operation's index here is its number in a record. Never reuse a retired number."""
 KINDS: Final[tuple[type, ...]] = get_args(Op)
 
 
 class Head(NamedTuple):
-    """What a record says of itself.
+    """The header of a record.
 
     format: the format of the record.
-    continues: the batch continues in the next record (rule 1).
-    before: the digest of the record before this one.
+    continues: the batch continues in the next record.
+    before: the digest of the previous record.
     mark: the mark of the node that wrote the record.
     store_format: the format of that node's store.
-    upgrades: the record is the first takeover in a new store format (rule 6).
+    upgrades: the record is the first takeover in a new store format. The other nodes must fetch a
+        snapshot, because replicas that were converted at different records have the same messages
+        in different rows.
     """
 
     format: int
@@ -128,7 +125,7 @@ class Head(NamedTuple):
 
 
 class _Kind:
-    """How one kind of operation is written and read: its fields by name, without defaults."""
+    """Encodes and decodes one kind of operation, by field name and omitting default values."""
 
     def __init__(self, number: int, kind: type) -> None:
         hints = get_type_hints(kind, localns={**vars(api), **vars(outbox), "Sequence": Sequence})
@@ -145,11 +142,11 @@ class _Kind:
         self._read = msgspec.msgpack.Decoder(self._layout).decode
 
     def written(self, op: Op) -> msgspec.Struct:
-        """What stands for an operation."""
+        """Return an operation as a struct that msgspec can encode."""
         return self._layout(*[getattr(op, name) for name in self._names])
 
     def read(self, raw: msgspec.Raw) -> Any:
-        """The operation. Raises msgspec.DecodeError."""
+        """Decode an operation. Raises msgspec.DecodeError."""
         found = self._read(raw)
         return self._kind(*[getattr(found, name) for name in self._names])
 
@@ -170,7 +167,7 @@ def _digest(head: bytes, fragment: bytes) -> bytes:
 
 
 def digest(record: bytes) -> bytes:
-    """What the next record states of this one."""
+    """Return a record's own digest, which the next record repeats."""
     return record[_HEAD.size : HEAD_BYTES]
 
 
@@ -183,7 +180,11 @@ class RecordCipher:
         self._last = b"", b"", b""
 
     def encrypt(self, body: bytes, bound: bytes) -> bytes:
-        """A batch that is tried again is the same record again, since the log may have it."""
+        """Encrypt a batch, so that it can be decrypted only with the same ``bound``.
+
+        A cluster passes the previous record's digest, which ties the batch to its place in the log.
+        A retry returns identical bytes, because the log may already contain the first attempt.
+        """
         if self._last[:2] != (body, bound):
             key = self._keyring.current
             key_id = key.id.encode("ascii")
@@ -213,11 +214,11 @@ class RecordCipher:
 
 
 cipher_of: Final = lru_cache(maxsize=4)(RecordCipher)
-"""The ciphers of a ring are made once."""
+"""Returns the cached ``RecordCipher`` of a keyring."""
 
 
 def _split(encrypted: bytes) -> tuple[str, bytes]:
-    """Id of the key, and the encrypted value."""
+    """Return the key id and the ciphertext."""
     end = 1 + encrypted[0]
     return encrypted[1:end].decode("ascii", "replace"), encrypted[end:]
 
@@ -235,13 +236,13 @@ def pack(
     *,
     upgrades: bool = False,
 ) -> Iterator[bytes]:
-    """Yield the records of a batch that was applied, in their order.
+    """Yield the records of a batch that was applied, in order.
 
     before: the digest of the last record of the log.
     mark: the mark of this node.
-    bytes_max: the largest size of a record.
-    keyring: if there is one, its current key encrypts the batch.
-    upgrades: mark the records as rule 6 says.
+    bytes_max: the size limit of a record.
+    keyring: if given, its current key encrypts the batch.
+    upgrades: the batch is the first takeover in a new store format.
     """
     import lz4.block  # noqa: PLC0415 - of the extra `cluster`; all commands import this module
 
@@ -266,7 +267,7 @@ def _store_format(record: bytes) -> int:
 
 
 def read_head(record: bytes) -> Head:
-    """Raises ValueError when it is no record, or is damaged."""
+    """Verify a record's digest, and decode its header. Raises ValueError if it is damaged."""
     if digest(record) != _digest(record[: _HEAD.size], record[HEAD_BYTES:]):
         raise ValueError("it is damaged")
     number, flags, before, mark = _HEAD.unpack_from(record)
@@ -277,9 +278,10 @@ def read_head(record: bytes) -> Head:
 
 
 def unpack(fragments: Sequence[bytes], keyring: Keyring | None = None) -> Batch:
-    """Return the batch that these records make up.
+    """Decode a batch from its records.
 
-    Raises ValueError if a newer version wrote them, SealKeyMissing, SealKeyWrong.
+    An unencrypted batch is accepted even with a keyring, because the batch may predate the keys.
+    Raises ValueError if a newer release wrote the records, SealKeyMissing, SealKeyWrong.
     """
     number, flags, before, _ = _HEAD.unpack_from(fragments[0])
     begin = HEAD_BYTES if number == 1 else _FRAGMENT_AT

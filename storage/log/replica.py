@@ -1,28 +1,19 @@
-"""The store of one node among several: its commits are records of a log that all nodes apply.
+"""A store whose commits are replicated through a log, so that another node can take over.
 
-A commit of the owner::
+The owner commits a batch in four steps:
 
-    apply the batch to its replica, in a transaction     what cannot be applied is never logged
-    append it to the log behind the last record applied  a majority has it, on disk
-    commit the transaction, with the record's number     no fsync: the log has it
-    give out the outcomes                                now a PUBACK may leave
+1. Apply the batch to the local replica, in a transaction. A batch that fails is never logged.
+2. Append the batch to the log. A majority of the log's servers then has the batch on disk.
+3. Commit the transaction, with the record's number. The log makes an fsync unnecessary.
+4. Report the outcomes. Only now may a PUBACK be sent.
 
-Rule 1. The log decides who writes. Whoever does not know its last record cannot append, and whoever
-        finds a record of somebody else in its place has *lost its leadership*: it never writes
-        again in this run.
-Rule 2. An answer that does not come says nothing. The node looks at the log until it knows whether
-        its record is there.
-Rule 3. A node takes over with one record, behind all others. It has applied them by then, so it
-        has every session, delivery and position of the owner before it.
-Rule 4. A replica that is empty, or only outdated, is replaced by a snapshot of the owner's. One
-        that may have something that the cluster lacks is refused, and left as it is.
-Rule 5. An owner that was not heard for a while may have a successor, with sessions that it lacks.
-        Until its next commit it says of no client id that it is free.
-Rule 6. What the log has is in force, also if the owner's commit fails. That owner steps down before
-        it gives out the error, so no client is told that its change was not saved.
+The log decides which node may write, because each append must name the log's last record. When the
+owner falls silent, a standby applies all records, and so has every session, delivery and position.
+It then appends a takeover record. The old owner finds that record in the place of its own next
+record: it has *lost leadership*, and never writes again until it restarts.
 
-Time is counted in heartbeats, and a node hears its own. A node that does not hear them is cut off
-itself, and knows nothing of the silence of others.
+A node measures silence by counting its own heartbeats as they come back. So a node that is cut off
+does not conclude that the owner has failed.
 """
 
 from __future__ import annotations
@@ -72,41 +63,44 @@ T = TypeVar("T")
 
 HEARTBEAT_S: Final = 0.2
 CUT_OFF_LOOKS: Final = 3
-"""An owner that gets no answer of the log for so many looks, and hears none of the other nodes, is
-cut off: they may have taken over, so it lets go of its clients. A look comes every
-SILENT_HEARTBEATS."""
+"""After this many checks without contact to the log or any node, the owner steps down.
+
+Another node may have taken over. A check runs every SILENT_HEARTBEATS heartbeats.
+"""
 WROTE_HEARTBEATS: Final = 2
-"""An owner that is not heard gets so many more heartbeats when one of its records turns up. They
-are few, because after an election in NATS the last records of a dead owner turn up late.
+"""A new record from a silent owner postpones a takeover by this many heartbeats.
+
+The number is small, because a dead owner's last records can appear late after a NATS election.
 """
 DOUBT_HEARTBEATS: Final = SILENT_HEARTBEATS - 2
-"""No standby takes over from an owner that has heard itself within the time of so many."""
+"""An owner that received its own heartbeat within this many intervals has no successor."""
 FETCH_AGAIN_S_MAX: Final = 60.0
 STARTING: Final = "it is starting"
 NOT_TAKEN: Final = "the store did not take what the log has"
 AGAIN_S: Final = 0.05
 STUCK_S: Final = 1.5
-"""An append that takes longer is worth a line in the log."""
+"""An append that takes longer is logged as an error."""
 
 log = logging.getLogger("amqtt_durable.cluster")
 
 
 class ReplicatedStore:
-    """A Store (see storage.api) whose ``open`` returns when this node is the owner.
+    """A Store (see storage.api) whose ``open`` returns when this node becomes the owner.
 
-    leadership_lost: called once, when this node may not write any more, or cannot know whether it
-        may.
-    moved: called when an operator wants another node to be the owner: ``close`` this one.
-    took_over: called right before ``open`` returns.
-    fetch: closes the replica, and replaces it with a snapshot of the owner's. Raises
-        StoreUnavailable. None = an outdated replica is refused.
+    leadership_lost: is called once, when this node may no longer write, or cannot know if it may.
+    moved: is called when an operator requests another owner. The caller must then ``close``.
+    took_over: is called just before ``open`` returns.
+    fetch: closes the replica and replaces it with the owner's snapshot, or raises StoreUnavailable.
+        Without this function, an outdated replica is refused.
     """
 
     yields_to_older = False
     """Whether this node refuses to take over while a node of an older store format runs. A shard
     must refuse: the shards on the older host could not read what this node writes."""
     _heard_s = _doubted_s = _appended_s = 0.0
-    """When it last heard itself, last did so after a gap, and began its last append."""
+    """When this node last received its own heartbeat, last received it after a long gap, and began
+    its last successful append.
+    """
     _confirming: asyncio.Future[list[Outcome] | BaseException] | None = None
 
     def __init__(
@@ -127,14 +121,14 @@ class ReplicatedStore:
         self.node = node
         self.others = PeerNodes(node)
         self.key = os.urandom(16)
-        """For connections of other nodes to this one."""
+        """The secret with which other nodes authenticate to this node."""
         self.profile = Profile()
         self.may_bootstrap = True
         """Whether this node may begin a new log with an empty store."""
         self.predecessor: Heartbeat | None = None
-        """The last heartbeat of the latest other owner, if that was heard."""
+        """The last heartbeat of the most recent other owner, if any was received."""
         self.owns = 0
-        """Number of the record that made this node the owner; 0 = it is not."""
+        """The number of the record that made this node the owner, or 0 for a standby."""
         self._owned = 0
         """Number of the last record that made another node the owner."""
         self._log = shared
@@ -144,7 +138,7 @@ class ReplicatedStore:
         self._took_over = took_over
         self._fetch = fetch
         self._move = Heartbeat("", b"", 0)
-        """The operator's request that this owner follows."""
+        """The operator's request to hand over, once this owner has accepted a request."""
         self._trouble = STARTING
         self._heartbeat_trouble = ""
         self._unheard = 0
@@ -157,7 +151,7 @@ class ReplicatedStore:
         self._logged = 0
         """Number of the last record that this node appended."""
         self._committed = 0
-        """That of the last one that ended a batch."""
+        """The number of the last record with which this node completed a batch."""
         self._closing = Event()
         self._is_appending = False
         self._heard = asyncio.Event()
@@ -165,23 +159,23 @@ class ReplicatedStore:
         """Heartbeats of this node since the owner was heard, or wrote something."""
         self._owner_ms = 0
         self._downtime_ms_max: int | None = None
-        """The clock of the owner, less the monotonic one of this node; 0 = it was not heard."""
+        """The owner's broker time minus this node's monotonic time, or 0 if unknown."""
         self._left = b""
-        """Mark of the last owner that said that it leaves."""
+        """The mark of the last owner that announced its stop."""
         self._is_alone = True
-        """No other node was heard since the last look."""
+        """No heartbeat from another node has arrived since the last check in ``_watch``."""
         self._tasks = Tasks(
             lambda: self._lose_leadership(LeadershipLost("a part of the node has failed"))
         )
         self._loop = asyncio.get_running_loop()
 
     def __getattr__(self, name: str) -> Any:
-        """Reads are those of the local replica."""
+        """Delegate reads to the local replica."""
         return getattr(self.disk, name)
 
     @property
     def trouble(self) -> str:
-        """Why this node cannot take over or, as the owner, cannot write; "" = it can."""
+        """Why this node cannot take over or, as the owner, cannot write. Empty if it can."""
         if self._unheard > SILENT_HEARTBEATS:
             return self._heartbeat_trouble or "NATS does not answer"
         return self._trouble
@@ -203,17 +197,18 @@ class ReplicatedStore:
 
     @property
     def is_standby(self) -> bool:
-        """Whether it has caught up with another owner."""
+        """Whether this node is following another owner without trouble."""
         return not (self.owns or self.trouble) and self.others.owner() is not None
 
     # ------------------------------------------------------------------------- life cycle
 
     async def open(self, *, now_ms: int = 0, clocks: ClockReading | None = None) -> Opened:
-        """Follow the log until nobody owns it, and take over: that may take for ever.
+        """Follow the log until it has no owner, and then take over. There is no time limit.
 
-        now_ms: is not used, since nobody knows how long ago it was.
+        Raises ReplicaMismatch, and any error from opening the replica.
+
+        now_ms: is ignored, because it is outdated by the time of the takeover.
         clocks: for the same reason, only its ``downtime_ms_max`` is used.
-        Raises ReplicaMismatch, and what opening the replica raises.
         """
         del now_ms
         self._downtime_ms_max = clocks.downtime_ms_max if clocks else None
@@ -245,7 +240,7 @@ class ReplicatedStore:
     # -------------------------------------------------------------------------- following
 
     async def _succeed(self) -> Opened:
-        """Follow the owner, and the one after it, until it is this node's turn."""
+        """Follow each successive owner, until this node succeeds in taking over."""
         is_compared = False
         while True:
             self._heard.clear()
@@ -264,7 +259,7 @@ class ReplicatedStore:
                 else:
                     return await self._take_over()
             except LeadershipLost:
-                self._trouble = ""  # another one was faster
+                self._trouble = ""  # another node took over first
             except ReplicaOutdated as why:
                 await self._replace(str(why))
                 is_compared = False
@@ -288,7 +283,7 @@ class ReplicatedStore:
             await asyncio.sleep(self._heartbeat_s)
 
     async def _confirmed_end(self) -> int:
-        """Return a record behind which nothing is acknowledged. Raises StoreError.
+        """Return a record number that covers all acknowledged commits. Raises StoreError.
 
         A NATS server that is cut off may report an old end of the log. So the owner proves with a
         commit that it has no successor, and a standby must hear an owner that can write.
@@ -308,7 +303,7 @@ class ReplicatedStore:
         self._trouble = trouble
 
     def _saw(self, head: Head, taken_over_at: int) -> None:
-        """A record was read: its writer was alive not long ago."""
+        """Count a newly read record as a sign that its writer was alive recently."""
         if taken_over_at:
             self._owned = taken_over_at
             if self.predecessor is not None and self.predecessor.owns < taken_over_at:
@@ -319,7 +314,11 @@ class ReplicatedStore:
             )
 
     async def _replace(self, why: str) -> None:
-        """Fetch a snapshot, however long it takes (rule 4). Raises ReplicaMismatch."""
+        """Replace an empty or outdated replica with the owner's snapshot, retrying as needed.
+
+        A replica of a different store may contain data that the cluster lacks. Such a replica is
+        left unchanged, and ReplicaMismatch is raised.
+        """
         if self._fetch is None:
             raise self.follower.mismatch(why)
         self._report(f"the replica waits for a snapshot from an owner: {why}")
@@ -348,11 +347,14 @@ class ReplicatedStore:
     # ------------------------------------------------------------------------- taking over
 
     async def _take_over(self) -> Opened:
-        """Raises LeadershipLost if another node was faster."""
+        """Read the log to its end, and append a takeover record.
+
+        Raises LeadershipLost if another node was faster.
+        """
         await self.follower.read_to_the_end()
         if self._silence < SILENT_HEARTBEATS:
             raise LeadershipLost("another node was faster")
-        # the log may have lost a record, and got another one in its place
+        # The log may have lost a record, and stored a different record under its number.
         await self.follower.compare()
         state = await self.disk.log()
         generation, minted = state.generation, ""
@@ -365,7 +367,7 @@ class ReplicatedStore:
             generation = later_generation() if state.boot else uuid.uuid4().hex
             minted = "a log begins with this store" if state.boot else CREATED
         clocks = ClockReading.of(self._clock, self._downtime_ms_max)
-        # so that nothing expires because the clocks of two nodes differ
+        # Continue the owner's time, so that nothing expires because the nodes' clocks differ.
         known_ms = self._owner_ms + clocks.monotonic_ms if self._owner_ms else 0
         timeline = await self.disk.timeline(clocks, known_ms)
         op = TakeOver(
@@ -399,7 +401,7 @@ class ReplicatedStore:
         is_logged = False
 
         def log_it(applied: Batch, txn: WriteTxn) -> None:
-            """Append a batch that was applied and is not committed. In the writer's thread."""
+            """Append an applied batch just before its commit. Runs in the commit thread."""
             nonlocal is_logged
             at = read_applied(txn)
             try:
@@ -408,14 +410,22 @@ class ReplicatedStore:
                 is_logged = self._logged > at.sequence
 
         def ended(result: list[Outcome] | BaseException) -> None:
-            if is_logged and isinstance(result, BaseException):  # rule 6
+            # A logged batch takes effect on the other nodes, even if the local commit fails. Step
+            # down before reporting the error, so that no client is told that its change was not
+            # saved.
+            if is_logged and isinstance(result, BaseException):
                 self._lose_leadership(LeadershipLost(f"{NOT_TAKEN} ({result})"))
             done(result)
 
         self.disk.submit(batch, ended, log_it)
 
     async def owner(self, client_id: bytes) -> bytes | None:
-        """See storage.api.Store, and rule 5: a clean session begins without a commit."""
+        """Return the user who owns a client id (see storage.api.Store).
+
+        An owner whose heartbeats were interrupted may have a successor with new sessions, and must
+        not report their client ids as free. A clean session starts without a commit, so in that
+        case an empty commit first confirms that this node is still the owner.
+        """
         if self.owns and self._may_have_successor:
             await self._confirm_ownership()
         return await self.disk.owner(client_id)
@@ -435,7 +445,10 @@ class ReplicatedStore:
 
     @property
     def _is_unheard(self) -> bool:
-        """By the clock, because a process that is paused counts no heartbeats."""
+        """Whether this node's own heartbeat is overdue.
+
+        This uses the clock, because a paused process counts no heartbeats.
+        """
         return self._clock.monotonic() - self._heard_s > DOUBT_HEARTBEATS * self._heartbeat_s
 
     def _log_behind(
@@ -448,8 +461,11 @@ class ReplicatedStore:
         self._committed = at.sequence
 
     def _append(self, at: Applied, record: bytes) -> Applied:
-        """Append a record behind another one, whatever answers are lost (rule 2). Raises
-        LeadershipLost."""
+        """Append a record after ``at``. Raises LeadershipLost if a different record is there.
+
+        A missing reply does not mean that the append failed. So the node reads the log and retries
+        until it knows whether the record is stored.
+        """
         begun_s, is_told = self._clock.monotonic(), False
         self._is_appending = True
         self.disk.go_on()  # this thread is about to wait
@@ -467,7 +483,7 @@ class ReplicatedStore:
                     raise StoreUnavailable("the store is closed")
             elif found == record:
                 break
-            elif digest(found) == at.digest:  # the one before is there twice
+            elif digest(found) == at.digest:  # the previous record was stored twice
                 at = Applied(at.sequence + 1, at.digest)
             else:
                 is_ours = self._is_ours(found)
@@ -529,7 +545,7 @@ class ReplicatedStore:
             await asyncio.sleep(self._heartbeat_s)
 
     def _hear(self, said: bytes) -> None:
-        """A heartbeat of any node."""
+        """Handle a heartbeat from this node or another node, or an operator's move request."""
         try:
             heartbeat = read_heartbeat(said)
         except (msgspec.DecodeError, ValueError):
@@ -545,7 +561,8 @@ class ReplicatedStore:
             self._heard.set()
             return
         if not heartbeat.node:
-            is_meant = self.owns and heartbeat.owns in (0, self.owns)  # or it comes late
+            # ignore a request to an earlier owner
+            is_meant = self.owns and heartbeat.owns in (0, self.owns)
             if is_meant and not self._move.heir and heartbeat.heir != self.node:
                 self._move = heartbeat
                 self._moved()
@@ -557,13 +574,14 @@ class ReplicatedStore:
             self._lose_leadership(LeadershipLost(f"node {heartbeat.node} has taken over"))
         if (
             heartbeat.owns and heartbeat.owns >= self._owned
-        ):  # a former owner may not know that it is none
+        ):  # ignore a former owner that does not know of its successor yet
             self._silence = (
                 SILENT_HEARTBEATS if heartbeat.leaves and heartbeat.heir in ("", self.node) else 0
             )
             self.predecessor = heartbeat
             owner_ms = heartbeat.now_ms - int(self._clock.monotonic() * 1000)
-            self._owner_ms = max(self._owner_ms, owner_ms)  # of the heartbeat that came fastest
+            # the least delayed heartbeat is the most accurate
+            self._owner_ms = max(self._owner_ms, owner_ms)
             if heartbeat.leaves:
                 self._left = heartbeat.mark
             self._heard.set()
@@ -577,12 +595,12 @@ class ReplicatedStore:
         await self._log.heartbeat(msgspec.msgpack.encode(request))
 
     def known(self) -> list[Node]:
-        """This node, the others that are there or were a moment ago, and those in trouble."""
+        """Return this node and the nodes that ``PeerNodes.near`` lists."""
         others = [Node(one.heartbeat, max(one.silent, self._unheard)) for one in self.others.near()]
         return [Node(self._heartbeat()), *others]
 
     async def _watch(self) -> None:
-        """As the owner: look whether this node still is, and whether it can know."""
+        """Step down as the owner if this node is replaced or cut off, or the log lost records."""
         unanswered = lost = 0
         while True:
             self._is_alone = True
@@ -595,7 +613,7 @@ class ReplicatedStore:
                 found = await self._log.entry(logged + 1) if last > logged else None
             except StoreUnavailable:
                 last, found, is_stuck = logged, None, True
-            # an answer alone proves nothing: a member that is cut off, too, may have given it
+            # An answer alone proves nothing, because the NATS server may be cut off too.
             unanswered = unanswered + 1 if is_stuck and self._is_alone else 0
             has_others = any(not node.heartbeat.leaves for node in self.others.near())
             if unanswered >= CUT_OFF_LOOKS and has_others:

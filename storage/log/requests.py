@@ -1,6 +1,6 @@
 """The requests to NATS JetStream, for the log of a cluster and for the shared log of shards.
 
-Each is made through one connection. Its caller chooses the server, and whether to try again.
+Each request uses one connection. The caller chooses the server, and decides whether to retry.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NO_MESSAGE, _NO_STREAM, _NO_REPLICAS = 10037, 10059, 10074
 
 Answer: TypeAlias = dict[str, Any]
 Ask: TypeAlias = Callable[[str, Mapping[str, Any]], Awaitable[Answer]]
-"""``request`` with a subject and a question, through a connection that is chosen already."""
+"""Calls ``request`` with a subject and a body, on a connection that is already chosen."""
 
 
 class StreamSubjects:
@@ -49,8 +49,8 @@ class StreamSubjects:
 class NatsRefusal(StoreUnavailable):
     """JetStream has answered with an error.
 
-    number: its ``err_code``.
-    status: its ``code``, as of HTTP.
+    number: JetStream's ``err_code``.
+    status: the ``code``, which resembles an HTTP status.
     """
 
     def __init__(self, error: Mapping[str, Any]) -> None:
@@ -85,14 +85,14 @@ async def publish(
 async def request(
     client: Client, subject: str, question: Mapping[str, Any], timeout_s: float
 ) -> Answer:
-    """Return the answer to a question. See ``read_answer``."""
+    """Send a JSON request, and return the reply as ``read_answer`` decodes it."""
     body = json.dumps(question).encode() if question else b""
     with unanswered():
         return read_answer((await client.request(subject, body, timeout_s)).data)
 
 
 def read_answer(data: bytes) -> Answer:
-    """Return what JetStream says, {} = there is no such record. Raises StoreUnavailable."""
+    """Decode JetStream's reply. Returns {} for a missing record. Raises StoreUnavailable."""
     if not data:  # only a status
         raise StoreUnavailable("JetStream: no leader")
     try:
@@ -104,22 +104,22 @@ def read_answer(data: bytes) -> Answer:
             return {}
         raise NatsRefusal(answer["error"])
     if "cluster" in answer and not answer["cluster"].get("leader"):
-        raise StoreUnavailable("JetStream: no leader")  # says a server that is cut off
+        raise StoreUnavailable("JetStream: no leader")  # the answering server is cut off
     return answer
 
 
 def record_in(answer: Answer) -> bytes | None:
-    """Return the record in an answer to ``StreamSubjects.get``, None = there is none."""
+    """Return the record in a reply to ``StreamSubjects.get``, or None if it is missing."""
     return b64decode(answer["message"].get("data", "")) if answer else None
 
 
 def number_of(message: Msg) -> int:
-    """Return the number of a record that was pushed or read directly, 0 = it is no record."""
+    """Return the number of a pushed or directly read record, or 0 for any other message."""
     return int((message.headers or {}).get("Nats-Sequence", 0))
 
 
 async def find(ask: Ask, subjects: StreamSubjects) -> Answer | None:
-    """Return the description of a stream, None = there is none. Raises StoreUnavailable."""
+    """Return a stream's description, or None if it does not exist. Raises StoreUnavailable."""
     try:
         return await ask(subjects.info, {})
     except NatsRefusal as error:
@@ -129,10 +129,12 @@ async def find(ask: Ask, subjects: StreamSubjects) -> Answer | None:
 
 
 async def create(ask: Ask, subjects: StreamSubjects, settings: Mapping[str, Any]) -> Answer:
-    """Make a stream in files, on REPLICAS servers unless there is only one, and describe it.
+    """Create a file-backed stream, and return its description.
 
-    settings: the rest of its configuration.
-    Raises StoreUnavailable, also if another one was faster with other settings.
+    The stream has REPLICAS replicas, unless NATS is a single server. Raises StoreUnavailable, also
+    if another process has just created the stream with different settings.
+
+    settings: the rest of the stream's configuration.
     """
     config = {"name": subjects.stream, "storage": "file", "allow_direct": True, **settings}
     try:
@@ -146,7 +148,7 @@ async def create(ask: Ask, subjects: StreamSubjects, settings: Mapping[str, Any]
 async def read_directly(
     client: NatsConnection, subjects: StreamSubjects, after: int, bytes_max: int, timeout_s: float
 ) -> list[bytes]:
-    """Return the next records without a gap, from any server: it may have none of them yet.
+    """Fetch consecutive records from any server. A lagging server may return no records.
 
     The timeout starts again while the connection is busy receiving. NATS sends an abandoned answer
     anyway, so on a slow link a new request would wait behind that answer and time out as well.

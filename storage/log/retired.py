@@ -1,7 +1,8 @@
-"""Operations and fields that only the log records of earlier releases have.
+"""Converts retired operations and fields, so that a node can apply an older release's records.
 
-Up to store format 15, a session had a second position for QoS 0. In format 15 its owner announced
-that position with ``Advance.qos0_through`` and ``PassQos0``. Before, it could have sent any entry.
+Up to store format 15, a session had a second position for QoS 0 messages. In format 15, the owner
+logged that position with ``Advance.qos0_through`` and ``PassQos0``. Earlier owners did not log the
+position, so any message may have been sent.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ LAST_WITH_QOS0_POSITION: Final = 15
 
 
 def take_qos0_position(kind: str, fields: dict[str, Any], sent_qos0: dict[bytes, int]) -> bool:
-    """Move what an operation says of the QoS 0 position from its fields to ``sent_qos0``.
+    """Move the QoS 0 position from an operation's fields to ``sent_qos0``.
 
-    sent_qos0: see ``storage.api.Batch``.
-    Returns False if nothing is left of the operation.
+    Returns False if the operation has no other effect, and must be dropped.
+
+    sent_qos0: for each incarnation, the offset up to which QoS 0 messages may have been sent.
     """
     through = fields.pop("qos0_through", None)
     if kind == "PassQos0" or (kind == "Acquire" and not fields.pop("announces_qos0", False)):
@@ -31,7 +33,7 @@ def take_qos0_position(kind: str, fields: dict[str, Any], sent_qos0: dict[bytes,
 
 
 def upgrade_notice(kind: str, fields: dict[str, Any]) -> None:
-    """Give the notice in a ``Notify`` of format 15 today's layout. Raises msgspec.DecodeError."""
+    """Convert a format 15 ``Notify`` to the current layout. Raises msgspec.DecodeError."""
     if kind == "Notify":
         from storage.upgrade.format15 import Notice15  # noqa: PLC0415 - only during an upgrade
 
