@@ -195,7 +195,7 @@ class RecordCipher:
         return self._last[2]
 
     def decrypt(self, encrypted: bytes, bound: bytes) -> bytes:
-        """Raises SealKeyMissing, SealKeyWrong."""
+        """Decrypt a batch with the key that it names. Raises SealKeyMissing, SealKeyWrong."""
         key_id, value = _split(encrypted)
         key = self._keyring.get(key_id)
         if key is None:

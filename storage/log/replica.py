@@ -98,8 +98,11 @@ class ReplicatedStore:
     """Whether this node refuses to take over while a node of an older store format runs. A shard
     must refuse: the shards on the older host could not read what this node writes."""
     _heard_s = _doubted_s = _appended_s = 0.0
-    """When this node last received its own heartbeat, last received it after a long gap, and began
-    its last successful append.
+    """The monotonic times from which an owner decides whether it may have a successor.
+
+    _heard_s: when this node last received its own heartbeat.
+    _doubted_s: when such a heartbeat last ended a long gap.
+    _appended_s: when the last successful append began.
     """
     _confirming: asyncio.Future[list[Outcome] | BaseException] | None = None
 
@@ -158,8 +161,8 @@ class ReplicatedStore:
         self._silence = 0
         """Heartbeats of this node since the owner was heard, or wrote something."""
         self._owner_ms = 0
-        self._downtime_ms_max: int | None = None
         """The owner's broker time minus this node's monotonic time, or 0 if unknown."""
+        self._downtime_ms_max: int | None = None
         self._left = b""
         """The mark of the last owner that announced its stop."""
         self._is_alone = True
@@ -572,9 +575,8 @@ class ReplicatedStore:
         if 0 < self.owns < heartbeat.owns and heartbeat.store == self.follower.store:
             # the log would say so too, but only after a write on a dead connection has timed out
             self._lose_leadership(LeadershipLost(f"node {heartbeat.node} has taken over"))
-        if (
-            heartbeat.owns and heartbeat.owns >= self._owned
-        ):  # ignore a former owner that does not know of its successor yet
+        # ignore a former owner that does not know of its successor yet
+        if heartbeat.owns and heartbeat.owns >= self._owned:
             self._silence = (
                 SILENT_HEARTBEATS if heartbeat.leaves and heartbeat.heir in ("", self.node) else 0
             )

@@ -124,7 +124,7 @@ class HomeLink:
             self._retry = self._loop.call_later(RETRY_S, self._try_again)
 
     def _send_all(self) -> None:
-        """Raises OSError."""
+        """Send the waiting clients in order. Raises OSError, also if the socket is full."""
         while self._waiting:
             link = self._socket or self._connect()
             head = self._waiting[0]
@@ -136,7 +136,7 @@ class HomeLink:
                 self._pop().sock.close()
 
     def _connect(self) -> socket.socket:
-        """Raises OSError."""
+        """Connect to the other shard's Unix socket. Raises OSError."""
         link = socket.socket(socket.AF_UNIX)
         link.setblocking(False)
         try:

@@ -161,7 +161,7 @@ class ClientRouter:
     def _relay(
         self, link: HomeLink, transport: Transport, accepted: AcceptedSocket, head: ConnectHead
     ) -> Relay:
-        """Raises OSError."""
+        """Create a relay, and hand the other end of its pair to the home. Raises OSError."""
         ours, theirs = socket.socketpair()
         if not has_capacity(theirs):
             ours.close()

@@ -40,7 +40,7 @@ log = logging.getLogger("amqtt_durable.shards")
 
 
 def _connect(settings: Settings, index: int) -> SharedStream:
-    """Raises StoreUnusable."""
+    """Start connecting to the cluster's NATS or to the local server. Raises StoreUnusable."""
     assert settings.shards is not None
     disk = LogDisk(log_directory(settings), settings.shards.count)
     if (cluster := settings.cluster) is not None:

@@ -43,7 +43,7 @@ ONLY_RETAINED: Final = 0x80
 """A message flag: update the retained message, but deliver nothing to subscribers."""
 
 LoggedMessage: TypeAlias = tuple[bytes, bytes, int, bytes, int, bytes]
-"""Topic, payload, flags, origin, date of expiry in milliseconds (0 = never), properties."""
+"""Topic, payload, flags, origin, expiry date in milliseconds (0 for no expiry), properties."""
 
 T = TypeVar("T")
 

@@ -244,12 +244,12 @@ class SharedStream:
     # ------------------------------------------------------------------------- requests
 
     async def _ask(self, subject: str, question: Mapping[str, Any]) -> dict[str, Any]:
-        """Raises StoreUnavailable."""
+        """Send a JetStream request, and return the reply. Raises StoreUnavailable."""
         client = self.links.clients(self._server)[0]
         return await requests.request(client, subject, question, ANSWER_S)
 
     async def state(self) -> SharedStreamState:
-        """Raises StoreUnavailable."""
+        """Fetch the log's state, and measure the log's disk. Raises StoreUnavailable."""
         answer = await self._ask(self.subjects.info, {})
         config, state = answer["config"], answer["state"]
         log_id = config.get("metadata", {}).get(_ID, "")

@@ -140,9 +140,8 @@ class ShardGroups:
         names = list(filters)
         for name in names:
             if self._needs_record(name):
-                with suppress(
-                    StoreError
-                ):  # ``look`` retries; until then other shards get the messages
+                # ``look`` retries; until then other shards get the messages
+                with suppress(StoreError):
                     await self._groups.prepare([name])
         self.update(names)
         if names and self._announcing is not None and not self._announcing.is_read_back:

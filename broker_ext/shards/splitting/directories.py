@@ -198,9 +198,8 @@ def _build(
 ) -> NewShard:
     """Make the data directory of one new shard."""
     identity = read_identity(txn)
-    if (
-        source.why_unchecked or index != placement.first
-    ):  # only one shard may keep the generation, or a position would be ambiguous
+    # only one shard may keep the generation, or a position would be ambiguous
+    if source.why_unchecked or index != placement.first:
         identity = with_new_generation(identity)
     make_directory_for(directory.parent, directory)
     file = database_file(directory, source.kind)
