@@ -4,7 +4,7 @@ import { useState } from "./vendor/preact.js";
 import { html } from "./markup.js";
 
 /** run: Makes the change.
-    sure: The button asks this first, if the change cannot be undone. */
+    sure: A confirmation text, for a change that cannot be undone. The first click only shows this text. */
 export function Action({ children, run, sure }) {
   const [state, setState] = useState("");
   const click = async () => {

@@ -1,4 +1,4 @@
-// Marks numbers that are not current.
+// Shows the age of numbers that have not been refreshed recently.
 
 import { duration } from "./format.js";
 import { html } from "./markup.js";

@@ -35,7 +35,7 @@ export async function ask(name, given = {}) {
   return body.result;
 }
 
-/** Call `onUpdate` with what changes, for as long as the page is open; with null when the broker is gone. */
+/** Call `onUpdate` with the changed parts of the state, or with null when the broker is unreachable. Never returns. */
 export async function watch(onUpdate) {
   let silence;
   for (;;) {
@@ -50,7 +50,7 @@ export async function watch(onUpdate) {
         rest = events.pop();
         for (const event of events) onUpdate(JSON.parse(event.slice("data: ".length)));
       }
-    } catch { /* it is tried again */ }
+    } catch { /* the loop reconnects */ }
     onUpdate(null);
     await new Promise((done) => setTimeout(done, 2000));
   }

@@ -6,7 +6,7 @@ import { html } from "./markup.js";
 export const EventLine = ({ at_ms, text, shard, client_id }) => html`
   <p class="brief"><time>${time(at_ms)}</time> ${shard >= 0 && !client_id && `Shard ${shard}: `}<bdi>${text}</bdi></p>`;
 
-/** The broker lists only the newest events of each client. */
+/** Show how many events are omitted, because the broker lists only the newest events of each client. */
 function Omitted({ omitted, client_id }) {
   if (!omitted) return null;
   const text = `and ${plural(omitted, "earlier event")} of this ${client_id ? "client" : "kind"}`;

@@ -6,7 +6,7 @@ import { html } from "./markup.js";
 
 const STEP_S = 10; // between two samples of the broker
 
-/** Sums of each minute. */
+/** Sum the values of each minute. Returns [minute, sum] pairs. */
 function byMinute(times, values) {
   const sums = new Map();
   times.forEach((ms, i) => {

@@ -1,4 +1,4 @@
-// Dead letters: what could not be delivered, why, and how it is sent again.
+// Lists the dead letters of each queue, with buttons to resend or delete them.
 
 import { useEffect, useState } from "./vendor/preact.js";
 import { Action } from "./action.js";

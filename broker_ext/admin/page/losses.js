@@ -7,7 +7,7 @@ import { useSorting } from "./table.js";
 
 export const cause = ({ kind, code, reason }) => kind === reason ? kind : `${kind}: ${code || ""} ${reason}`;
 
-/** The clients that had published the most when a limit took a backlog. */
+/** The clients that had published the most when a limit deleted a backlog. */
 export const Culprits = ({ publishers = [] }) => publishers.length > 0 && html`
   <p class="soft">Heaviest publishers: ${publishers.map((one, i) => html`${i > 0 && ", "}<${ClientName} id=${one.client_id} />`)}</p>`;
 

@@ -1,7 +1,7 @@
 // The template tag of all components. It escapes what could forge or hide text.
 //
-// Clients choose their ids and topics. With U+202E in its id, one would read like another, and turn
-// the rest of its sentence around. Only what is shown is escaped: components get the true names.
+// Clients choose their ids and topics. A right-to-left override (U+202E) could disguise an id, and reverse
+// the rest of the sentence. Only displayed text is escaped: components get the true names.
 
 import { html as template } from "./vendor/preact.js";
 
@@ -25,7 +25,7 @@ function shown(node, kept) {
 
 export const html = (...parts) => shown(template(...parts));
 
-/** A client id, user or topic in a table. A long one is cut, and whole in its tooltip. */
+/** A client id, user or topic in a table. A long name is truncated, and its tooltip shows the full name. */
 export const Name = ({ text, href }) => href
   ? html`<a class="name" href=${href} title=${text}>${text}</a>`
   : html`<span class="name" title=${text}>${text}</span>`;

@@ -1,4 +1,4 @@
-// The views of the dashboard, and the address that chooses one.
+// The views of the dashboard, and the URL fragment that selects a view.
 //
 // #SECTION opens the view with that section. #session/ID opens a session over the current view, and
 // #message/TOPIC?OFFSET traces a message.
@@ -6,7 +6,7 @@
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { html } from "./markup.js";
 
-/** The first id names the view; the others are those of its further sections.
+/** ids: The id of the view, followed by the ids of its other sections.
     has: Whether the broker has anything for the view. */
 const VIEWS = [
   { title: "Overview", ids: ["overview", "hour", "shards", "problems", "publishers"], has: () => true },
@@ -18,7 +18,8 @@ const VIEWS = [
   { title: "Nodes", ids: ["nodes"], has: (state) => state.cluster },
 ];
 
-/** isLoaded: Whether the sections are there, to scroll to one.
+/** Follow the URL fragment, and scroll to its section.
+    isLoaded: Whether the sections have been rendered.
     Returns the ids of the `view` and of its chosen `section`, and the parts of #KIND/NAME?OFFSET. */
 export function usePlace(isLoaded) {
   const [hash, setHash] = useState(location.hash);

@@ -5,7 +5,7 @@ import { ask } from "./api.js";
 import { count } from "./format.js";
 import { html } from "./markup.js";
 
-const SORTED_MAX = 5000; // the browser sorts, so it has to load them
+const SORTED_MAX = 5000; // sorting happens in the browser, which must first load the rows
 
 /** Load the first rows of an operation, again whenever its arguments or the limit change.
     operation: Its name is also the key of the rows in its result.

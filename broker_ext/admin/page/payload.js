@@ -1,4 +1,4 @@
-// A button that shows the payload of a message. The broker asks for the token.
+// A button that shows the payload of a message. Reading a payload needs the admin token.
 
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { ask } from "./api.js";
@@ -52,8 +52,8 @@ function Viewer({ operation, requests, onClose }) {
     </dialog>`;
 }
 
-/** operation: It returns a message with its payload.
-    requests: Its arguments for each message, the oldest first. Those at the click count. */
+/** operation: The admin operation that returns a message with its payload.
+    requests: The operation's arguments for each message, oldest first. An open dialog ignores later changes. */
 export function Payload({ operation, requests }) {
   const [opened, setOpened] = useState(null);
   return html`

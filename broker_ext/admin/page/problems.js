@@ -31,7 +31,7 @@ export const problemNames = (kind) => PROBLEMS[kind] ?? { label: kind, one: `has
 
 export const ClientName = ({ id }) => id ? html`<${Name} text=${id} href="#session/${encodeURIComponent(id)}" />` : "A client without an id";
 
-/** Return a sentence and its tone for each kind of problem, with the client that has it worst. */
+/** Return a sentence and its tone for each kind of problem, naming the most affected client. */
 export function headlines({ counts, problems }) {
   return Object.keys(counts).flatMap((kind) => {
     const { one, many, tone = "warning" } = problemNames(kind);

@@ -1,4 +1,4 @@
-// One session.
+// A dialog that shows one session, with buttons to disconnect the client or delete the session.
 
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
@@ -46,7 +46,7 @@ function List({ title, items = [] }) {
     ${shown.length < items.length && html`<button class="plain" onClick=${() => setIsLong(true)}>Show all ${items.length}</button>`}`;
 }
 
-/** Return a session. Of a client that has none, return only the problems and the events. */
+/** Load a session. If the client has no session, return only its problems and events. */
 async function load(id) {
   try {
     return await ask("session", { client_id: id });
@@ -57,7 +57,7 @@ async function load(id) {
   }
 }
 
-/** below: The section that the address names again when the session is closed. */
+/** below: The section to return to when the dialog is closed. */
 export function Session({ id, below, now }) {
   const dialog = useRef();
   const title = useRef();

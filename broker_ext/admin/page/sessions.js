@@ -24,14 +24,14 @@ function Outlook({ outlook, left_ms, near }) {
 
 const isAtRisk = (one) => Boolean(one.near_limit || one.loses_ms > 0 || one.now?.session_present === false);
 
-/** The problems of a client. Beside them, the outlook is shown only if it is bad too. */
+/** Show a client's problems. The resume forecast is added if there are no problems, or if the session is at risk. */
 function SessionStatus({ one, now }) {
   const problems = one.problems.map((problem, i) => html`${i > 0 && ", "}<span class="warning" title=${problem.text}>${problemNames(problem.kind).label}</span>`);
   if (problems.length > 0 && !isAtRisk(one)) return problems;
   return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
 }
 
-/** Messages that were just sent to an online client are no backlog. */
+/** Messages that were just sent to an online client do not count as a backlog. */
 const isBehind = (one, now) => one.waits > 0 && (!one.connected || now - one.oldest_ms > MOMENT_MS);
 
 const columns = (now) => [

@@ -9,7 +9,7 @@ const STATES = { "given-up": "given up" };
 const isRunning = ({ state }) => state !== "down" && state !== "given-up";
 const ShardLink = ({ number }) => html`<a href="#shards">Shard ${number}</a>`;
 
-/** Yield a sentence for the shared log if it takes no messages, and for each shard that is not well. */
+/** Yield a sentence for the shared log if it accepts no messages, and for each unhealthy shard. */
 export function* shardTroubles({ shards, log }) {
   if (!shards.some((one) => !one.trouble)) return yield html`<a href="#shards">No shard</a> answers.`;
   if (log.trouble) yield `Nothing is being acknowledged: ${log.trouble}.`;
@@ -22,7 +22,7 @@ export function* shardTroubles({ shards, log }) {
   }
 }
 
-/** Say that a result lacks the part of some shards. */
+/** Warn that a result is incomplete, because these shards did not answer. */
 export const Missing = ({ shards }) => shards.length > 0 && html`
   <p class="loss">Incomplete: no answer from ${shards.length === 1 ? "shard" : "shards"} ${shards.join(", ")}.</p>`;
 

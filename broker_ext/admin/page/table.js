@@ -5,8 +5,8 @@ import { html } from "./markup.js";
 
 const { compare } = new Intl.Collator("en", { numeric: true });
 
-/** columns: Each has a `title`, and may have a `hint` and be `isNumber`. One with `by`, which returns
-      the value of a row, can be sorted. One without a title holds buttons. Falsy ones are left out.
+/** columns: Each has a `title`, and may have a `hint` and be `isNumber`. A column with `by`, which returns
+      the value of a row, can be sorted. A column without a title holds buttons. Falsy entries are left out.
     Returns { head, isSorted, sorted(rows) }. A third click restores the order of the broker. */
 export function useSorting(columns) {
   const [order, setOrder] = useState(null);

@@ -24,7 +24,7 @@ function Message({ message }) {
     </div>`;
 }
 
-/** messages: With shards, the message that each has traced. */
+/** messages: With shards, the message that each shard has traced. */
 function Trail({ message, messages = [message], counts, subscribers, more, missing_shards = [] }) {
   return html`
     ${messages.map((one) => html`<${Message} message=${one} />`)}
@@ -61,7 +61,7 @@ export function Trace({ asked, offset, shards }) {
   };
   useEffect(() => {
     if (!asked) return;
-    field.current.value = asked; // once: every update renders this again, also while somebody types
+    field.current.value = asked; // set only once, so that an update does not overwrite what the user types
     trace({ topic: asked, offset });
     document.getElementById("message").scrollIntoView();
   }, [asked, offset]);

@@ -1,4 +1,4 @@
-// The users of the password files. All of it needs the token.
+// Lists and edits the users of the password files. Even the list needs the admin token.
 
 import { useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
