@@ -52,7 +52,7 @@ class AdminAccess:
             raise OperationRefused(401, "the admin token is required")
         # Any other host name may belong to an attacker who points the name at this machine (DNS
         # rebinding).
-        if not _is_plain(host):
+        if not _is_ip_or_localhost(host):
             raise OperationRefused(
                 403, "without the token, Host must be an IP address or localhost"
             )
@@ -67,7 +67,7 @@ def _host_of(origin: str) -> str:
         return ""
 
 
-def _is_plain(host: str) -> bool:
+def _is_ip_or_localhost(host: str) -> bool:
     """Return whether a Host header is an IP address or localhost, which DNS cannot rebind."""
     try:
         name = urlsplit(f"//{host}").hostname or ""

@@ -14,7 +14,7 @@ from storage.api.errors import StoreError
 from storage.system.clock import Clock
 from storage.system.tasks import spawn
 
-SHARE: Final = 20
+REUSE_FACTOR: Final = 20
 """A result is reused for this multiple of the query's duration, so the query takes at most a
 twentieth of the broker's time.
 """
@@ -66,5 +66,5 @@ class CachedAnswer:
                 self.at_ms = now_ms
         finally:  # a query that has failed is repeated, too
             ended_s = self._clock.monotonic()
-            self._due_s = ended_s + SHARE * (ended_s - begun_s)
+            self._due_s = ended_s + REUSE_FACTOR * (ended_s - begun_s)
             self._asking = None

@@ -132,7 +132,7 @@ class Routes:
         self._live = Updates(operations)
         self._scrapes: Scrapes = operations.scrapes()
         self._watchers = 0
-        self._turns = asyncio.Semaphore(OPERATIONS_MAX)
+        self._operation_slots = asyncio.Semaphore(OPERATIONS_MAX)
 
     def application(self, *, is_private: bool = False) -> web.Application:
         """Create the aiohttp application. With ``is_private``, every route checks the caller."""
@@ -203,7 +203,7 @@ class Routes:
 
     async def _operate(self, request: web.Request) -> web.Response:
         caller = self._caller(request)
-        async with self._turns:
+        async with self._operation_slots:
             status, answer = await self._operations.answer(
                 request.match_info["name"], await request.read(), caller
             )

@@ -24,7 +24,7 @@ READ_MAX: Final = 250
 """The most records in one store read, so that resuming clients can read in between."""
 SNAPSHOT_COST: Final = 10
 """Reading a whole session uses as much of a request's budget as this many records."""
-COUNT_REST: Final = 50
+COUNT_REUSE_FACTOR: Final = 50
 """A finished count is reused for this multiple of the time that the count took."""
 ABANDONED_MS: Final = 300_000
 """An unfinished count starts over if no request has continued the count for this long."""
@@ -135,7 +135,7 @@ class _SessionCounter:
         running.work_s += clock.monotonic() - begun_s
         if scan.is_complete:
             self.running, self.complete = None, running
-            self.due_s = clock.monotonic() + COUNT_REST * running.work_s
+            self.due_s = clock.monotonic() + COUNT_REUSE_FACTOR * running.work_s
 
 
 _counters: WeakKeyDictionary[Broker, _SessionCounter] = WeakKeyDictionary()

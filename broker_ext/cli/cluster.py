@@ -23,7 +23,7 @@ from broker_ext.cli.tables import print_table
 app = typer.Typer()
 
 MOVE_S: Final = 30.0
-LOOK_S: Final = 0.2
+POLL_S: Final = 0.2
 
 
 @app.command("cluster")
@@ -95,7 +95,7 @@ def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> d
             found: dict[str, Any] = call(data, "cluster", **where)
             if found["owner"] == node:
                 return found
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     reason = f"node {node} was not confirmed as the owner within {MOVE_S:.0f} s"
     raise CannotOperate(f"{reason}: run `amqtt-durable cluster` on that node, and check its log")
 

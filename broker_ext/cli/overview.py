@@ -31,7 +31,7 @@ app = typer.Typer()
 
 GROUP: Final = ("group", "kind", "connected", "stored", "lag", "waiting", "in flight")
 RETAINED: Final = ("topic", "QoS", "bytes", "from", "expires")
-EVERY: Final = 1 << 60
+NO_LIMIT: Final = 1 << 60
 
 
 @app.command()
@@ -80,7 +80,7 @@ def retained(
         return
     if not topic_filter:
         raise typer.BadParameter("--delete needs a FILTER; use '#' to delete all retained messages")
-    found = pages(data, "retained", EVERY, topic_filter=topic_filter)["retained"]
+    found = pages(data, "retained", NO_LIMIT, topic_filter=topic_filter)["retained"]
     deleted = sum(call(data, "retained_delete", topic=one["topic"])["deleted"] for one in found)
     typer.echo(f"{deleted} retained message{'' if deleted == 1 else 's'} deleted")
 

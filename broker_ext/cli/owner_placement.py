@@ -19,7 +19,7 @@ from broker_ext.config.cluster import ClusterSettings
 from broker_ext.metrics.nodes import NodeState
 from broker_ext.shards.hosting.owner_placement import OwnerPlacement
 
-LOOK_S: Final = 2.0
+POLL_S: Final = 2.0
 """The poll interval. It is longer than a move, so two equal results rule out a move in progress."""
 ANSWER_S: Final = 2.0
 
@@ -33,7 +33,7 @@ async def spread_owners(cluster: ClusterSettings, directories: Sequence[Path]) -
     """
     placement = OwnerPlacement(cluster.name, cluster.spread_after)
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         shards = await asyncio.gather(*(asyncio.to_thread(_nodes, one) for one in directories))
         shard = placement.look(shards, asyncio.get_running_loop().time())
         if shard is None:

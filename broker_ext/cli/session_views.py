@@ -22,7 +22,7 @@ from broker_ext.cli.printing import (
 from broker_ext.cli.tables import GAP, print_table, print_wrapped
 
 COLUMNS: Final = ("client id", "state", "for", "backlog", "oldest", "size", "status")
-OUTLOOKS: Final = {200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap"}
+FORECAST_LABELS: Final = {200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap"}
 """The status of a session that would get Session Present 1, by the code of its resume forecast."""
 IN_FLIGHT_MAX: Final = 10
 """The oldest in-flight messages of a session that are printed. --json has more."""
@@ -73,7 +73,9 @@ def _status(session: dict[str, Any]) -> str:
         return PROBLEMS[session["problems"][0]["kind"]].label
     if session["kind"] == "transient":
         return "clean session"
-    return OUTLOOKS[session["now"]["code"]] if session["now"]["session_present"] else "is reset"
+    return (
+        FORECAST_LABELS[session["now"]["code"]] if session["now"]["session_present"] else "is reset"
+    )
 
 
 def notes(session: dict[str, Any]) -> list[str]:

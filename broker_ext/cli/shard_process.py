@@ -111,13 +111,13 @@ def main() -> None:
     try:
         run_loop(_serve(setup.config, tell))
     except CannotServe as error:
-        tell(f"{IS_UNFIT if _is_of_data(error) else FAILS}{error}")
+        tell(f"{IS_UNFIT if _is_data_error(error) else FAILS}{error}")
         sys.exit(1)
 
 
-def _is_of_data(error: BaseException | None) -> bool:
+def _is_data_error(error: BaseException | None) -> bool:
     """Return whether the store or the log has caused an error, and not the configuration."""
-    return error is not None and (isinstance(error, StoreError) or _is_of_data(error.__cause__))
+    return error is not None and (isinstance(error, StoreError) or _is_data_error(error.__cause__))
 
 
 def _tell(channel: socket.socket, line: str) -> None:

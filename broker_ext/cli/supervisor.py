@@ -60,7 +60,7 @@ completes a running fsync.
 """
 CLOSING_S: Final = 0.5
 """How long a start waits for the ports, which a dying process may release after its lock."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 EXTRA: Final = "pip install 'amqtt-durable[cluster]'"
 
 log = logging.getLogger("amqtt_durable.supervisor")
@@ -282,7 +282,7 @@ def _retry(attempt: Callable[[], T], failure: type[Exception], timeout_s: float)
         except failure:
             if time.monotonic() > end_s:
                 raise
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _cannot_start(error: Exception) -> CannotServe:

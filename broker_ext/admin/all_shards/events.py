@@ -11,7 +11,7 @@ from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.arguments import NUMBER_MAX
 from broker_ext.admin.overview import WAIT_S_MAX
 
-LOOK_S: Final = 0.25
+POLL_S: Final = 0.25
 """The pause between two polls for new events. Long polling would occupy a request slot on every
 shard, even after another shard has returned an event.
 """
@@ -26,12 +26,12 @@ async def events(shards: ShardSet, given: Result) -> Result:
 
     The ``next`` of the page is a bookmark, which stands for the last listed event of each shard.
     """
-    page = await _look(shards, given)
-    for _ in range(math.ceil(min(given.get("wait_s", 0), WAIT_S_MAX) / LOOK_S)):
+    page = await _poll(shards, given)
+    for _ in range(math.ceil(min(given.get("wait_s", 0), WAIT_S_MAX) / POLL_S)):
         if page["events"]:
             break
-        await asyncio.sleep(LOOK_S)
-        page = await _look(shards, given)
+        await asyncio.sleep(POLL_S)
+        page = await _poll(shards, given)
     return page
 
 
@@ -40,7 +40,7 @@ def event_among_all(shard: int, event: Result) -> Result:
     return event | {"number": number_among_all(shard, event["number"]), "shard": shard}
 
 
-async def _look(shards: ShardSet, given: Result) -> Result:
+async def _poll(shards: ShardSet, given: Result) -> Result:
     after, limit = given.get("after", 0), page_size(given)
     places = list((after and shards.bookmarks.places_of(after)) or [0] * shards.count)
     asked = [shards.home(given["client_id"])] if given.get("client_id") else range(shards.count)

@@ -49,7 +49,7 @@ class SocketLink:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory.absolute() / SOCKET_NAME
-        self._turns = asyncio.Semaphore(REQUESTS_MAX)
+        self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
         self._probing: asyncio.Task[None] | None = None
         self._is_silent = False
 
@@ -117,7 +117,7 @@ class SocketLink:
             self._is_silent = False
 
     async def _exchange_in_turn(self, request: bytes) -> tuple[int, bytes]:
-        async with self._turns:
+        async with self._request_slots:
             return await self._exchange(request)
 
     async def _exchange(self, request: bytes) -> tuple[int, bytes]:

@@ -54,7 +54,7 @@ QUIET_S: Final = 5.0
 """The demo stops waiting for messages after this long without progress."""
 PAUSED_S: Final = 60.0
 """Replaces QUIET_S for a webhook, whose pauses double while its receiver fails."""
-AGAIN_S: Final = 1.0
+DUPLICATE_WAIT_S: Final = 1.0
 """How long the demo waits for duplicates after the last message has arrived."""
 BURST: Final = 5
 """Readings that each sensor publishes at once before the broker is killed."""
@@ -203,7 +203,7 @@ class DemoScenario:
         self._settle(self._in_flight)
         self._settle(self._undelivered)
         self.timings.traffic_ms = _ms_since(traffic_s)
-        time.sleep(AGAIN_S)
+        time.sleep(DUPLICATE_WAIT_S)
 
     def _send_alerts(self, receiver: WebhookReceiver, data: Path) -> WebhookFacts:
         """Send alerts to a failing webhook, and count the outcomes.
