@@ -67,8 +67,7 @@ CLOSE_S: Final = 2.0
 
 
 class BrokerShard(SharedLog, HomeShard, ShardView, Protocol):
-    """The additional life cycle of a broker that is a shard. The methods are called in this
-    order."""
+    """The life cycle of a shard. The broker calls these methods in this order."""
 
     def attach(self, broker: Broker) -> None:
         """Connect the shard to the broker's parts, so that they publish through the shared log."""

@@ -39,8 +39,7 @@ ATTEMPTS_MAX: Final = 255
 SETTLED: Final = 0x100
 """An unstored flag of ``InFlightMessage.state``: the delivery has ended."""
 RECEIVING: Final = 0x200
-"""An unstored flag of ``InFlightMessage.state``: the PUBREC is not committed, so PUBREL must
-wait."""
+"""An unstored flag of ``InFlightMessage.state``: PUBREL waits for the commit of the PUBREC."""
 PAST: Final = SETTLED | RECEIVED
 """The states in which a delivery's PUBLISH is no longer sent."""
 _STORED: Final = RETAINED_COPY | GROUP_COPY | AT_MOST_ONCE | RECEIVED | UNSENT

@@ -139,8 +139,7 @@ class Presence:
             self._catch_up()
 
     def _catch_up(self) -> None:
-        """Publish postponed events. A client's ``disconnected`` must precede its new
-        ``connected``."""
+        """Publish the postponed events, with each ``disconnected`` before any ``connected``."""
         for connection_id, value in list(self._open.items()):
             if _END in value:
                 self._publish_end(connection_id, value)

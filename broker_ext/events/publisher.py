@@ -66,8 +66,7 @@ def level_of(name: bytes) -> bytes:
 
 
 def subscriber_name(client_id: bytes) -> bytes:
-    """Return a subscriber's name in receipts: its client id, with "$" for a bridge's leading
-    NUL."""
+    """Return a subscriber's name in receipts: the client id, but with "$" for a bridge's NUL."""
     return b"$" + client_id[1:] if client_id.startswith(BRIDGE) else client_id
 
 

@@ -404,8 +404,7 @@ class Reports:
         await self._give_up(reason, lambda due: isinstance(due, int))
 
     async def _give_up(self, reason: str, is_unwanted: Callable[[_Due], bool]) -> None:
-        """Delete the selected reports and backlogs, and publish ``gap`` instead of their
-        receipts."""
+        """Delete the selected reports and backlogs, and publish ``gap`` instead of receipts."""
         committer = self._committer
         async with self._changing:
             await committer.barrier()

@@ -35,8 +35,7 @@ from storage.commit.committer import Committer
 EXPIRED_NOTICES_MAX: Final = 10_000
 LASTS_MS: Final = 365 * 86_400_000
 MISSING: Final = StateKind[tuple[str, int]](b"\x00missing-sessions", tuple[str, int])
-"""The generation in which sessions last went missing, and until when new sessions get the
-notice."""
+"""The generation in which sessions last went missing, and when the notices end."""
 
 
 class MissingSessions:

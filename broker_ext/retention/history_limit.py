@@ -46,8 +46,7 @@ from storage.commit.committer import ENTRY_OVERHEAD_BYTES
 from storage.system.tasks import spawn
 
 GRACE_S: Final = 0.25
-"""How long publishers wait for an online consumer to catch up, before the consumer loses
-messages."""
+"""How long publishers wait at a limit, so that an online consumer can catch up."""
 GRACES_MAX: Final = 8
 """The wait is repeated while the history shrinks fast enough to fit within this many waits."""
 PAGE: Final = 64
@@ -75,8 +74,7 @@ def _amount(option: str) -> Callable[[ConsumerBacklog | LogState], int]:
 
 
 def _largest(counted: Iterable[CountedBacklog], option: str, count: int) -> list[CountedBacklog]:
-    """Return up to ``count`` of the largest backlogs, each more than half the size of the
-    largest."""
+    """Return up to ``count`` backlogs, largest first, that exceed half of the largest."""
     amount = _amount(option)
     largest = nlargest(count, counted, key=lambda one: (amount(one.owed), one.owed))
     return [one for one in largest if 2 * amount(one.owed) > amount(largest[0].owed)]

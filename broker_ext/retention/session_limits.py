@@ -60,8 +60,7 @@ class SessionLimits:
         self._rests_until_s = 0.0
 
     def is_due(self, state: LogState) -> bool:
-        """Return whether a search may find a session, and the pause after the last search is
-        over."""
+        """Return whether a search may find a session, and the pause between searches is over."""
         may_find = state.forced > self._searched_through or self._may_be_exceeded(state)
         return may_find and self._committer.clock.monotonic() >= self._rests_until_s
 
@@ -115,8 +114,7 @@ class SessionLimits:
         return "max_held_bytes" if size > self._settings.max_held_bytes else ""
 
     async def _bound(self, counted: CountedBacklog) -> None:
-        """Count a session's backlog again, and drop QoS 0 messages or reset the session as
-        needed."""
+        """Recount a session's backlog, and drop QoS 0 messages or reset the session."""
         while True:
             owed = await self._consumers.recount(counted)
             promised = owed.messages - owed.qos0_messages, owed.bytes - owed.qos0_bytes

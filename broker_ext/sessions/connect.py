@@ -254,8 +254,7 @@ class Registry:
                 self._none_taking.set()
 
     async def settle(self) -> None:
-        """When the broker stops, wait briefly until interrupted CONNECTs have undone their
-        changes."""
+        """At a stop, wait briefly until interrupted CONNECTs have undone their changes."""
         if self._taking:
             self._none_taking.clear()
             with suppress(TimeoutError):

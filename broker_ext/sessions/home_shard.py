@@ -60,8 +60,8 @@ class HomeShard(Protocol):
     def publish_will(self, will: Will, message: Entry) -> Awaitable[None]:
         """Publish a will. ``Wills.published`` is called when the log has it, even after a crash.
 
-        The result is ready at that point, or when the log is stalled, because the stall may last
-        until the client has reconnected.
+        The result is ready at that point, or when the log is stalled, so that the will does not
+        block the client's next CONNECT.
         """
         ...
 

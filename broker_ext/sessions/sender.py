@@ -600,8 +600,7 @@ class Sender:
     def _why_not(
         self, entry: Entry, qos: int, options: Options, *, is_repeated: bool = False
     ) -> DropReason | None:
-        """Return EXPIRED or TOO_LARGE [MQTT5-3.1.2-24] if a message cannot be sent, or else
-        None."""
+        """Return EXPIRED, TOO_LARGE [MQTT5-3.1.2-24], or None if the message can be sent."""
         if not is_repeated and 0 < entry.expires_ms <= self._client.committer.clock.now_ms():
             return DropReason.EXPIRED
         bytes_max = self.packet_bytes_max

@@ -140,8 +140,7 @@ class Subscriber:
         return f"<subscriber {self.client_id!r}>"
 
     def resume(self) -> None:
-        """Start delivering to a persistent session, beginning with its unsettled deliveries
-        (P6)."""
+        """Start delivering to a persistent session, unsettled deliveries first (P6)."""
         client, router = self.client, self.client.router
         for inflight in self.window.inflights.values():
             if inflight.sent:  # an earlier connection received the PUBREC
@@ -396,7 +395,7 @@ class Subscriber:
         if not self.durable:
             # a follower's QoS 0 deliveries count as live, so the window does not limit them
             return self.sender.takes_qos0 and self.window.unsent_bytes < AHEAD_BYTES_MAX
-        # a queue that is full of deferred QoS 0 must not stop the cursor, for which it waits
+        # A full queue of deferred QoS 0 must not stop the cursor, because that queue waits for it.
         return not (self.client.peer.congested and (self.cursor.catches_up or self.retained))
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
@@ -509,7 +508,7 @@ class Subscriber:
         self.rewind()
         if (record := self.client.record) is not None and record.joined:
             # The store must see the rewind before the cursor moves on, to report the returned
-            # messages that have become stale (``storage.engine.reporting.stale``).
+            # messages that a limit has deleted (``storage.engine.reporting.stale``).
             record.collect()
 
     def rewind(self) -> None:

@@ -488,8 +488,7 @@ class Wills:
         self._last = max([self._last, *(will.number for will in wills)])
 
     def _outage(self, will: WillHeader) -> int:
-        """Return the number above which retained messages are newer than the run that stored a
-        will.
+        """Return the number above which retained messages are newer than a will's run.
 
         The numbers of wills and of retained messages both begin with the database's boot count, so
         the comparison holds across any number of restarts. Up to 0.2.0, a will's number had no boot

@@ -51,8 +51,7 @@ log = logging.getLogger("amqtt_durable.shared")
 QOS: Final = 2
 """The QoS of the group's own subscription. Each member's subscription can lower the QoS."""
 WITHHELD_MAX: Final = 1024
-"""How many deliveries may be withheld for offline members. At this limit, the group's cursor
-stops."""
+"""How many deliveries may be withheld for offline members before the group's cursor stops."""
 
 
 class Group:
