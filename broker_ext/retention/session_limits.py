@@ -80,7 +80,7 @@ class SessionLimits:
             clock = self._committer.clock
             begun_s = clock.monotonic()
             if state.forced > self._searched_through:
-                await self._reset_losers(state.floor, forced_by)
+                await self._handle_deleted_messages(state.floor, forced_by)
                 self._searched_through = state.forced
             busy_s = clock.monotonic() - begun_s
             if self._may_be_exceeded(state):
@@ -141,7 +141,7 @@ class SessionLimits:
 
     # ---------------------------------------------------------------------- deleted messages
 
-    async def _reset_losers(self, floor: int, option: str) -> None:
+    async def _handle_deleted_messages(self, floor: int, option: str) -> None:
         """Reset the offline sessions that were owed deleted messages.
 
         For groups, and with ``on_history_pruned: skip``, only record the gap. Other consumers

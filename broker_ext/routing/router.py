@@ -105,7 +105,7 @@ class Router:
         self._last_with_packet_id = 0
         """Offset of the last such message that was logged."""
         self._places: Filters[FilterSubscribers] = Filters()
-        self._left_behind: dict[int, list[bytes]] = {}
+        self._unconfigured_sinks: dict[int, list[bytes]] = {}
         self._filters_added = 0
         self._routes: NameCache[bytes, Route] = NameCache(ROUTES_MAX, ROUTES_BYTES_MAX)
         self._joined: NameCache[tuple[tuple[FilterSubscribers, ...], bytes | None], Audience] = (
@@ -148,7 +148,7 @@ class Router:
         filters: the consumer's filters with QoS >= 1.
         """
         self.on_deleted(consumer_id)
-        for topic_filter in self._left_behind.pop(consumer_id, ()):
+        for topic_filter in self._unconfigured_sinks.pop(consumer_id, ()):
             self.follow(topic_filter, -1)
         for topic_filter in filters:
             self.count(topic_filter, -1)
@@ -167,7 +167,7 @@ class Router:
 
     def follow_until_deleted(self, consumer_id: int, filters: list[bytes]) -> None:
         """Like ``follow``, for the record of a sink that is no longer configured."""
-        self._left_behind[consumer_id] = filters
+        self._unconfigured_sinks[consumer_id] = filters
         for topic_filter in filters:
             self.follow(topic_filter, 1)
 

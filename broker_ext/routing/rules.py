@@ -51,7 +51,7 @@ class Newest:
         for topic_filter in filters:
             applies[topic_filter] = True
         self.applies = remembered(lambda topic: bool(applies.match(topic)))
-        self._promised = _Offsets()
+        self._qos1_or_2 = _Offsets()
         """The newest QoS 1 or 2 message of each topic."""
         self._qos0 = _Offsets()
         """The newest message of any QoS, for topics that have had a QoS 0 message."""
@@ -59,7 +59,7 @@ class Newest:
     def note(self, topic: bytes, offset: int, qos: int) -> None:
         """Note a message that has entered the history."""
         if qos:
-            self._promised.note(topic, offset)
+            self._qos1_or_2.note(topic, offset)
         if not qos or topic in self._qos0.known:
             self._qos0.note(topic, offset)
 
@@ -68,7 +68,7 @@ class Newest:
 
         The newer message is committed no later than the cursor that skips the entry.
         """
-        offsets = self._promised if entry.qos else self._qos0
+        offsets = self._qos1_or_2 if entry.qos else self._qos0
         return offsets.known.get(entry.topic, 0) > entry.offset and self._is_replaceable(entry)
 
     def _is_replaceable(self, entry: Entry) -> bool:
@@ -84,7 +84,7 @@ class Newest:
         Between the read and the lookup, compaction may have deleted the entry as superseded, and
         its successor as expired.
         """
-        known = self._promised.known.get(entry.topic, entry.offset)
+        known = self._qos1_or_2.known.get(entry.topic, entry.offset)
         return entry.qos > 0 and known < entry.offset and self._is_replaceable(entry)
 
     async def look_up(
@@ -94,7 +94,7 @@ class Newest:
 
         filters: the stored subscriptions that match the entries.
         """
-        for offsets, is_qos0 in ((self._promised, False), (self._qos0, True)):
+        for offsets, is_qos0 in ((self._qos1_or_2, False), (self._qos0, True)):
             topics = {
                 entry.topic
                 for entry in entries

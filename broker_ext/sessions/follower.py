@@ -156,7 +156,7 @@ class FollowerSubscription:
         self.client_id = session.client_id
         self._messages = messages
         self._subscriptions = {s.filter: s for s in subscriptions}
-        self._reader = self._reader_of_these()
+        self._reader = self._new_reader()
         self._generation = _user_property(b"generation", messages.generation.encode())
         self._task: asyncio.Task[None] | None = None
         self._quota_freed: asyncio.Future[None] | None = None
@@ -186,12 +186,12 @@ class FollowerSubscription:
         """Remove a filter, if the follower has it. Returns whether any filter is left."""
         if self._subscriptions.pop(topic_filter, None):
             self.session.client.router.detach(self, topic_filter)
-            self._reader = self._reader_of_these()
+            self._reader = self._new_reader()
         if not self._subscriptions:
             self.close()
         return bool(self._subscriptions)
 
-    def _reader_of_these(self) -> Reader:
+    def _new_reader(self) -> Reader:
         committer = self.session.client.router.committer
         return Reader(committer, self._subscriptions.values(), client_id=self.client_id)
 

@@ -235,7 +235,7 @@ class Subscriptions:
                 op = Subscribe(record.consumer_id, record.incarnation, tuple(asked.values()))
                 if not await self._save(op):
                     self._uncount(own)
-                    self._logged_in_vain(own, due.behind)
+                    self._report_unsaved_filters(own, due.behind)
                     return False
                 self._uncount([f for f, s in asked.items() if not s.qos])
                 self._grant(asked, grants, due)
@@ -244,7 +244,7 @@ class Subscriptions:
             finally:
                 subscriber.saving = None
 
-    def _logged_in_vain(self, filters: list[bytes], after: int) -> None:
+    def _report_unsaved_filters(self, filters: list[bytes], after: int) -> None:
         """Publish receipts for messages that were stored only for filters that failed to save."""
         router, receipts = self._client.router, self._client.outcomes.receipts
         if receipts is None:

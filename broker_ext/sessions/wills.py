@@ -102,7 +102,7 @@ class _UndecidedWill(NamedTuple):
 
 
 @dataclass(slots=True)
-class _OfUser:
+class _DelayedWillUsage:
     """The wills with a delay that one user has.
 
     number: how many there are.
@@ -132,7 +132,7 @@ class Wills:
         self._saving: dict[bytes, asyncio.Future[Outcome]] = {}
         self._waiting: dict[bytes, list[PendingWill]] = {}  # by client id
         self._due = SortedKeyList(key=lambda waiting: (waiting.due_ms, waiting.will.number))
-        self._kept: dict[bytes, _OfUser] = {}  # by user
+        self._kept: dict[bytes, _DelayedWillUsage] = {}  # by user
         self._undecided: dict[bytes, _UndecidedWill] = {}  # by incarnation
         self._last = router.retained.base
         self._retained: dict[bytes, int] = {}
@@ -212,7 +212,7 @@ class Wills:
         """
         if not will.delay_s:
             return
-        kept = self._kept.setdefault(will.user, _OfUser())
+        kept = self._kept.setdefault(will.user, _DelayedWillUsage())
         kept.number += change
         kept.bytes += change * will.message_bytes
         if not kept.number:
