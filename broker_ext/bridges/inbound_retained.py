@@ -121,6 +121,7 @@ class InboundRetained:
 
     @property
     def _running_copies(self) -> Copies | None:
+        """The expected copies while a download is in progress, otherwise None."""
         return self.copies if PendingTask.END_DOWNLOAD in self._stored_state else None
 
     def _local_hash(self, topic: bytes) -> int:
@@ -178,6 +179,7 @@ class InboundRetained:
     def _treatment_in_conflict(
         self, packet: Publish, topic: bytes, *, is_copy: bool
     ) -> RetainedAction:
+        """Decide about an inbound value that may be older than the last local change."""
         inbound = hash(packet.payload)
         if is_copy and self._is_downloaded(packet, topic):
             if inbound != self._local_hash(topic):

@@ -160,6 +160,7 @@ class BridgeLink:
         )
 
     def _release_ids(self) -> None:
+        """Send a PUBREL for each stale QoS 2 packet id that the remote session may still have."""
         unreleased = self.parts.stale_ids.unreleased
         attempts_max = self.options.max_delivery_attempts
         for packet_id, inflight in self._window.inflights.items():
@@ -278,6 +279,7 @@ class BridgeLink:
     # --------------------------------------------------------------------------- each second
 
     def _check(self) -> None:
+        """Enforce the deadlines, resume pending work, and decide whether the link has worked."""
         timeout_s = self.options.ack_timeout
         if self._subscribe_deadline.is_over(self.subscriptions.oldest, timeout_s):
             raise BridgeError("SUBSCRIBE was not answered within ack_timeout")

@@ -129,6 +129,7 @@ class OutboundRetained:
         return checksum_of(self.payload_of(topic))
 
     def _change(self, topic: bytes, base: int = NO_BASE) -> None:
+        """Store a topic as changed, unless the limits for changed topics are reached."""
         stored_state = self._stored_state
         self._repaired.discard(topic)
         if topic in stored_state.topics:

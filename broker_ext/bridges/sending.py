@@ -378,6 +378,7 @@ class BridgeSender:
         )
 
     def _hung_up(self) -> None:
+        """Tell the poison detector about a disconnect, and give up on a proven poison message."""
         attempt = self._attempt
         message = None if attempt is None else self._in_flight.get(attempt.candidate.packet_id)
         if attempt is None or message is None:

@@ -191,6 +191,7 @@ class RemoteSubscriptions:
             filters.pop(name, None)
 
     def _refuse(self, asked: SubscribeFilter, reason: int) -> None:
+        """Record a refused filter. For a covering filter, try the narrower filters instead."""
         name, stored_state = asked.filter, self._stored_state
         if name not in self.wanted:
             return

@@ -1,5 +1,4 @@
-"""The background task that synchronizes retained messages and subscriptions after a bridge
-connects.
+"""The task that synchronizes retained messages and subscriptions after a bridge connects.
 
 The task downloads the remote retained values with a SUBSCRIBE, resends local values, removes
 outdated subscriptions, and retries refused subscriptions. If both brokers have changed a topic at
@@ -251,6 +250,7 @@ class Synchronizer:
             self._local.settle(confirmations, but=self._values.reading)
 
     async def _is_quiet(self) -> bool:
+        """Return whether few messages arrive during a pause, and none during a ping."""
         connection, receiver = self._connection, self._link.receiver
         before_pause = receiver.messages
         await self._pause(QUIET_S_MIN)

@@ -1,8 +1,8 @@
 """The timeouts of all connections, on a timer wheel with one slot for each second.
 
-An idle connection is looked at once in each keep alive. A busy one reads no clock and moves no
-timer: it notes the current ``Tick``, which gets its time when the wheel turns next. So a keep alive
-ends up to two ticks late, and never early.
+An idle connection is checked once per Keep Alive. A busy connection reads no clock and moves no
+timer. It only remembers the current ``Tick``, which gets its timestamp at the wheel's next turn. So
+a Keep Alive expires up to two ticks late, and never early.
 """
 
 from __future__ import annotations

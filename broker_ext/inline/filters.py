@@ -20,7 +20,7 @@ from storage.topics.filters import matches, overlap
 log = logging.getLogger("amqtt_durable.session")
 
 LOOK_AGAIN_S: Final = 0.25
-"""How often a change looks whether the backlog has been sent."""
+"""How often ``complete`` checks whether the backlog has been sent."""
 
 
 class FilterChange:
@@ -40,7 +40,10 @@ class FilterChange:
         return any(matches(topic_filter, topic) for topic_filter in self._wanted)
 
     async def begin(self) -> None:
-        """Store the new filters, and remove those that can go at once. Raises StoreUnavailable."""
+        """Store the new filters, and remove the old filters that are unneeded already.
+
+        Raises StoreUnavailable.
+        """
         session = self._session
         grants = [Grant(name, 1, gives=True) for name in self._wanted if name not in self._stored]
         if REFUSED in await session.subscriptions.subscribe(grants) and not session.has_ended:

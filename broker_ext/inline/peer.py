@@ -1,4 +1,4 @@
-"""The program, as its session sees it: a connection without a socket.
+"""Connects an inline subscription to its session, in place of a network connection.
 
 The peer is congested except while the program waits for a message. So messages stay in the
 session's own queues, where the limits and the expiry apply, and a message counts as sent only when
@@ -34,7 +34,7 @@ log = logging.getLogger("amqtt_durable.session")
 ACK_TIMEOUT_S: Final = 30.0
 """How long delivery may be paused at ``max_inflight`` before the program is told."""
 LOOK_AGAIN_S: Final = 0.25
-"""How often a waiting task looks for a gap that no later message reveals, and at ACK_TIMEOUT_S."""
+"""How often a waiting task checks ACK_TIMEOUT_S, and for a gap that no later message reveals."""
 
 
 class _Publication(NamedTuple):
@@ -186,7 +186,7 @@ class InlinePeer(LocalPeer):
         log.warning("%s: delivery is paused until the program calls ack()", problem)
 
     async def _date_first(self) -> None:
-        """Find the time of a redelivered or retained message, which no dated reader has read."""
+        """Add the arrival time to the next message. Redelivered and retained messages lack it."""
         first = self._received[0]
         stored_ms = 0 if first.retain else await self._committer.store.stored_ms(first.entry.offset)
         if self._received and self._received[0] is first:  # else another task was faster
@@ -228,7 +228,7 @@ class InlinePeer(LocalPeer):
 
     @property
     def congested(self) -> bool:
-        """Whether every task that waits has a message."""
+        """Whether the session must stop sending, because every waiting task has a message."""
         return len(self._received) >= self._waiting_tasks
 
     def publish(

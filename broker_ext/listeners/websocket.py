@@ -1,5 +1,4 @@
-"""MQTT over WebSocket: a layer between a socket and its connection, using websockets' sans-I/O
-core.
+"""MQTT over WebSocket: the framing between a socket and its connection, built on websockets.
 
 The connection applies the same flow control, timeouts and limits as with plain TCP. A WebSocket
 message may contain several MQTT packets, or part of a packet [MQTT-6.0.0-2]. Compression is not

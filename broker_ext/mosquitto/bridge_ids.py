@@ -1,7 +1,7 @@
 """The client ids of a bridge: at the remote broker, and of its session in mosquitto.db.
 
-By default both have the name of Mosquitto's host. A container or an old machine had another name
-than the host of the import, so the name is looked up in the database.
+By default, both ids contain the host name of Mosquitto's machine. The import may run under another
+host name than a container or an old machine had, so the name is looked up in the database.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LOCAL: Final = "local."
 class ImportedBridge:
     """A bridge that is converted. Methods raise ValueError.
 
-    name: the bridge's name here.
+    name: the bridge's name in the new configuration.
     directives: the bridge's lines in mosquitto.conf, by name.
     options: the bridge's entry in the YAML.
     """
@@ -44,7 +44,7 @@ class ImportedBridge:
 
     @property
     def depends_on_host(self) -> bool:
-        """Whether both client ids have the name of Mosquitto's host."""
+        """Whether both client ids contain the name of Mosquitto's host."""
         return not {"remote_clientid", "local_clientid"} & self.directives.keys()
 
     def checked(self) -> BridgeOptions:
@@ -55,9 +55,9 @@ class ImportedBridge:
             raise ValueError(f"{self.directives['connection']}: {error}") from None
 
     def set_host(self, host: str | None = None) -> None:
-        """Set the remote client id, and the state topics that have it.
+        """Set the remote client id, and the state topics that contain the client id.
 
-        host: the name of Mosquitto's host, None = that of this machine.
+        host: the name of Mosquitto's host, or None for this machine's name.
         """
         given = self.directives.get("remote_clientid")
         client_id = given.text() if given else f"{host or socket.gethostname()}.{self.connection}"
@@ -89,14 +89,14 @@ def by_local_id(
 ) -> dict[bytes, BridgeOptions]:
     """Return each bridge by the client id of its session in mosquitto.db.
 
-    bridges: the bridges. Their options get the host's name that the database has.
+    bridges: the bridges. Their options are updated with the host name found in the database.
     stored_ids: the client ids in the database. They are read only if a host's name is needed.
     Raises ValueError.
     """
     if unsure := [bridge for bridge in bridges if bridge.depends_on_host]:
         free = {one.decode() for one in stored_ids if one.startswith(_LOCAL.encode())}
         free -= {bridge.local_id for bridge in bridges if not bridge.depends_on_host}
-        # the id of a bridge "a.b" also ends like that of a bridge "b"
+        # Longest name first, because the id of a bridge "a.b" also ends with ".b".
         for bridge in sorted(unsure, key=lambda bridge: -len(bridge.connection)):
             bridge.find_host(free)
             free.discard(bridge.local_id)

@@ -1,8 +1,8 @@
 """Turns each ``connection`` of mosquitto.conf into an entry of the option ``bridges``.
 
-Rule 1. A bridge keeps its client id at the remote broker, so that the remote session resumes.
-Rule 2. Mosquitto's defaults are written out where ours differ.
-Rule 3. The password goes into a file of its own, and appears in no message.
+A bridge keeps its client id at the remote broker, so that the remote session resumes. Where this
+broker has other defaults, Mosquitto's defaults are written explicitly. The password goes into a
+separate file, and appears in no output.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class _BridgeConverter:
     """Converts one bridge. Methods raise ValueError.
 
     section: the bridge's directives.
-    name: the bridge's name here.
-    out: gets the bridge's password file, and what differs.
+    name: the bridge's name in the new configuration.
+    out: receives the bridge's password file, and notes on differences in behaviour.
     """
 
     def __init__(self, section: BridgeSection, name: str, out: Translation) -> None:
@@ -67,15 +67,18 @@ class _BridgeConverter:
         return bridge
 
     def _topics(self) -> list[dict[str, Any]]:
-        """Return the patterns. Here the first that matches maps a topic, and in Mosquitto the first
-        that matches and has a prefix."""
+        """Return the patterns, with the patterns that have a prefix first.
+
+        This broker maps a topic with the first matching pattern, whereas Mosquitto uses the first
+        matching pattern that has a prefix.
+        """
         topics = [_topic(directive) for directive in self._section.topics]
         return sorted(
             topics, key=lambda topic: not topic.keys() & {"local_prefix", "remote_prefix"}
         )
 
     def _state_topics(self) -> dict[str, str]:
-        """Return the state topics. ``set_host`` fills in those that have the client id."""
+        """Return the state topics. ``set_host`` fills in the topics that contain the client id."""
         section = self._section
         if not section.flag("notifications", default=True):
             return {}
@@ -96,7 +99,7 @@ class _BridgeConverter:
         return urls
 
     def _tls(self) -> dict[str, Any] | None:
-        """Return the option ``tls``, None = the bridge has no TLS."""
+        """Return the option ``tls``, or None if the bridge has no TLS."""
         section = self._section
         has_ca = bool({"bridge_cafile", "bridge_capath"} & section.keys())
         trusts_system = section.flag("bridge_tls_use_os_certs")
@@ -187,7 +190,7 @@ def _topic(directive: Directive) -> dict[str, Any]:
 
 
 def _can_carry(directive: Directive, out: Translation) -> bool:
-    """Return False for a shared subscription that a bridge cannot have here, and list it."""
+    """Return whether a ``topic`` line can be converted. Report unsupported ``$share`` patterns."""
     topic = _topic(directive)
     try:
         if "$share/" in directive.value:
@@ -203,7 +206,7 @@ def convert_bridges(sections: Iterable[BridgeSection], broker: Section, out: Tra
 
     sections: the directives of each bridge.
     broker: the directives of the broker.
-    out: gets the option, the password files, and what differs.
+    out: receives the option, the password files, and notes on differences in behaviour.
     """
     bridges: dict[str, ImportedBridge] = {}
     for section in sections:
@@ -223,7 +226,7 @@ def convert_bridges(sections: Iterable[BridgeSection], broker: Section, out: Tra
 
 
 def _free_name(wanted: str, taken: Collection[str]) -> str:
-    """Return a name of the characters that are allowed here."""
+    """Return a valid bridge name that resembles ``wanted`` and is not yet taken."""
     name = base = re.sub(r"[^A-Za-z0-9._-]+", "-", wanted).lstrip("._-")[:90] or "bridge"
     number = 1
     while name in taken:

@@ -27,7 +27,7 @@ class Directive:
     The methods raise ValueError. No error quotes the value, which may be a password.
 
     file: the file that has the line.
-    line: the number of the line, 0 = the file is JSON.
+    line: the number of the line, or 0 for a JSON file.
     name: the first word of the line.
     value: the rest of the line.
     volumes: the volumes of Mosquitto's container, by which paths are mapped.

@@ -36,7 +36,7 @@ MAGIC: Final = b"\x00\xb5\x00mosquitto db"
 VERSIONS: Final = (5, 6)
 HEADER_BYTES: Final = len(MAGIC) + 8
 CHUNK_BYTES_MAX: Final = REMAINING_BYTES_MAX + (1 << 18)
-"""The largest MQTT packet, and the names of its publisher."""
+"""The size of the largest MQTT packet, plus space for its publisher's client id and user name."""
 TIME_MAX: Final = 1 << 40
 _PROPERTIES: Final = {one.value: one for one in Property}
 
@@ -71,8 +71,8 @@ class MosquittoClient(NamedTuple):
     """A persistent session.
 
     client_id: the client id.
-    user: the user name, b"" = none. Version 5 does not store it.
-    port: the port of the client's listener, 0 = unknown. Version 5 does not store it.
+    user: the user name, or b"" without a user. Version 5 does not store it.
+    port: the port of the client's listener, or 0 if unknown. Version 5 does not store it.
     expiry_s: the Session Expiry Interval.
     expires_at: when the session expires, in seconds since 1970.
     last_packet_id: the packet id that Mosquitto used last for this client.
@@ -87,7 +87,7 @@ class MosquittoClient(NamedTuple):
 
 
 class MosquittoQueued(NamedTuple):
-    """A message for a client, or one of QoS 2 from a client that has not released it yet.
+    """A message queued for a client, or a QoS 2 message from a client that awaits its PUBREL.
 
     client_id: the session that has the message.
     message_id: the id of the MosquittoMessage.
@@ -225,7 +225,7 @@ def _last_strings(fields: Fields, first_bytes: int, second_bytes: int) -> tuple[
 
 
 def _properties(fields: Fields) -> tuple[Properties, int]:
-    """Return the valid properties that end a chunk, and the number of the others.
+    """Return the valid properties that end a chunk, and the number of invalid properties.
 
     Mosquitto stores some values that this broker refuses, such as a Response Topic with a wildcard.
     """

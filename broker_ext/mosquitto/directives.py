@@ -18,6 +18,7 @@ _USER_AS_CLIENT_ID: Final = (
     " `access`, which refuses any other id"
 )
 
+# Unsupported directives that do not restrict access, each with the explanation for the user.
 HARMLESS: Final = _by_name(
     {
         "a bridge has no such option: see `amqtt-durable docs bridges`": """
@@ -66,7 +67,7 @@ RESTRICTING: Final = _by_name(
         """,
     }
 )
-"""Without these, clients could do more than before."""
+"""Unsupported directives that restrict access. Dropping them would let clients do more."""
 
 NO_RESTRICTION: Final = {
     "allow_zero_length_clientid": True,
@@ -75,7 +76,7 @@ NO_RESTRICTION: Final = {
     "proxy_protocol_v2_require_tls": False,
     "use_username_as_clientid": False,
 }
-"""The value with which a switch of RESTRICTING says what this broker does anyway."""
+"""For flags in RESTRICTING, the value that matches this broker's behaviour and needs no report."""
 
 OF_LISTENER: Final = frozenset(
     """
@@ -85,7 +86,7 @@ OF_LISTENER: Final = frozenset(
     """.split()  # noqa: SIM905
 )
 OF_SECURITY: Final = frozenset({"acl_file", "allow_anonymous", "password_file"})
-"""Of a listener with `per_listener_settings true`, else of the broker."""
+"""These apply to one listener with `per_listener_settings true`, and otherwise to the broker."""
 OF_BROKER: Final = frozenset(
     """
     clientid_prefixes max_inflight_messages max_keepalive max_packet_size max_queued_bytes

@@ -108,11 +108,12 @@ class RoleRule(NamedTuple):
 class DynsecUser(NamedTuple):
     """A user, or all anonymous clients.
 
-    name: the user name, "" = anonymous.
-    hash: the password hash, "" = the user is disabled or has no password.
-    client_id: the only client id that the user may have, "" = any.
+    name: the user name, or "" for anonymous clients.
+    hash: the password hash, or "" if the user is disabled or has no password.
+    client_id: the only client id that the user may have, or "" to allow any id.
     rules: the rules of all roles of the user, in the order in which the plugin tries them.
-    role_without_wildcards: a role that forbids the user wildcard subscriptions, "" = none.
+    role_without_wildcards: a role that forbids the user wildcard subscriptions, or "" if no role
+        does.
     """
 
     name: str

@@ -2,8 +2,9 @@
 
 Every queued message enters the history once, in the order of arrival. A session receives what its
 subscriptions match after its cursor, but its queue may differ from that: a message is in flight, is
-acknowledged already, was dropped from a full queue, or is of a filter that was unsubscribed. So the
-cursor is put at the last difference, and the queue up to there is stored as deliveries in flight.
+acknowledged already, was dropped from a full queue, or matched a filter that was unsubscribed. So
+the cursor is put at the last difference, and the queue up to there is stored as deliveries in
+flight.
 
 Mosquitto routes a QoS 2 message at its PUBREL, and this broker at its PUBLISH. So messages that are
 not released yet go to the end of the history, for all subscribers.
@@ -14,7 +15,8 @@ So such rows are merged, except those that were sent: the client knows their pac
 A bridge's queue becomes the session of the bridge that replaces it, with that bridge's
 subscriptions. The session never expires: Mosquitto 2.0 stores an expiry interval of 0 for a bridge,
 and ignores it. At each attempt to connect, Mosquitto queues its retained messages for the bridge,
-also those that came through it. These *echoes* are left out: the remote broker may have newer ones.
+including messages that came in through that bridge. These *echoes* are left out: the remote broker
+may have newer values.
 
 Sessions and subscriptions are in memory. Queues are indexed in a temporary SQLite file, which has
 no topics or payloads.
@@ -108,10 +110,11 @@ class PlannedSession:
     """A session to create.
 
     client_id: the client id.
-    user: the owner of the session, UNCLAIMED = the first user to connect.
-    expiry_s: the Session Expiry Interval, None = the session never expires.
+    user: the owner of the session, or UNCLAIMED if the first user to connect becomes the owner.
+    expiry_s: the Session Expiry Interval, or None if the session never expires.
     detached_ms: when the client went offline.
-    version: the MQTT protocol level. Only an interval of its own reveals an MQTT 5 client.
+    version: the MQTT protocol level. The database reveals MQTT 5 only if the client set its own
+        Session Expiry Interval.
     next_packet_id: the packet id of the next new delivery.
     subscriptions: the subscriptions, by topic filter.
     inbound: the packet ids of the client's QoS 2 messages that await their PUBREL.
@@ -132,11 +135,11 @@ class PlannedSession:
 
 
 class Plan:
-    """What a store gets from one mosquitto.db. Methods raise ValueError and sqlite3.Error.
+    """The content to import from one mosquitto.db. Methods raise ValueError and sqlite3.Error.
 
     source: the open database.
     verifies: says for each port whether its listener verifies user names.
-    expiry_s: the longest Session Expiry Interval, None = no limit.
+    expiry_s: the longest Session Expiry Interval, or None for no limit.
     now_ms: the time of the import.
     bridges: the bridges, by the client ids of their sessions in the database.
     sessions: the sessions to create, by their client ids in the database.
@@ -164,7 +167,7 @@ class Plan:
         self._expiry_s = expiry_s or NEVER
         self._index = sqlite3.connect("")
         self._bridged: set[tuple[bytes, int]] = set()
-        """The retained messages that came through a bridge: its client id, and their id."""
+        """(bridge's client id, message id) of each retained message that came through a bridge."""
 
     def close(self) -> None:
         """Delete the index."""
@@ -198,7 +201,7 @@ class Plan:
                 case MosquittoClient() if chunk.client_id in self.bridges:
                     self._add_bridge(chunk)
                 case Subscribed() if chunk.client_id in self.bridges:
-                    pass  # the bridge's patterns count, as at each start of Mosquitto
+                    pass  # use the configured patterns instead, as Mosquitto does at each start
                 case MosquittoClient():
                     self._add_session(chunk)
                 case MosquittoQueued() | Subscribed() if chunk.client_id not in self.sessions:
@@ -283,18 +286,23 @@ class Plan:
             self._index.execute("REPLACE INTO unreleased VALUES (?)", (one.message_id,))
 
     def _entry(self, place: int) -> Entry:
+        """Read the message at a byte offset of mosquitto.db. Such an offset is called a place."""
         message, _ = self.source.chunk_at(place)
         if not isinstance(message, MosquittoMessage):
             raise ValueError("the database changed while it was read")  # noqa: TRY004
-        if bridge := self.bridges.get(message.entry.origin):  # so that it does not go back
+        # so that the bridge does not send the message back
+        if bridge := self.bridges.get(message.entry.origin):
             return message.entry._replace(origin=bridge.session_id)
         return message.entry
 
     # ------------------------------------------------------------------------------------ cursors
 
     def _find_differences(self) -> None:
-        """Put each cursor at the last offset where queue and subscriptions disagree. A session
-        leaves the search there, so the cost follows the number of queued messages."""
+        """Put each cursor at the last offset where the queue and the subscriptions disagree.
+
+        The search runs from newest to oldest, and drops a session at its first difference. So the
+        cost is proportional to the number of queued messages.
+        """
         sessions = {session.client_id: session for session in self.sessions.values()}
         filters: Filters[dict[bytes, Subscription]] = Filters()
         for session in sessions.values():
@@ -317,6 +325,7 @@ class Plan:
                         del filters[name][client_id]
 
     def _place(self, session: PlannedSession) -> None:
+        """Finalize a session's cursor, and count the QoS 0 messages that the cursor skips."""
         arguments = session.client_id, session.cursor
         first, in_flight, qos0 = self._index.execute(_BEFORE_CURSOR, arguments).fetchone()
         if in_flight > PACKET_IDS:
@@ -354,7 +363,7 @@ class Plan:
             yield entry._replace(offset=offset)
 
     def retained(self) -> Iterator[Entry]:
-        """Return the retained messages. A later one replaces an earlier one of its topic."""
+        """Return the retained messages. If a topic occurs twice, the later message wins."""
         yield from self._unexpired("retained")
         yield from (entry for entry in self._unexpired("unreleased") if entry.flags & RETAINED)
 
@@ -376,7 +385,8 @@ class Plan:
         used = {0}
         offsets = set()
         for number, (offset, place, qos, retain, state, wanted, identifiers) in enumerate(rows, 1):
-            # ids wrap around in a long queue; what was really sent comes first, and keeps its id
+            # Ids wrap around in a long queue. Messages that were sent come first, and keep their
+            # ids.
             packet_id = next(free) if wanted in used else wanted
             used.add(packet_id)
             if retain or offset in offsets:

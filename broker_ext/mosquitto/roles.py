@@ -1,12 +1,12 @@
-"""Turns the rules of the dynamic security plugin into an ACL file.
+"""Turns the rules of Mosquitto's dynamic security plugin into an ACL file.
 
-Rule 1. A user may write what the plugin lets the user send, and read what the plugin lets the user
-        both subscribe to and receive.
-Rule 2. In the plugin the first matching rule decides. In an ACL file ``deny`` wins, and denies both
-        directions. So a denial is carried over only where both readings agree.
-Rule 3. Only a ``pattern`` line can have %c, and it applies to all clients. So the users without
-        that rule get a ``deny`` line, unless they have the access anyway.
-Rule 4. Whatever cannot be expressed is a loss: the file allows more there, and the caller is told.
+A user may write what the plugin lets the user send, and read what the plugin lets the user both
+subscribe to and receive.
+
+The two models differ. In the plugin, the first matching rule decides. In an ACL file, ``deny``
+always wins, and covers both directions. So a denial is carried over only where both interpretations
+agree. Where a restriction cannot be expressed, the file allows more, and the caller gets an
+``AclLoss``.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def _for_user(user: DynsecUser) -> Iterator[RoleRule]:
             continue
         levels = rule.topic.split("/")
         if rule.kind == SUBSCRIBE_LITERAL:
-            if _CLIENT_ID not in levels:  # no client subscribes to these very characters
+            if _CLIENT_ID not in levels:  # a literal "%c" matches no real subscription
                 yield rule
         elif all(_fills_a_level(names[level]) for level in levels if level in names):
             yield rule._replace(topic="/".join(names.get(level, level) for level in levels))
@@ -171,7 +171,7 @@ def _fills_a_level(name: str) -> bool:
 
 
 def _everything(rules: Iterable[RoleRule]) -> list[str]:
-    """Return filters for a default that allows. # leaves out the topics that begin with $."""
+    """Return filters for "allow by default". `#` alone would omit topics that begin with $."""
     roots = (rule.topic.partition("/")[0] for rule in rules if rule.topic.startswith("$"))
     return _unique(["#", "$SYS/#", *(f"{root}/#" for root in roots if root != "$share")])
 
@@ -252,7 +252,7 @@ def _without_share(topic: str) -> str:
 
 
 def _why_not_denied(rule: RoleRule, direction: _Direction, opposite: _Direction) -> str:
-    """Return why a ``deny`` line would deny more than a rule does, "" = both deny the same."""
+    """Return why a ``deny`` line would deny more than the rule, or "" if they are equivalent."""
     if _has_client_id(rule.topic):
         return "only a pattern for all clients can have %c"
     for earlier in direction.exceptions[rule]:
@@ -269,7 +269,11 @@ def _why_not_denied(rule: RoleRule, direction: _Direction, opposite: _Direction)
 
 
 def _confine(acl: _UserAcl, access: str, pattern: str) -> bool:
-    """Keep a ``pattern`` line from giving a user more. Returns whether that is possible."""
+    """Keep a ``pattern`` line from giving a user more access. Return whether that is possible.
+
+    Only a ``pattern`` line can contain %c, but such a line applies to all clients. So a user
+    without the corresponding rule gets a ``deny`` line, unless the user has that access anyway.
+    """
     reach = _widened(pattern)
     if _is_covered(pattern, [*acl.allowed[access], *acl.denied]):
         return True
@@ -291,7 +295,7 @@ def _has_client_id(topic: str) -> bool:
 
 
 def _widened(topic: str) -> str:
-    """Return the filter that a pattern reaches with all client ids."""
+    """Replace %c with +, to get the filter that a pattern covers across all client ids."""
     return "/".join("+" if level == _CLIENT_ID else level for level in topic.split("/"))
 
 
@@ -304,7 +308,7 @@ def _overlaps(topic: str, others: Iterable[str]) -> bool:
 
 
 def _intersection(one: str, other: str) -> str:
-    """Return the filter of the topics that match both filters, "" = there are none.
+    """Return the filter of the topics that match both filters, or "" if there are none.
 
     >>> _intersection("a/+/#", "+/b")
     'a/b'
@@ -325,7 +329,7 @@ def _intersection(one: str, other: str) -> str:
 
 
 def _widest(topics: list[str]) -> list[str]:
-    """Leave out the filters that another one covers."""
+    """Remove each filter that another filter covers."""
     return [one for one in topics if not _is_covered(one, (t for t in topics if t != one))]
 
 

@@ -1,4 +1,4 @@
-"""Sorts the directives of mosquitto.conf to the broker, its listeners, plugins and bridges."""
+"""Groups the directives of mosquitto.conf by scope: broker, listener, plugin or bridge."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Finds the password file and the ACL of each listener: in its directives, or in its plugins.
+"""Finds the password file and the ACL of each listener, in its directives or its plugins.
 
-Rule 1. Mosquitto asks several sources in turn, and a listener here has one password file and one
-        ACL. So a second source of either kind is not carried over.
-Rule 2. A plugin that is not known may restrict access.
+Mosquitto consults several sources in turn, but a listener of this broker has one password file and
+one ACL. So a second source of either kind is reported as not carried over. An unknown plugin is
+reported as a lost access restriction, because the plugin may have restricted access.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Security:
         return {name: str(directive.path()) for name, directive in sources.items()}
 
     def _report(self, plugin: MosquittoPlugin) -> None:
-        """List what has no effect of a plugin and its options."""
+        """Report a plugin, or plugin options, that cannot be carried over."""
         option = _file_option(plugin)
         for name, directive in plugin.options.items():
             if name != option:
@@ -124,7 +124,7 @@ class Security:
         return files
 
     def _note_patterns(self, file: Path) -> None:
-        """Name the patterns that Mosquitto 2.1 reads more narrowly than 2.0 and this broker."""
+        """Report the patterns that Mosquitto 2.1 reads more narrowly than 2.0 and this broker."""
         with contextlib.suppress(ValueError):  # the check of the configuration names a bad file
             for number, line in read_lines(file):
                 if not (line.startswith("pattern") and re.search("%[cu]", line)):
@@ -145,6 +145,6 @@ def _name(plugin: MosquittoPlugin) -> str:
 
 
 def _file_option(plugin: MosquittoPlugin) -> str | None:
-    """Return the option that names a plugin's file, None = the plugin cannot be translated."""
+    """Return the option that names a plugin's file, or None if the plugin is not translatable."""
     option = _OPTION_OF_PLUGIN.get(_name(plugin))
     return option if option in plugin.options else None

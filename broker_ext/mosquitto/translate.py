@@ -1,8 +1,8 @@
 """Turns the directives of mosquitto.conf into a configuration of this broker.
 
-Rule 1. Every directive is carried over or listed.
-Rule 2. Where Mosquitto's versions differ, the reading that admits fewer clients is taken.
-Rule 3. A default of Mosquitto that clients rely on is written out, or the difference is named.
+Every directive is either carried over or reported. Where Mosquitto's versions differ, the
+interpretation that admits fewer clients is used. If clients rely on a default of Mosquitto, that
+default is written explicitly, or the difference is reported.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from broker_ext.mosquitto.translation import Translation
 SYS_PLUGIN: Final = "amqtt.plugins.sys.broker.BrokerSysPlugin"
 SYS_INTERVAL_S: Final = 10
 CIPHERS: Final = "DEFAULT:!LOW:!EXPORT:@STRENGTH"
-"""The cipher suites that Mosquitto offers by default. They are more than Python's."""
+"""The cipher suites that Mosquitto offers by default. Python's default has fewer."""
 _ANY_ADDRESS: Final = {"ipv4": "0.0.0.0", "ipv6": "::"}  # noqa: S104 - as the file says
 
 
@@ -89,7 +89,8 @@ class _Translator:
         self._sys_topics()
         self._persistence()
         self._out.options["access"] = self._client_ids() | {"listeners": {}}
-        # amqtt's listeners inherit from the one named "default": a plain one has least to pass on
+        # amqtt's listeners inherit options from the listener "default". So that name goes to the
+        # listener with the fewest TLS files.
         listeners.sort(key=lambda one: len(one.files.keys() & {"certfile", "cafile"}))
         for listener in listeners:
             self._add_listener(listener)
@@ -98,7 +99,11 @@ class _Translator:
         convert_bridges(self._sections.bridges, self._broker, self._out)
 
     def _report_claimed_names(self, listeners: Sequence[_Listener]) -> None:
-        """Beside a listener that verifies users, a claimed name has only anonymous rights."""
+        """Report the ACL files of listeners that do not verify user names.
+
+        If any listener verifies users, an unverified name gets only the rights of anonymous
+        clients.
+        """
         for listener in listeners:
             if "acl_file" in listener.sources and not listener.verifies_users:
                 self._out.drop(
@@ -112,7 +117,7 @@ class _Translator:
     def _limits(self, listeners: list[Section]) -> None:
         broker, options = self._broker, self._out.options
         options["max_inflight"] = broker.number("max_inflight_messages", 20, 0, 65_535) or 65_535
-        options["control_characters"] = False  # Mosquitto never passes one on
+        options["control_characters"] = False  # Mosquitto never forwards control characters
         if size := broker.number("max_packet_size", 0):
             options["max_packet_bytes"] = min(max(size, 1024), 268_435_455)
         if seconds := broker.number("max_keepalive", 0, 0, 65_535):
@@ -156,7 +161,8 @@ class _Translator:
                 continue
             backlog_max = getattr(Settings(), of_backlog)
             limit = broker[name].number(-1 << 31, 1 << 62)
-            out.options[name] = limit if limit > 0 else backlog_max  # Mosquitto has no limit then
+            # 0 or less is unlimited in Mosquitto
+            out.options[name] = limit if limit > 0 else backlog_max
             if limit > backlog_max:
                 out.options[of_backlog] = backlog_max = limit
             out.note(
@@ -188,7 +194,7 @@ class _Translator:
     # -------------------------------------------------------------------------------- listeners
 
     def _open_listeners(self) -> list[_Listener]:
-        """Return the listeners that admit clients, or the closed ones if there are no others."""
+        """Return the listeners that admit clients, or all listeners if none admits any client."""
         served = [self._listener(one) for one in self._sections.listeners if self._is_served(one)]
         if not served:
             raise ValueError("the configuration has no MQTT listener on a TCP port")

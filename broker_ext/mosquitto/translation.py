@@ -1,4 +1,4 @@
-"""A configuration of this broker that was made from Mosquitto's, with all that differs."""
+"""The result of translating mosquitto.conf: the new configuration, and the differences."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class DroppedDirective(NamedTuple):
 class Translation:
     """A configuration of this broker, and what the import has to know besides.
 
-    output: the YAML file. The files that the import makes stand beside it.
+    output: the YAML file. The files that the import creates go into the same directory.
     listeners: amqtt's listeners, by name.
     options: the options of our plugin.
     plugins: the other plugins, with their options.
     files: the content of each file that the import makes. These files may have secrets.
-    expiry_s: the longest Session Expiry Interval, None = no limit.
-    database: Mosquitto's database, None = Mosquitto has no persistence.
+    expiry_s: the longest Session Expiry Interval, or None for no limit.
+    database: Mosquitto's database, or None if Mosquitto has no persistence.
     verifies: says for each port whether its listener verifies user names.
     closed: the listeners that admit no client. These stay only if there is no other listener.
     bridges: the bridges that are converted.
@@ -70,7 +70,7 @@ class Translation:
         self.dropped.append(DroppedDirective(directive, reason, widens, loses))
 
     def note(self, text: str) -> None:
-        """Name a difference, once."""
+        """Record a difference in behaviour for the user, without duplicates."""
         if text not in self.notes:
             self.notes.append(text)
 

@@ -1,4 +1,4 @@
-"""Writes a plan to a new store. The store appears in its directory whole, or not at all."""
+"""Writes the imported sessions and messages to a new store, which appears atomically."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def write_store(
     plan: the sessions and messages to write.
     data: the data directory.
     kind: the storage backend.
-    keyring: the keys for encryption at rest, None = no encryption.
+    keyring: the keys for encryption at rest, or None for no encryption.
     step: is called with a line of progress.
     when_built: is called right before the store appears.
     Raises StoreError, OSError.
@@ -114,7 +114,9 @@ class _Writer:
                 await self._write_sessions(sessions[start : start + SESSIONS_AT_ONCE])
             retained = enumerate(plan.retained(), start=1)
             await self._apply(Retain(entry._replace(offset=number)) for number, entry in retained)
-            for bridge in plan.bridges.values():  # else a download would undo a queued deletion
+            # Mark the queued retained topics as changed. Otherwise the bridge's download of the
+            # remote values would undo a queued deletion.
+            for bridge in plan.bridges.values():
                 await self._apply(initial_state(bridge.name, plan.changed_topics(bridge)))
             step("verifying")
             if faults := await store.check():

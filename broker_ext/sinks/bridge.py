@@ -1,21 +1,13 @@
-"""Bridge sinks: each message is published to another MQTT broker with QoS 1 or 2.
+"""The sender of a bridge sink, which publishes each message to a remote broker with QoS 1 or 2.
 
-Rule 1. A message is delivered when the other broker has answered PUBACK or PUBCOMP with a reason
-        code below 0x80.
-Rule 2. A bridge has one connection and keeps the order of the history. If the connection ends, the
-        bridge connects again after 1 s, 2 s, 4 s, ... 60 s. Messages that were in flight go first,
-        with their packet ids and DUP = 1, and one at a time: if one of them breaks the connection,
-        those behind it are not sent over and over.
-Rule 3. With MQTT 5 the other broker keeps the session meanwhile, so a message of QoS 2 arrives
-        exactly once. After a restart of *this* broker, and with MQTT 3.1.1, the session is a new
-        one: packet ids start over, and the other broker could take a new message for an old one.
-Rule 4. If LOSSES_MAX connections in a row end without an acknowledgement, the first message in
-        flight has failed: it may be what breaks them. It is tried again later, and the others
-        continue.
-Rule 5. The bridge obeys the CONNACK: Receive Maximum, Maximum Packet Size, Maximum QoS, Retain
-        Available and Server Keep Alive.
-Rule 6. MQTT keeps the order only within one QoS: Mosquitto passes QoS 2 on at its PUBREL. So a
-        message waits while one of its topic with another QoS is in flight.
+The sender has one connection, keeps the order of the history, and obeys the limits in the CONNACK.
+A message is delivered when its PUBACK or PUBCOMP arrives with a reason code below 0x80. After a
+disconnect, the sender reconnects with a backoff from 1 s to 60 s.
+
+With MQTT 5, the remote broker keeps the session across reconnects, so a QoS 2 message arrives
+exactly once. With MQTT 3.1.1, and after a restart of *this* broker, the sender starts a clean
+session. Packet ids start over after a restart, so an old session could mistake a new message for a
+retransmission.
 """
 
 from __future__ import annotations
@@ -70,7 +62,7 @@ LOSSES_MAX: Final = 3
 class _BridgeMessage:
     """A message that is queued or in flight.
 
-    packet_id: 0 = the message is not sent yet.
+    packet_id: the packet id, or 0 until the message is sent.
     is_received: the PUBREC has arrived.
     is_resent: the message was in flight when a connection ended.
     settled: gets the result of the send.
@@ -102,7 +94,7 @@ class BridgeSinkSender:
         self._connection: BridgeConnection | None = None
         """The connection that was accepted last."""
         self._is_new = True
-        """Whether the other broker is to begin a new session."""
+        """Whether the next CONNECT must set Clean Start."""
         self._wanted = self._limits = RemoteLimits(
             settings.window, 0, settings.qos, settings.retain, settings.keep_alive
         )
@@ -193,7 +185,7 @@ class BridgeSinkSender:
             raise BridgeError("a message was not acknowledged in time")
 
     def _adopt(self, limits: RemoteLimits) -> None:
-        """Obey the limits of a CONNACK (rule 5)."""
+        """Apply the limits of a CONNACK, and warn if they lower the QoS or clear RETAIN."""
         name = self._settings.name
         if limits.qos_max < self._limits.qos_max:
             log.warning("sink %r: the remote broker has Maximum QoS 1: using that", name)
@@ -202,13 +194,17 @@ class BridgeSinkSender:
         self._limits, self.window = limits, limits.window
 
     def _resume(self, *, session_present: bool) -> None:
-        """Begin to send: messages that were in flight go first."""
+        """Start sending on a new connection, beginning with the messages that were in flight.
+
+        These messages keep their packet ids, and have DUP = 1. They are resent one at a time, so
+        that a message that breaks the connection does not cause repeated duplicates of the others.
+        """
         self._waiting.extendleft(reversed(self._in_flight.values()))
         self._in_flight.clear()
         for inflight in self._waiting:
             inflight.is_resent = inflight.packet_id > 0
             inflight.is_received &= session_present  # else the remote broker has forgotten it
-        if not self._losses:  # else only an acknowledgement shows that it works
+        if not self._losses:  # after lost connections, only an acknowledgement clears the problem
             self.problem = ""
         self._is_new = False
         self.is_ready = True
@@ -216,7 +212,12 @@ class BridgeSinkSender:
         self._on_change()
 
     def _count_loss(self, why: str) -> None:
-        """Apply rule 4. The next session is a new one, because the packet id must be free."""
+        """Count a connection that ended with messages in flight.
+
+        After LOSSES_MAX connections in a row without an acknowledgement, the oldest message fails,
+        because it may be the cause. That message is retried later, and the others continue. The
+        next connection starts a clean session, to free the message's packet id.
+        """
         if not self._in_flight:
             return
         self._losses += 1
@@ -270,6 +271,10 @@ class BridgeSinkSender:
             self._write(data)
 
     def _may_overtake(self, inflight: _BridgeMessage) -> bool:
+        """Return whether a message on the same topic is in flight with another QoS.
+
+        MQTT preserves order only within one QoS: Mosquitto forwards QoS 2 only on PUBREL.
+        """
         message = inflight.outgoing.message
         earlier = (one.outgoing.message for one in self._in_flight.values())
         return any(one.qos != message.qos and one.topic == message.topic for one in earlier)
@@ -310,7 +315,7 @@ class BridgeSinkSender:
             # Mosquitto repeats its PUBRECs on resume. A PUBREL now would free the packet id, and
             # the PUBLISH that still waits to be resent would count as a new message.
             return
-        # EMQX says so if it has the message
+        # EMQX answers a retransmission with this reason code.
         is_known = inflight.is_resent and packet.reason == Reason.PACKET_IDENTIFIER_IN_USE
         if isinstance(packet, Pubrec) and (packet.reason < 0x80 or is_known):
             inflight.is_received = True

@@ -1,17 +1,15 @@
-"""Sends the messages of one sink: claims them in the outbox, hands them to the sink's sender, and
-settles them.
+"""Sends the outbox messages of one sink: claims them, passes them to the sender, and settles them.
 
-Rule 1. A message that was certainly not taken is released, and no attempt counts: if the
-        destination is unreachable or refuses the sink as a whole, and if a pause or the stop begins
-        before its turn.
-Rule 2. A message that may have been sent is released only by a search (``sinks.search``). The sink
-        keeps a lease until the broker stops. The next start ends all leases, and sends again.
-Rule 3. If a lease ended, the message may be what killed the broker. It is sent while no other
-        message is claimed, so that it takes no others along.
-Rule 4. An exception of a sender is a bug of ours. It counts as a failed attempt, and its text is
-        not logged, because it may contain a payload.
-Rule 5. A claim is in the commit that enqueues. A settlement goes with the next message of the sink,
-        or after SETTLE_S. If the broker dies before that, the message is sent again.
+*Settling* stores the result, and counts an attempt. *Releasing* returns a message to its queue
+without counting an attempt. A message is released if the destination certainly did not accept it:
+the destination is unreachable or refuses the sink as a whole, or a pause or shutdown begins before
+the message's turn. A message that may have arrived is released only by a search (``sinks.search``).
+
+To save commits, a claim shares the commit that enqueues the message. A settlement shares the commit
+of the sink's next message, or is submitted after SETTLE_S.
+
+A sink's leases last until the broker stops. The next start ends all leases, so any message whose
+settlement was not committed is sent again.
 """
 
 from __future__ import annotations
@@ -54,15 +52,15 @@ SETTLE_S: Final = 0.1
 PAUSE_MS: Final = (1_000, 60_000)
 """The first and the longest pause of a destination that fails."""
 ERRORS_BEFORE_PAUSE: Final = 5
-"""Errors in a row that a destination may answer before it gets a pause."""
+"""How many server errors in a row make the sink pause."""
 
 
 class Outgoing(NamedTuple):
     """A message as a sender gets it.
 
-    id: the message's id in the outbox. A reissue has another one.
+    id: the message's id in the outbox. A reissued dead letter gets a new id.
     event_id: the same for every attempt and reissue, so that a receiver recognises duplicates.
-    attempt: 1, 2, ...
+    attempt: the number of this attempt, starting at 1.
     created_ms: when the message was enqueued, by the wall clock.
     """
 
@@ -80,9 +78,10 @@ class Outgoing(NamedTuple):
 class SendResult(NamedTuple):
     """The result of a send.
 
-    failure: NONE = the receiver has the message; UNAVAILABLE = it certainly took nothing.
+    failure: NONE if the receiver has the message, and UNAVAILABLE if the receiver certainly
+        accepted nothing.
     detail: the sender's own text for the log, such as "HTTP 503".
-    retry_at_ms: when the receiver wants the next attempt, 0 = it did not say.
+    retry_at_ms: when the receiver wants the next attempt, or 0 if the receiver did not say.
     said: the first line of the receiver's answer, for the dead letter only.
     """
 
@@ -111,7 +110,7 @@ class Destination(Protocol):
     is_ready: bool
     """Whether messages can be sent now."""
     problem: str
-    """What is wrong with the connection, "" = nothing. The text has no secret."""
+    """What is wrong with the connection, or "" if it works. The text has no secret."""
 
     async def open(
         self, on_change: Callable[[], None], db_id: str, connection_set: ConnectionSet
@@ -125,13 +124,18 @@ class Destination(Protocol):
         ...
 
     def read_files(self) -> None:
-        """Read secrets and certificates, also again while messages are sent. Raises ValueError,
-        which names a file that cannot be used; then nothing has changed."""
+        """Load secrets and certificates. May be called again while messages are being sent.
+
+        Raises ValueError, which names the unusable file, and then changes nothing.
+        """
         ...
 
     async def send(self, outgoing: Outgoing) -> SendResult:
-        """Send one message and wait for the answer. A sender that keeps order writes before its
-        first await. If the call is cancelled, the message may have been sent."""
+        """Send one message and wait for the answer.
+
+        An ordered sender must write before its first await. If the call is cancelled, the message
+        may have been sent.
+        """
         ...
 
     async def close(self) -> None:
@@ -140,15 +144,15 @@ class Destination(Protocol):
 
 
 class CircuitBreaker:
-    """Decides when a destination that fails gets no messages. Times are ``now_ms`` of the clock.
+    """Pauses sending to a failing destination. Times are ``now_ms`` of the clock.
 
     A pause begins if the destination cannot be reached, asks for fewer messages, or answers
     ERRORS_BEFORE_PAUSE errors in a row. It lasts 1 s, 2 s, 4 s, ... 60 s, or longer if the
-    destination asks for that. After it, one message is sent first; the others follow if that gets
-    an answer.
+    destination asks for that. After a pause, a single message is sent as a probe, and the others
+    follow if the probe is accepted or rejected.
 
-    From REJECTIONS_MAX on, each rejection begins the shortest pause: a backlog does not turn into
-    dead letters before anybody can react, and a run of bad messages still ends.
+    After REJECTIONS_MAX rejections in a row, each rejection begins the shortest pause: a backlog
+    does not turn into dead letters before anybody can react, and a run of bad messages still ends.
     """
 
     def __init__(self) -> None:
@@ -173,7 +177,7 @@ class CircuitBreaker:
         return min(window, 1) if self.is_failing else window
 
     def note(self, sent: SendResult, now_ms: int) -> bool:
-        """Note the result of a send. True: a pause begins."""
+        """Record the result of a send, and return whether a pause begins."""
         is_paused = now_ms < self.until_ms  # the send was in flight when the pause began
         if sent.failure in {Failure.NONE, Failure.REJECTED}:
             self._errors = 0
@@ -213,13 +217,13 @@ class CircuitBreaker:
 class Dispatcher:
     """Sends the messages of one sink.
 
-    generation: of the database, for event ids: after a restore, another message may get an offset.
-        A message keeps the generation of its first claim.
-    retry_delays_ms: from a failed attempt to the next one.
-    join: has ``collect`` called when the open batch is closed.
-    on_ended: called for each message that will not be sent again, with the size of its payload,
-        None = not known.
-    on_trouble: called with the reason why the destination takes no messages, "" = it takes them.
+    generation: the store's generation. Event ids include it, because offsets may be reused after a
+        restore. A message keeps the generation of its first claim.
+    retry_delays_ms: the delay after each failed attempt.
+    join: arranges a call of ``collect`` when the open batch is closed.
+    on_ended: called for each message that will not be sent again, with the size of its payload, or
+        None if the size is unknown.
+    on_trouble: called with the reason why the destination accepts no messages, or "" if it works.
     drop: counts messages that are given up.
     """
 
@@ -257,7 +261,11 @@ class Dispatcher:
         """Ids of the messages that are being sent."""
         self._settlements: list[tuple[Settle, Done]] = []
         self._suspect = 0
-        """Id of a claimed message that may have killed the broker (rule 3), 0 = none."""
+        """The id of a claimed message whose previous lease lapsed, or 0.
+
+        That message may have crashed the broker. It is sent while no other message is claimed, so
+        that another crash costs no other message an attempt.
+        """
         self._search = QueueSearch()
         self._is_claiming = False
         self._is_stopping = False
@@ -284,9 +292,9 @@ class Dispatcher:
         self.wake()
 
     def look(self, oldest_due_ms: int) -> None:
-        """Continue if a pause has ended, or the first queued message is due (each second).
+        """Called each second. Continue if a pause has ended, or the first queued message is due.
 
-        oldest_due_ms: 0 = no message is queued.
+        oldest_due_ms: when the first queued message is due, or 0 if the queue is empty.
         """
         if 0 < oldest_due_ms <= self._clock.now_ms():
             self.is_due = True
@@ -297,7 +305,7 @@ class Dispatcher:
         self._dispatch()
 
     async def stop(self, grace_s: float) -> None:
-        """Release what was not begun, and give the rest ``grace_s`` to end."""
+        """Release the unsent messages, and wait up to ``grace_s`` for the sends in flight."""
         self._is_stopping = True
         self._release_waiting()
         await self._tasks.wait(grace_s)
@@ -312,7 +320,10 @@ class Dispatcher:
     # -------------------------------------------------------------------------- claiming
 
     def collect(self) -> None:
-        """Settle, and claim what is due, with the open batch. This includes what it enqueues."""
+        """Add pending settlements and a claim to the open batch.
+
+        The claim also covers the messages that the same batch enqueues.
+        """
         self._submit_settlements()
         quota = self._quota()
         if self.is_due and quota > 0:
@@ -380,8 +391,11 @@ class Dispatcher:
 
     @property
     def _window(self) -> int:
-        """How many messages may be claimed. If their order does not matter, this is twice the
-        number of sends, so that a send that ends is followed by another without a commit."""
+        """How many messages may be claimed at a time.
+
+        If order does not matter, this is twice the number of concurrent sends, so that the next
+        send can start without waiting for a commit.
+        """
         limit = self.pauses.limit(self._sender.window, self._clock.now_ms())
         return limit if self._sender.ordered or self.pauses.is_failing else 2 * limit
 
@@ -448,7 +462,8 @@ class Dispatcher:
         outgoing = Outgoing(message.id, event_id, message.attempts + 1, created_ms, body)
         try:
             return await self._sender.send(outgoing)
-        except Exception as error:  # noqa: BLE001 - rule 4
+        except Exception as error:  # noqa: BLE001 - a bug in a sender counts as a failed attempt
+            # The exception's text is not logged, because it may contain a payload.
             log.error("sink %r: message %d: %s", self.name, message.id, _where(error))  # noqa: TRY400
             return SendResult(Failure.UNEXPECTED, type(error).__name__)
 

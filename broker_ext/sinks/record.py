@@ -39,7 +39,7 @@ class SinkRecord(Record):
     async def acquire(self, client_id: bytes, reset: Cause | None) -> Acquired:
         """Write a new incarnation on the record. Raises StoreError.
 
-        reset: why the stored position is deleted first, None = it is kept.
+        reset: why the stored position is deleted first, or None to keep the position.
         """
         self.incarnation = os.urandom(INCARNATION_BYTES)
         owner = client_id, self.incarnation, client_id

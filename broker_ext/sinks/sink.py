@@ -1,16 +1,13 @@
-"""One sink: a consumer of the history that puts its messages into the outbox.
+"""One sink: a consumer of the history that moves its messages into the outbox.
 
-The sink's record has a client id that no MQTT client can have. At each start the sink checks its
-position as a session does. There is no client to inform, so it skips what is gone or damaged, and
-after a reset (``on_generation_change``) it continues with new messages. Both are logged.
+A single operation, under the sink's incarnation, advances the cursor and enqueues the messages. So
+each message is enqueued exactly once, whatever fails. While the outbox has capacity, the commit
+that stores a message also enqueues and claims the message. At most ``outstanding`` messages, and
+OUTSTANDING_BYTES_MAX, wait in the outbox. The rest of the backlog stays in the history.
 
-Rule 1. The cursor moves in the operation that enqueues the messages that it passed, under the
-        sink's incarnation. So a message is enqueued once, whatever fails.
-Rule 2. At most ``outstanding`` messages (and OUTSTANDING_BYTES_MAX) wait in the outbox. While the
-        destination is down, the rest is history behind the cursor.
-Rule 3. While the outbox has capacity, the commit that stores a message also enqueues and claims it.
-Rule 4. With ``qos0``, a message of QoS 0 goes straight into the outbox. It is dropped if the outbox
-        has no capacity, or if other messages wait in the history.
+The sink's record has a client id that no MQTT client can have. At each start, the sink checks its
+position as a session does. There is no client to inform, so the sink skips deleted or damaged
+messages, and continues with new messages after a reset (``on_generation_change``). Both are logged.
 """
 
 from __future__ import annotations
@@ -58,7 +55,7 @@ AGAIN_S: Final = 1.0
 """Time until the next attempt after the store could not be read or written."""
 OUTSTANDING_BYTES_MAX: Final = 16 << 20
 ENQUEUE_MAX: Final = 256
-"""Messages in one operation, so that other commits do not wait long."""
+"""The limit of messages per operation, so that other commits do not wait long."""
 DAMAGED: Final = "its stored position is damaged; see amqtt-durable check"
 
 
@@ -112,7 +109,7 @@ class Sink:
         self.client_id = SINK_PREFIX + settings.name.encode()
         self.metrics = SinkFigures()
         self.trouble = ""
-        """Why the destination takes no messages, "" = it takes them. The text has no secret."""
+        """Why the destination accepts no messages, or "" if it works. Contains no secret."""
         self.trouble_since_ms = 0
         self.record = SinkRecord(router, settings, self._enqueued)
         """Its ``consumer_id`` is 0 while the sink does not follow the history."""
@@ -134,9 +131,9 @@ class Sink:
         self._subscriptions: tuple[Subscription, ...] = ()
         self._is_damaged = False
         self._has_skipped_qos0 = False
-        """Whether the position is of another generation."""
+        """Whether the warning about skipped QoS 0 messages has been logged."""
         self._outstanding = 0
-        """Messages in the outbox that have not ended."""
+        """How many of the sink's messages are waiting or claimed in the outbox."""
         self._outstanding_bytes = 0
 
     # ------------------------------------------------------------------------ life cycle
@@ -158,14 +155,14 @@ class Sink:
         self.dispatcher.wake()
 
     async def _stay_paused(self) -> None:
-        """Take and send nothing, so that the trouble stays in sight until the store is repaired."""
+        """Enqueue and send nothing, so that the damage stays visible until a repair."""
         self.cursor = Cursor(self, self.committer, self.committer.last)
         await self.dispatcher.abandon()
         self._is_damaged = True
         self._set_trouble(DAMAGED)
 
     async def stop(self) -> None:
-        """Take no more messages, and give those that are being sent GRACE_S to end."""
+        """Stop enqueuing, and wait up to GRACE_S for the sends in flight."""
         self.record.close()
         await self.dispatcher.stop(GRACE_S)
         await self.sender.close()
@@ -187,12 +184,15 @@ class Sink:
     # ------------------------------------------------------------ from the history to the outbox
 
     def offer(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take a message that is being stored (the router)."""
+        """Accept a new stored message from the router, or start lagging if there is no quota."""
         if self.cursor.live and not self.take(entry, qos, options):
             self.cursor.fall_behind(entry)
 
     def deliver(self, entry: Entry, qos: int, options: Options, /) -> None:
-        """Take a message of QoS 0, if the sink is to (rule 4)."""
+        """Put a QoS 0 message directly into the outbox, if the webhook has the option ``qos0``.
+
+        The message is dropped if the outbox is full, or if other messages wait in the history.
+        """
         if not (isinstance(self.settings, WebhookSettings) and self.settings.qos0):
             if not self._has_skipped_qos0:
                 self._has_skipped_qos0 = True
@@ -222,7 +222,7 @@ class Sink:
         return self._quota > 0 and len(self.record.taken) < ENQUEUE_MAX
 
     def take(self, entry: Entry, qos: int, options: Options) -> bool:
-        """Have the open batch enqueue a message. False: the sink has no quota."""
+        """Enqueue a message with the open batch. Return False if the sink has no quota."""
         del qos, options
         if not self.has_quota:
             return False
@@ -264,11 +264,11 @@ class Sink:
         self.committer.join(self)
 
     def checkpoint(self) -> None:
-        """Save the position, if it has moved without a message (by the clock)."""
+        """Save the position if it has advanced without a message. Called periodically."""
         self.record.checkpoint()
 
     def collect(self) -> None:
-        """Enqueue what was taken, and claim what is due, in the open batch (the committer)."""
+        """Add the enqueues and claims to the open batch. Called by the committer."""
         self.record.collect()
         self.dispatcher.collect()
 
@@ -277,7 +277,7 @@ class Sink:
             self.metrics.fed += len(taken)
             self._read_more()
             return
-        if taken:  # read them again, and what was taken since
+        if taken:  # rewind, to reread these messages and any taken since
             since, self.record.taken = self.record.taken, []
             for entry in taken + since:
                 self._uncount(len(entry.payload))
@@ -307,7 +307,7 @@ class Sink:
     def _ended(self, payload_bytes: int | None) -> None:
         """Count a message that will not be sent again.
 
-        payload_bytes: None = the size is not known.
+        payload_bytes: the payload's size, or None to assume the average size.
         """
         if payload_bytes is None:
             payload_bytes = self._outstanding_bytes // max(self._outstanding, 1)
@@ -337,9 +337,9 @@ class Sink:
     # ---------------------------------------------------------------------- the position
 
     async def _acquire(self, reset: Cause | None = None) -> None:
-        """Own the record, and begin at its position. Raises StoreError.
+        """Acquire the record, and begin at its position. Raises StoreError.
 
-        reset: why the position is dropped instead.
+        reset: if given, the stored position is discarded for this reason.
         """
         outcome = await self.record.acquire(self.client_id, reset)
         self.losses.deleted(outcome.lost)
@@ -395,8 +395,10 @@ class Sink:
         return begin
 
     async def _skip_compacted(self, consumer: Consumer, at: int) -> int:
-        """Move a new sink behind the last matching message that was deleted before the sink
-        existed, which is no loss. Returns the position. Raises StoreError."""
+        """Move a new sink past the last matching message that was already deleted.
+
+        Deletions before the sink existed are no loss. Returns the position. Raises StoreError.
+        """
         snapshot = await self.committer.store.snapshot(self.client_id)
         if snapshot is None or snapshot.loss is None:
             return at

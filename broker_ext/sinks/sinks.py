@@ -1,8 +1,7 @@
-"""All sinks of a broker, and the upkeep of the outbox: ended leases, and messages to delete.
+"""Runs all sinks of a broker, and maintains the outbox: ends leases, and deletes old messages.
 
-If a sink is taken out of the configuration, the broker keeps its position, and the history behind
-it, for a week: it may be a mistake in the YAML. Its messages in the outbox stay until they are
-purged.
+If a sink is removed from the configuration, the broker keeps its position and its backlog for a
+week, in case the removal was a mistake. The sink's outbox messages stay until they are purged.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ log = logging.getLogger("amqtt_durable.sinks")
 
 AUDIT_KEPT_MS: Final = 365 * 86_400_000
 STEP_MAX: Final = 100
-"""Messages that one commit changes or deletes, so that other commits do not wait long."""
+"""How many messages one commit changes or deletes, so that other commits do not wait long."""
 ALL_QUEUES: Final = 4
 """All queues together keep this many times as many dead letters as one queue."""
 
 
 def reload_senders(senders: Mapping[str, Destination]) -> dict[str, str]:
-    """Read secrets and certificates again. Returns, by name, why a sink keeps its old ones."""
+    """Reload secrets and certificates. Return an error message for each sink where that fails."""
     failures = {}
     for name, sender in senders.items():
         try:
@@ -77,7 +76,7 @@ class Sinks:
             await sink.start(self.connection_set)
 
     def reload(self) -> dict[str, str]:
-        """Do as ``reload_senders`` does. A paused sink tries its new files at once."""
+        """Reload secrets and certificates, and retry paused sinks. Return the errors by sink."""
         failures = reload_senders({sink.name: sink.sender for sink in self.sinks})
         for sink in self.sinks:
             if sink.name not in failures:
@@ -85,7 +84,7 @@ class Sinks:
         return failures
 
     def wake(self) -> None:
-        """Have the sinks look for messages that are due: one was reissued."""
+        """Make the sinks look for due messages, after a dead letter was reissued."""
         for sink in self.sinks:
             sink.dispatcher.wake()
 
@@ -94,7 +93,7 @@ class Sinks:
         await asyncio.gather(*(sink.stop() for sink in self.sinks))
         self.sinks.clear()
 
-    # ------------------------------------------------------------------------- by the clock
+    # ----------------------------------------------------------------------- periodic tasks
 
     def checkpoint(self) -> None:
         """Save positions that have moved without a message."""
@@ -102,7 +101,10 @@ class Sinks:
             sink.checkpoint()
 
     async def look(self) -> None:
-        """Have each sink look at its queue; end leases; delete old messages (each second)."""
+        """Poll each sink's queue, end expired leases and delete old messages.
+
+        Called each second.
+        """
         queues = {one.queue: one for one in await self.committer.store.outbox.backlog()}
         for sink in self.sinks:
             name = sink.name.encode()
@@ -170,7 +172,7 @@ class Sinks:
                 more = (await self.committer.delete(op)).more
 
     async def purge(self) -> None:
-        """Delete messages that ended long ago."""
+        """Delete delivered messages, dead letters and audit records after their retention times."""
         done_ms, dead_ms = (
             int(kept_s * 1000) for kept_s in (self.settings.keep_done_s, self.settings.keep_dead_s)
         )

@@ -47,12 +47,14 @@ from storage.system.clock import Clock
 SECRET_BYTES_MIN: Final = 16
 """A shorter secret can be guessed from one signed message."""
 ANSWER_BYTES_MAX: Final = 64 << 10
-"""The sender reads so much of an answer, to use the connection again. A longer answer closes the
-connection."""
+"""How much of a response is read, so that the connection can be reused.
+
+A longer response closes the connection.
+"""
 RETRY_AFTER_MS_MAX: Final = 24 * 3600 * 1000
 """A typo in a Retry-After must not stop a sink for years."""
 ENDPOINT_FAULTS: Final = frozenset({401, 402, 403, 404, 405, 407, 410, 414, 421, 426})
-"""Answers about the URL or the credentials, which every other message would get too."""
+"""Status codes that concern the URL or the credentials, and so would affect every message."""
 _BINARY: Final = "application/octet-stream"
 
 
@@ -70,8 +72,11 @@ def failure_of(status: int) -> Failure:
 
 
 def request_url(text: str) -> URL:
-    """Return a URL with path and query as written: a signed URL breaks if %2F becomes /. Only what
-    cannot stand in a request is percent-encoded."""
+    """Return a URL with its path and query as written.
+
+    A signed URL would break if %2F became /. Only characters that are invalid in a request are
+    percent-encoded.
+    """
     parts = urlsplit(text)
     target = f"{parts.path or '/'}?{parts.query}" if parts.query else parts.path
     target = re.sub(r"%(?![0-9A-Fa-f]{2})", "%25", target)
@@ -170,7 +175,7 @@ def _pairs(message: Entry) -> Sequence[tuple[int, Any]]:
 
 
 def _content_type(message: Entry) -> str:
-    """Return the publisher's Content Type, if it can stand in a header."""
+    """Return the publisher's Content Type, if it is valid in a header."""
     for ident, value in _pairs(message):
         if ident == Property.CONTENT_TYPE and isinstance(value, bytes):
             text = value.decode()
@@ -288,8 +293,10 @@ def _header(name: str, value: bytes) -> str:
 
 
 async def _first_line(answer: aiohttp.ClientResponse) -> bytes:
-    """Read an answer to its end, and return its first line. An error does not matter: the status is
-    known."""
+    """Read a response's body, and return the first line.
+
+    Read errors are ignored, because the status code is already known.
+    """
     read, begin = 0, b""
     try:
         async for chunk in answer.content.iter_chunked(16 << 10):
