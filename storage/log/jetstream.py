@@ -204,7 +204,7 @@ class JetStream:
         except UnsuitableError as error:
             raise self._unusable(str(error)) from error
         except StoreUnavailable as error:
-            if reason := self._lasting(error, client):
+            if reason := self._permanent_cause(error, client):
                 raise self._unusable(reason) from error
             raise
         if (replicas := config.get("num_replicas") or 1) < REPLICAS:
@@ -233,7 +233,7 @@ class JetStream:
         settings = {"subjects": [subjects.log], "discard": "old", "max_bytes": size}
         return await requests.find(ask, subjects) or await requests.create(ask, subjects, settings)
 
-    def _lasting(self, error: StoreUnavailable, client: NatsConnection) -> str:
+    def _permanent_cause(self, error: StoreUnavailable, client: NatsConnection) -> str:
         """Return why an error is permanent, or "" if the servers may just be starting."""
         is_disabled = "JetStream is not enabled on the server, or for this account"
         if not isinstance(error, NatsRefusal):

@@ -219,7 +219,7 @@ class ReplicatedStore:
         try:
             await self._log.listen(self._hear)
             self._tasks.spawn(self._send_heartbeats())
-            opened = await self._succeed()
+            opened = await self._follow_until_takeover()
         except BaseException as error:
             self._trouble = str(error)
             await self.close()
@@ -242,7 +242,7 @@ class ReplicatedStore:
 
     # -------------------------------------------------------------------------- following
 
-    async def _succeed(self) -> Opened:
+    async def _follow_until_takeover(self) -> Opened:
         """Follow each successive owner, until this node succeeds in taking over."""
         is_compared = False
         while True:

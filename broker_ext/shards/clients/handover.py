@@ -87,7 +87,7 @@ class HomeLink:
         self._waiting_max = BACKLOG if limit is None else min(BACKLOG, limit // 8)
         self._sent = 0
         """How many bytes of the first waiting frame have been sent."""
-        self._patient_until_s = self._loop.time() + START_S
+        self._startup_grace_until_s = self._loop.time() + START_S
         self._retry: asyncio.TimerHandle | None = None
         self._is_down = False
 
@@ -147,7 +147,7 @@ class HomeLink:
             raise
         if self._is_down:
             log.info("%s takes its clients again", self._path.parent.name)
-        self._socket, self._is_down, self._patient_until_s = link, False, 0.0
+        self._socket, self._is_down, self._startup_grace_until_s = link, False, 0.0
         return link
 
     def _writable(self) -> None:
@@ -165,7 +165,7 @@ class HomeLink:
 
     def _unreachable(self, error: OSError) -> None:
         self._disconnect()
-        if self._loop.time() < self._patient_until_s:
+        if self._loop.time() < self._startup_grace_until_s:
             return
         if not self._is_down:
             self._is_down = True

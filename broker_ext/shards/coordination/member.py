@@ -33,7 +33,7 @@ from storage.api.errors import StoreUnusable
 from storage.log.login import Login
 
 WAIT_AGAIN_S: Final = 0.02
-WAIT_TOLD_S: Final = 5.0
+WAIT_WARNING_S: Final = 5.0
 """A wait for other shards is logged as a warning after this time."""
 
 log = logging.getLogger("amqtt_durable.shards")
@@ -153,7 +153,7 @@ class LogMember:
     async def wait_for_shards(self, why: str, awaited: Callable[[], list[int]]) -> None:
         """Wait until ``awaited`` returns no shard. A long wait is logged with ``why``."""
         loop = asyncio.get_running_loop()
-        tell_s = loop.time() + WAIT_TOLD_S
+        tell_s = loop.time() + WAIT_WARNING_S
         while shards := awaited():
             if tell_s and loop.time() > tell_s:
                 tell_s = 0

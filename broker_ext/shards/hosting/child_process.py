@@ -29,7 +29,7 @@ STEADY_S: Final = 10.0
 """If a child has run for this long, the delay before its restart is reset to the minimum."""
 STOP_S: Final = 30.0
 """How long a child may take to stop, before it is killed."""
-LAST_WORDS_S: Final = 1.0
+FINAL_OUTPUT_S: Final = 1.0
 """How long to read the channel after an exit. The child's own children may keep it open."""
 LOOK_S: Final = 1.0
 LATE_S: Final = 5.0
@@ -129,7 +129,7 @@ class ChildProcess:
             code = await self._run()
             if self._stopping.is_set():
                 return
-            reason = self._reason or _ending(code)
+            reason = self._reason or _describe_exit(code)
             if code not in _NO_FAILURE and not self.has_served.is_set():
                 if self._last_report is ChildStatus.FAILS or not self._launch.is_dispensable:
                     raise ChildFailed(f"{self.name}: {reason}")
@@ -161,7 +161,7 @@ class ChildProcess:
         try:
             code = await process.wait()
             self._launch.after()
-            await asyncio.wait([listening], timeout=LAST_WORDS_S)
+            await asyncio.wait([listening], timeout=FINAL_OUTPUT_S)
         finally:
             listening.cancel()
             watching.cancel()
@@ -262,7 +262,7 @@ async def _next_line(reader: asyncio.StreamReader) -> bytes:
         return b"\n"
 
 
-def _ending(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code == RESTART:
         return "it has asked for that"
     return f"it was ended by signal {-code}" if code < 0 else f"it has exited with {code}"

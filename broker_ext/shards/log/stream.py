@@ -126,13 +126,13 @@ class SharedStream:
             except UnsuitableError as error:
                 raise self.unusable(str(error)) from error
             except StoreUnavailable as error:
-                self._raise_if_lasting(error, bytes_max)
+                self._raise_if_permanent(error, bytes_max)
                 if loop.time() >= tell_s and told != str(error):
                     told = str(error)
                     log.warning("waiting for the shared log: %s", told)
             await asyncio.sleep(TICK_S if told else TICK_S / 5)
 
-    def _raise_if_lasting(self, error: StoreUnavailable, bytes_max: int) -> None:
+    def _raise_if_permanent(self, error: StoreUnavailable, bytes_max: int) -> None:
         number = error.number if isinstance(error, requests.NatsRefusal) else None
         if number in requests.NO_ROOM:
             reason = f"NATS has no room for {bytes_max} bytes: lower `shards.log_max_bytes`"

@@ -26,7 +26,7 @@ from storage.api import RETAINED, Entry
 from storage.rows.names import NameCache
 from storage.topics.filters import matches, unshared
 
-_SPREAD: Final = 2_654_435_761
+_HASH_MULTIPLIER: Final = 2_654_435_761
 """Hashes a record number, so that group assignment does not follow the order of the writers."""
 TOPICS_MAX: Final = 65_536
 TOPICS_BYTES_MAX: Final = 4 << 20
@@ -79,7 +79,7 @@ class LogDelivery:
         self._router.retained.end_previews()
         interests, by_topic = self._valid_interests(), contents.by_topic
         sends_qos0 = not self.is_replaying and number > self._ahead_through
-        turn = number * _SPREAD >> 12
+        turn = number * _HASH_MULTIPLIER >> 12
         age_ms = contents.date_ms and max(date_now_ms(self._committer) - contents.date_ms, 0)
         if contents.date_ms:
             self.note_read_through(self._committer.clock.now_ms() - age_ms)

@@ -56,7 +56,7 @@ class ShardPublisher(Publisher):
         properties: bytes = b"",
     ) -> None:
         if qos == 2 and packet_id in self.inbound:  # a repetition [MQTT-4.3.3-2]
-            self._in_line(self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id])
+            self._answer_in_order(self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id])
             return
         if not self._takes(topic) or (
             retain and qos and self._is_refused(topic, payload, properties)
@@ -102,9 +102,9 @@ class ShardPublisher(Publisher):
             self.answer((PUBACK_HEAD if qos == 1 else PUBREC_HEAD) + PACKET_ID[packet_id])
 
     def answer(self, data: bytes) -> None:
-        self._in_line(self._send, data)
+        self._answer_in_order(self._send, data)
 
-    def _in_line(self, send: Callable[[bytes], None], data: bytes) -> None:
+    def _answer_in_order(self, send: Callable[[bytes], None], data: bytes) -> None:
         if self._answering is None or self._answering.is_read_back:
             send(data)
         else:

@@ -142,7 +142,7 @@ def _fill(
         copy_source(directory, shard_directory(workspace, index), keyring, step)
         for index, directory in enumerate(directories)
     ]
-    _must_be_level(sources)
+    _must_not_need_log(sources)
     with ExitStack() as held:
         finish_polls([held.enter_context(source.opened()) for source in sources])
     made: dict[int, NewShard] = {}
@@ -161,7 +161,7 @@ def _fill(
     return shards
 
 
-def _must_be_level(sources: Sequence[SourceStore]) -> None:
+def _must_not_need_log(sources: Sequence[SourceStore]) -> None:
     """Refuse shards whose log may have unstored messages, because the log is not copied."""
     if finding := why_log_is_needed([source.position for source in sources]):
         advice = "start the broker, stop its publishers, stop it with SIGTERM, and split again"

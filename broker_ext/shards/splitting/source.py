@@ -101,7 +101,7 @@ def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: S
             identity, counters = identity_of(database, directory)
             unlocked = _unlocked(database, keyring, directory)
             step(f"checking {original}")
-            unlocked.read(_must_be_fit)
+            unlocked.read(_must_be_splittable)
             position = unlocked.read(position_in)
             keys = database.read(key_rows)
     except MetaDamaged as error:
@@ -142,7 +142,7 @@ def _unlocked(database: Database, keyring: Keyring | None, directory: Path) -> D
     return with_encryption(database, keys)
 
 
-def _must_be_fit(txn: ReadTxn) -> None:
+def _must_be_splittable(txn: ReadTxn) -> None:
     if read_applied(txn).sequence:  # other nodes may have more records
         reason = "it belongs to a cluster: `backup` and `restore` it, and split the restored store"
         raise StoreUnusable("", reason)
