@@ -82,7 +82,7 @@ class Bridge:
         self.since_ms = self._clock.now_ms()
         self._failure = ""
         """Why the last attempt failed, or the last connection ended."""
-        self._is_suspect = False
+        self._last_link_failed = False
         """Whether the last connection ended without having worked.
 
         ``trouble`` then keeps reporting the failure after the next CONNACK, so that a bridge in a
@@ -116,7 +116,7 @@ class Bridge:
             return "the disk is nearly full, so inbound messages wait at the remote broker"
         if link.sender.refusal:
             return link.sender.refusal
-        if self._is_suspect and not link.has_worked:
+        if self._last_link_failed and not link.has_worked:
             return self._failure
         return link.subscriptions.refusal
 
@@ -168,7 +168,7 @@ class Bridge:
             has_moved = self.metrics.sent + self.metrics.received > sent_and_received
             if was_connected and self._has_struck:
                 delay_s = min(options.reconnect_delay, AFTER_STRIKE_S)
-            elif was_connected and (has_moved or not self._is_suspect):
+            elif was_connected and (has_moved or not self._last_link_failed):
                 delay_s = options.reconnect_delay
             await self._pause(delay_s * random.uniform(0.5, 1))  # noqa: S311 - no secret
             delay_s = max(min(2 * delay_s, options.max_reconnect_delay), options.reconnect_delay)
@@ -433,7 +433,7 @@ class Bridge:
             self._subscribed_at = self.address
             self.session.has_new_filters = False
         self._has_struck = link.sender.has_struck
-        self._is_suspect = self.metrics.ack_timeouts > ack_timeouts or not link.has_worked
+        self._last_link_failed = self.metrics.ack_timeouts > ack_timeouts or not link.has_worked
         self.since_ms = self._clock.now_ms()
         self._publish_state(DISCONNECTED)
         self._note_failure(link.connection.ended)

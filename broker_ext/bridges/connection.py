@@ -43,7 +43,7 @@ PART_S: Final = 1.0
 PING_SHARE: Final = 0.75
 """The fraction of the keep alive after which a PINGREQ is sent."""
 
-_ABOUT_NO_MESSAGE: Final = frozenset(
+_NOT_CAUSED_BY_MESSAGE: Final = frozenset(
     {
         Reason.SERVER_BUSY,
         Reason.SERVER_SHUTTING_DOWN,
@@ -180,7 +180,7 @@ class BridgeConnection(asyncio.Protocol):
             if self._pings:
                 self._pings.popleft()()
         elif type(packet) is Disconnect:
-            self.is_hung_up = packet.reason not in _ABOUT_NO_MESSAGE
+            self.is_hung_up = packet.reason not in _NOT_CAUSED_BY_MESSAGE
             raise BridgeError(f"disconnected: {Reason(packet.reason).text}")
         else:
             self.on_packet(packet)

@@ -210,9 +210,9 @@ class RemoteSubscriptions:
             self._reported.add(name)
             why = Reason(reason).text
             log.error("bridge %r: %r is refused: %s", self._options.name, name.decode(), why)
-        self._undo_vain_splits(reason)
+        self._undo_failed_splits(reason)
 
-    def _undo_vain_splits(self, reason: int) -> None:
+    def _undo_failed_splits(self, reason: int) -> None:
         """Return to a covering filter if all the narrower filters were refused, too."""
         for wide in sorted(self._just_split):
             narrower = self._narrower(wide)

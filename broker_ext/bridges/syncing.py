@@ -114,7 +114,7 @@ class Synchronizer:
         await self._resend(PendingTask.RESEND_MIRRORED, may_be_lost)
         changed.clear()
         await self._unsubscribe(self._subscriptions.covered)
-        await self._keep_in_step()
+        await self._keep_synchronized()
 
     async def _await_backlog(self) -> None:
         """Wait for the end of the remote broker's backlog.
@@ -174,7 +174,7 @@ class Synchronizer:
         await self._answered()
         await self._link.forget_removed()
 
-    async def _keep_in_step(self) -> None:
+    async def _keep_synchronized(self) -> None:
         """Settle topics, resolve conflicts and retry refused subscriptions, for ever."""
         values, subscriptions = self._values, self._subscriptions
         pause_s, pause_s_max = RETRY_S

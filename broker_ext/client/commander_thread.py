@@ -43,9 +43,9 @@ class CommanderThread:
         self._journal = journal
         self._pid = os.getpid()
         self._stopping = threading.Event()
-        self._alarm, self._bell = socket.socketpair()
-        self._alarm.setblocking(False)
-        self._bell.setblocking(False)
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
         self._thread = threading.Thread(target=self._run, name="commander", daemon=True)
 
     def start(self) -> None:
@@ -54,7 +54,7 @@ class CommanderThread:
     def wake(self) -> None:
         """Make the thread look for new commands at once."""
         with suppress(OSError):  # a wake-up is already pending, or the thread has stopped
-            self._bell.send(b"\0")
+            self._wake_writer.send(b"\0")
 
     def stop(self) -> None:
         """Disconnect, release the connection lock, and wait for the thread to end."""
@@ -65,8 +65,8 @@ class CommanderThread:
 
     def close_sockets(self) -> None:
         """Close the sockets for wake-ups. The thread must not be running in this process."""
-        self._alarm.close()
-        self._bell.close()
+        self._wake_reader.close()
+        self._wake_writer.close()
 
     def look_up(self, command_ids: Iterable[str]) -> None:
         """Read commands from the journal, and wake the callers whose wait is over."""
@@ -131,9 +131,9 @@ class CommanderThread:
         connection = self._commanding.connection
         connection.check()
         if not connection.is_offline:
-            is_readable = connection.wait(JOURNAL_POLL_S, self._alarm)
+            is_readable = connection.wait(JOURNAL_POLL_S, self._wake_reader)
             with suppress(BlockingIOError):
-                self._alarm.recv(4096)
+                self._wake_reader.recv(4096)
             for _ in range(PACKETS_PER_COMMIT):
                 connection.exchange(is_readable=is_readable)
                 if connection.is_offline or not (is_readable := connection.wait(0)):

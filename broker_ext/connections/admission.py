@@ -36,7 +36,7 @@ class ConnectQueue:
         self._at_store = at_store
         self._crowded_s = 0.0
         """For how long at least AT_STORE_MAX CONNECTs have been waiting for the store."""
-        self._under_way: set[QueuedConnect] = set()
+        self._in_progress: set[QueuedConnect] = set()
         self._waiting: deque[QueuedConnect] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -47,19 +47,19 @@ class ConnectQueue:
 
     def ended(self, connect: QueuedConnect) -> None:
         """Free the slot of a finished CONNECT, and start the next CONNECT."""
-        self._under_way.discard(connect)
+        self._in_progress.discard(connect)
         if self._waiting:
             self._admit()
 
     def _admit(self) -> None:
-        while self._waiting and len(self._under_way) < IN_PROGRESS_MAX:
+        while self._waiting and len(self._in_progress) < IN_PROGRESS_MAX:
             connect = self._waiting.popleft()
-            self._under_way.add(connect)
+            self._in_progress.add(connect)
             connect.begin()
         if self._waiting and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(COUNTED_S, self._pass_slow_ones)
+            self._timer = asyncio.get_running_loop().call_later(COUNTED_S, self._free_slow_slots)
 
-    def _pass_slow_ones(self) -> None:
+    def _free_slow_slots(self) -> None:
         """Stop counting the CONNECTs in progress, so that slow logins do not block the queue.
 
         While others wait, at least IN_PROGRESS_MAX CONNECTs therefore begin every COUNTED_S. This
@@ -70,5 +70,5 @@ class ConnectQueue:
         self._timer = None
         self._crowded_s = self._crowded_s + COUNTED_S if self._at_store() >= AT_STORE_MAX else 0.0
         if not 0 < self._crowded_s < HANGING_S:
-            self._under_way.clear()
+            self._in_progress.clear()
         self._admit()
