@@ -146,9 +146,9 @@ def furnish(kind: str) -> tuple[World, Link]:
     return world, old
 
 
-def rest(world: World, wait_step: Callable[[], bool] = lambda: False) -> None:
+def rest(world: World, until: Callable[[], bool] = lambda: False) -> None:
     """Go on until nothing happens but what the old connection has to do."""
-    while not wait_step():
+    while not until():
         options = [o for o in world.options() if not o.rank and not _is_held(o.actor)]
         if not options:
             return

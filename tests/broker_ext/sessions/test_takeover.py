@@ -120,6 +120,7 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
 async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() -> None:
     async with running(takeover_timeout_s=0.2) as broker:
         line = broker.core.registry._locks
+        broker.store.batches.clear()  # ignore what the broker wrote at its start
         gate = broker.store.hang_submit()
         clients = [await broker.dial() for _ in range(4)]
         for client in clients:
@@ -145,6 +146,7 @@ async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() 
 async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
     broker: Broker, clean: bool
 ) -> None:
+    broker.store.batches.clear()  # ignore what the broker wrote at its start
     gate = broker.store.hang_submit()
     first = await broker.dial()
     first.send(first.connect_packet(b"c"))
