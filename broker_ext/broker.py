@@ -343,8 +343,13 @@ class Broker:
 
     def _every(self, seconds: float, call: Callable[[], Awaitable[None] | None]) -> None:
         async def run() -> None:
+            # The times do not drift, so that calls with the same period share their commits.
+            loop = asyncio.get_running_loop()
+            due_s = loop.time()
             while True:
-                await asyncio.sleep(seconds)
+                missed = max((loop.time() - due_s) // seconds, 0)
+                due_s += (missed + 1) * seconds
+                await asyncio.sleep(due_s - loop.time())
                 try:
                     result = call()
                     if result is not None:
