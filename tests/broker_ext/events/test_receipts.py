@@ -858,6 +858,9 @@ async def test_whatever_happens_each_command_has_one_receipt(files, seed, retain
         for name in names:
             await broker.core.forget(name)
         got = await heard(broker, "delivered", "dropped", "gap")
+        # A crash may precede the commit of a clean client's disconnect. The resulting gap event
+        # excuses no missing receipt here.
+        got = [event for event in got if event["client_id"] != "$clean-sessions"]
         assert sorted(event["id"] for event in got) == sorted(commands)
         assert all(seen[event["id"]] for event in got if event["event"] == "delivered")
         assert not seen.keys() & {event["id"] for event in got if event.get("in_flight") is False}
