@@ -115,7 +115,7 @@ def test_docs_prints_a_page() -> None:
     [
         ("limits", "## Limits"),
         ("protocol", "## Wire contract"),
-        ("gateway", "## A gateway"),
+        ("gateway", "# A gateway"),
         ("dashboard", "# Dashboard"),
     ],
 )

@@ -20,6 +20,7 @@ SECTIONS: Final = {
     "Run": (
         "production",
         "containers",
+        "gateway",
         "logins",
         "acl",
         "tls",
@@ -43,7 +44,6 @@ ALIASES: Final = {
     "clients": "devices",
     "details": "guarantees",
     "durability": "guarantees",
-    "gateway": "sizing",
     "history": "receiving",
     "limitations": "guarantees",
     "limits": "configuration",

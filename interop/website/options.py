@@ -120,7 +120,8 @@ def _table(rows: Iterable[str]) -> str:
 
 
 def _row(option: Field[Any], meaning: str) -> str:
-    return f"| `{option.name.removesuffix('_s')}` | {_default(option, meaning)} | {meaning} |"
+    text = meaning.removesuffix(" Required.")
+    return f"| `{option.name.removesuffix('_s')}` | {_default(option, meaning)} | {text} |"
 
 
 def _default(option: Field[Any], meaning: str) -> str:
