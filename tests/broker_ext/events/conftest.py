@@ -5,6 +5,6 @@ from tests.storage.harness import OnDisk, scratch
 
 @pytest.fixture
 def files():
-    """A database of the engine: the model in memory makes no reports."""
+    """An SQLite store, because the in-memory model does not report what it deletes."""
     with scratch() as path:
         yield OnDisk("sqlite", path)

@@ -1,4 +1,4 @@
-"""A subscription change while the session reads the history behind its cursor."""
+"""Subscriptions change while a lagging session reads the history."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.mqtt import Broker
 async def test_delivery_goes_on_when_a_change_was_saved_during_a_read(
     broker: Broker, change: str
 ) -> None:
-    """The read is thrown away, since it asked with the old filters; another one has to follow."""
+    """The read used the old filters, so the session must discard the result and read again."""
     await broker.offline_session(b"device", b"a")
     await broker.offline_session(b"other", b"b")
     sensor = await broker.connect()

@@ -1,4 +1,4 @@
-"""``plugin.history``: a reader that keeps its own position."""
+"""``plugin.history``: a program reads stored messages, and resumes from a position that it saved."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEPT = ("kept/#",)
 
 @pytest.fixture
 async def keeper() -> AsyncIterator[Broker]:
-    """A broker that logs kept/# whoever subscribes."""
+    """A broker that stores all messages of kept/#, even without subscribers."""
     async with running(history_filters=KEPT, retain_for_s=1_000_000.0) as broker:
         yield broker
 
@@ -93,7 +93,7 @@ async def test_a_position_ahead_of_the_head_is_refused(keeper: Broker) -> None:
 
 
 async def test_a_position_that_nothing_kept_is_refused(keeper: Broker) -> None:
-    """While the reader was offline, nobody need have logged what matches: that is a gap."""
+    """Matching messages may not have been stored while the reader was offline."""
     history = keeper.core.history
     start = history.position
     await publish(keeper, b"kept/a", b"1")
@@ -119,7 +119,7 @@ async def test_what_was_pruned_after_the_position_is_refused_by_the_iterator() -
         start = broker.core.history.position
         await publish(broker, b"kept/a", b"1", b"2", b"3", b"4")
         await run_retention(broker.core)
-        await broker.restart()  # or it would still have them in memory
+        await broker.restart()  # empties the cache of recent messages
         history = broker.core.history
         async with history.subscribe(["kept/a"], resume=start) as messages:
             with pytest.raises(ResumeHistoryUnavailable) as refusal:

@@ -1,4 +1,7 @@
-"""The verdicts on a stored session: ARCHITECTURE's table, row by row."""
+"""The resume check as a pure function: does a stored session resume, or is it reset?
+
+The cases follow "When a client returns" in DESIGN.md.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,7 @@ def sent(offset: int, state: int = SENT) -> Delivery:
             50,
         ),  # a retained copy has no offset in the history
         (snapshot(50, sent(1, RECEIVED | RETAINED_COPY), sent(30)), 29),
-        (snapshot(10, sent(40)), 10),  # released back: the cursor is the lowest
+        (snapshot(10, sent(40)), 10),  # the cursor was moved back behind the delivery
         (snapshot(0), 0),
     ],
 )
@@ -77,7 +80,8 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
     # snapshot, on_generation_change, verdict, reason, code (0 = none)
     (snapshot(50), "resume", Verdict.RESUME, "ok", 0),
     (snapshot(100), "resume", Verdict.RESUME, "ok", 0),
-    (snapshot(0), "resume", Verdict.RESUME, "ok", 0),  # below the floor, but nothing it wants
+    # below the floor, but no needed message was deleted
+    (snapshot(0), "resume", Verdict.RESUME, "ok", 0),
     (snapshot(50, sent(40)), "reset", Verdict.RESUME, "ok", 0),
     (snapshot(50, loss=LOST), "resume", Verdict.RESET, "history-pruned", 410),
     (snapshot(50, loss=LOST), "reset", Verdict.RESET, "history-pruned", 410),
@@ -89,12 +93,12 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
     ),
     (snapshot(101), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(101), "reset", Verdict.RESET, "position-ahead", 409),
-    # ahead is never trusted, whatever generation, and whatever of it was ahead
+    # A cursor or delivery beyond the head always resets the session, in any generation.
     (snapshot(101, generation=BEFORE), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(101)), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(101, RECEIVED)), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(900, SENT | RETAINED_COPY)), "resume", Verdict.RESUME, "ok", 0),
-    # what was pruned is gone in every generation
+    # A pruned message resets the session even if the generation has changed too.
     (snapshot(50, generation=BEFORE, loss=LOST), "resume", Verdict.RESET, "history-pruned", 410),
 ]
 

@@ -1,5 +1,7 @@
-"""Retained messages for a durable subscription: each once, in its place among the others, whatever
-happens while they are sent."""
+"""A new subscription gets each retained message once, in order with other messages.
+
+The tests publish, disconnect and crash while the retained messages are being sent.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ COUNT = 60
 async def retain(
     broker: Broker, *messages: tuple[bytes, bytes], qos: int | None = 1, count: int = 0
 ) -> None:
-    """Have messages retained: these, or ``count`` under r/0000 and so on. qos: None = all three."""
+    """Retain ``messages``, or ``count`` numbered messages. ``qos=None`` cycles through 0 to 2."""
     sender = await broker.connect(clean=True)
     for number, (topic, payload) in enumerate(messages or numbered(count)):
         sender.publish(topic, payload, number % 3 if qos is None else qos, retain=True)
@@ -29,7 +31,7 @@ def numbered(count: int) -> list[tuple[bytes, bytes]]:
 
 
 async def everything(broker: Broker, client: Client) -> list[Publish]:
-    """What comes until nothing more does, acknowledged."""
+    """Receive and acknowledge messages until the session is idle, and return the messages."""
     got: list[Publish] = []
     while True:
         packets = await client.until_ping()
@@ -47,7 +49,7 @@ async def everything(broker: Broker, client: Client) -> list[Publish]:
 
 
 async def unacknowledged(broker: Broker, client: Client) -> list[Publish]:
-    """What has come, and comes with the commit in flight."""
+    """Return the packets that arrive up to the end of pending commits, without acknowledging."""
     got = await client.until_ping()
     await broker.core.committer.drain()
     return got + await client.until_ping()
@@ -80,7 +82,7 @@ async def test_a_message_published_while_a_subscribe_is_saved_comes_once(
         if type(packet) is Publish:
             got.append(packet)
     got += await everything(broker, client)
-    # what is published after the SUBSCRIBE is not retained for it
+    # A message published after the SUBSCRIBE arrives as a live message, without RETAIN.
     assert sorted((p.payload, p.retain) for p in got) == [(b"new", False), (b"old", True)]
 
 
@@ -125,7 +127,7 @@ async def test_retained_messages_come_after_what_was_published_before_the_subscr
     assert values == [*((n, False) for n in range(300)), (299, True), (300, False)]
 
 
-# --------------------------------------------------------------------- cut off amid them
+# ----------------------------------------------------------------------- interrupted delivery
 
 
 @pytest.mark.parametrize("qos", [2, None])
@@ -156,7 +158,7 @@ async def test_a_client_that_leaves_amid_retained_messages_gets_each_once(
         assert all(p.retain for p in got)
         assert sorted(p.topic for p in got) == [b"r/%04d" % number for number in range(COUNT)]
         repeated = {p.packet_id for p in after if p.dup}
-        if how == "crash":  # nobody knows what was sent
+        if how == "crash":  # the store does not record which claimed messages were sent
             assert repeated >= in_flight
         else:
             assert repeated == in_flight

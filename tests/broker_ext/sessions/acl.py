@@ -29,7 +29,7 @@ class Acl:
         return not plain_filter(name).startswith(self.denied)
 
     async def publish(self, *topics, qos=1, retain=False):
-        """The payload of each message is its topic."""
+        """Publish to each topic, with the topic as the payload."""
         for topic in topics:
             self.broker.core.router.publish(topic, topic, qos, retain=retain)
         await self.broker.core.committer.drain()
@@ -38,7 +38,7 @@ class Acl:
         await self.broker.turns(lambda: b"c" in self.broker.core.losses.denied)
 
     async def wait(self, ms=RECHECK_MS_MAX):
-        """Let time pass, and the broker ask again."""
+        """Advance the clock, and wait until the broker has rechecked denied subscriptions."""
         self.broker.clock.advance(ms=ms)
         self.broker.core.registry.recheck_denied()
         await self.broker.turns(lambda: self.broker.session(b"c").denials._task is None)

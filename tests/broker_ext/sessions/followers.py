@@ -1,4 +1,4 @@
-"""Subscribes from a start position, and reads the broker's answer."""
+"""Helpers for followers: clients that subscribe from a start position in the history."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def last(count: int, **more: Any) -> Properties:
 
 
 def place(packet: Publish) -> tuple[str, int] | None:
-    """The position that a delivery carries."""
+    """Return the generation and offset in a delivery's User Properties, or None."""
     pairs = dict(packet.properties.all(Property.USER_PROPERTY)) if packet.properties else {}
     if b"position" not in pairs:
         return None

@@ -1,4 +1,7 @@
-"""An access server that fails in part, or hangs, costs no message and no will."""
+"""No message or will is lost while the server behind an ACL plugin fails or hangs.
+
+A check is *undecided* if the server answers neither yes nor no, for example with HTTP 503.
+"""
 
 import asyncio
 from itertools import chain, cycle, repeat
@@ -29,8 +32,11 @@ def acl(broker, monkeypatch):
 
 @pytest.fixture
 async def http(tmp_path, request):
-    """The HTTP plugin in a response mode. ``status`` answers by the number of the action; with
-    None the connection breaks."""
+    """A broker with amqtt's HTTP ACL plugin, and a mock of the plugin's server.
+
+    ``status`` maps the action (1 = receive, 4 = subscribe) to an HTTP status. If ``status`` returns
+    None, the server aborts the connection.
+    """
     http = SimpleNamespace(status=lambda _: 200)
 
     async def answer(question):
@@ -117,7 +123,7 @@ async def test_an_undecided_subscribe_is_0x80_and_keeps_the_stored_one(http, sta
 
 @pytest.fixture
 def publishing(broker, monkeypatch):
-    """The plugins say ``answers[topic]`` about a PUBLISH."""
+    """A mock ACL that answers ``answers[topic]`` for a PUBLISH. None means undecided."""
     plugin = SimpleNamespace(answers={b"bad": None, b"good": True}, questions=0)
 
     async def may_publish(_, topic):
@@ -252,7 +258,7 @@ async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypat
 
 @pytest.fixture
 async def hung(monkeypatch):
-    """A request that is never answered. The loop's time jumps ahead once it is made."""
+    """A request that never returns, and advances the event loop's time to trigger timeouts."""
     loop = asyncio.get_running_loop()
 
     async def request(seconds):
@@ -266,7 +272,7 @@ async def hung(monkeypatch):
 async def test_a_hung_request_pauses_only_its_own_subscription(broker, acl, monkeypatch, hung):
     await broker.offline_session(b"c", b"a", b"b")
     await acl.publish(b"a", b"b")
-    hangs_s = [10, 5]  # of the first recheck, and of the CONNECT
+    hangs_s = [10, 5]  # popped from the end: the check at CONNECT, then the first recheck
 
     async def may_subscribe(_, name):
         return await hung(hangs_s.pop()) if name == b"a" and hangs_s else True
@@ -281,7 +287,7 @@ async def test_a_hung_request_pauses_only_its_own_subscription(broker, acl, monk
 
 
 class WillPlugin:
-    """Gives ``answer`` about every will, or raises it."""
+    """A mock ACL that returns ``answer`` for every will, or raises it if it is an exception."""
 
     def __init__(self, broker, answer=None):
         self.broker, self.answer = broker, answer

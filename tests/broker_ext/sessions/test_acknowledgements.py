@@ -1,4 +1,7 @@
-"""P1 and P2: nothing is acknowledged, and nothing delivered, before its commit. P10 beside them."""
+"""Acknowledgements and deliveries wait for their commit (promises P1 and P2).
+
+Also covers unexpected acknowledgements, the delivered QoS and overlapping filters (P10).
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from broker_ext.wire import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from storage.api.errors import StoreFull
 from tests.support.mqtt import Broker
 
-# ------------------------------------------------------------------------------------ P1
+# ------------------------------------------------------- acknowledgements wait for the commit
 
 
 @pytest.mark.parametrize(("qos", "answer"), [(1, Puback), (2, Pubrec)])
@@ -91,7 +94,7 @@ async def test_a_message_is_stored_once_however_many_sleep(broker: Broker) -> No
     assert await broker.history() == [b"1"]
 
 
-# ------------------------------------------------------------------------------------ P2
+# ------------------------------------------------------------- deliveries wait for the commit
 
 
 @pytest.mark.parametrize("qos", [1, 2])
@@ -139,7 +142,7 @@ async def test_qos_0_is_delivered_while_a_commit_hangs(broker: Broker) -> None:
     assert (await subscriber.next(Publish)).payload == b"stored"
 
 
-# ------------------------------------------------------------------------- what is refused
+# ------------------------------------------------------ failed commits and unknown packet ids
 
 
 @pytest.mark.promise("P1")
@@ -160,7 +163,7 @@ async def test_an_unknown_pubrel_is_answered(broker: Broker) -> None:
     assert (await client.next(Pubcomp)).packet_id == 77
 
 
-# ------------------------------------------------------------- what does not fit what was sent
+# ---------------------------------------------------------------- unexpected acknowledgements
 
 
 @pytest.mark.parametrize("topic_filter", [b"t", b"$share/g/t"], ids=["own", "shared"])
@@ -179,7 +182,7 @@ async def test_0x82_an_acknowledgement_of_the_wrong_type_ends_the_connection(
     qos: int,
     wrong: Puback | Pubrec | Pubcomp,
 ) -> None:
-    """[MQTT-4.8.0-1]; for a delivery that is sent again, too."""
+    """[MQTT-4.8.0-1]. A durable session repeats the check with the resent message."""
     client = await broker.connect(b"dev", clean=clean, version=version)
     await client.subscribe((topic_filter, qos))
     publisher = await broker.connect()
@@ -227,7 +230,7 @@ async def test_an_acknowledgement_of_what_is_not_known_is_answered_and_not_punis
     await client.quiet()
 
 
-# ----------------------------------------------------------------------------------- P10
+# -------------------------------------------------------- QoS, overlapping filters and RETAIN
 
 
 @pytest.mark.parametrize("published", [0, 1, 2])

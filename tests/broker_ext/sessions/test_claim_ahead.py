@@ -1,4 +1,7 @@
-"""A session claims beyond its window only what its client is about to take."""
+"""A session claims messages beyond its in-flight window only while its client is fast.
+
+After a crash, all claimed messages count as sent, so they get DUP and no longer expire.
+"""
 
 from broker_ext.sessions import claiming
 from broker_ext.wire import Properties, Property

@@ -1,4 +1,4 @@
-"""The CONNECTs of one client id take their turns one after the other."""
+"""``ClientIdLock`` handles the CONNECTs of one client id in order of arrival."""
 
 import asyncio
 

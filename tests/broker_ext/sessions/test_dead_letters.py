@@ -1,4 +1,4 @@
-"""Dead letters of sessions that an operator has reissued come to their clients."""
+"""Messages that are too large for a client become dead letters, which an operator can reissue."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SMALL = Properties(((Property.MAXIMUM_PACKET_SIZE, 200),))
 
 
 async def dead_letter(broker: Broker, client_id: bytes = b"s", qos: int = 1) -> int:
-    """A message that was too large for its client, which is connected still."""
+    """Make a dead letter by exceeding a client's Maximum Packet Size, and return its id."""
     client = await broker.connect(client_id, clean=False, version=5, properties=SMALL)
     await client.subscribe((b"t", 2))
     (await publisher(broker)).publish(b"t", LARGE, qos)
@@ -61,7 +61,7 @@ async def counts(broker: Broker) -> Backlog:
 
 
 async def returned(broker: Broker) -> Client:
-    """The client, without its limit."""
+    """Reconnect the client without a Maximum Packet Size."""
     return await broker.connect(b"s", clean=False, version=5)
 
 
@@ -91,7 +91,7 @@ async def test_it_waits_while_its_client_is_offline(durable_broker: Broker) -> N
 
 
 async def test_it_is_the_sessions_from_then_on(durable_broker: Broker) -> None:
-    """Not acknowledged: it comes again with DUP, from the session's record."""
+    """The outbox is done with the message, so the retransmission comes from the session's record."""
     broker = durable_broker
     await reissue(broker, await dead_letter(broker))
     client = await returned(broker)

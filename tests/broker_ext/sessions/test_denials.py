@@ -1,4 +1,7 @@
-"""A "no" of the ACL may be an outage: a denied subscription keeps its backlog for a while."""
+"""A subscription that the ACL denies is paused, and keeps its backlog for a grace period.
+
+The denial may be caused by an outage of the ACL's server, so the broker checks again later.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +155,7 @@ async def test_messages_in_flight_wait_with_their_ids_and_take_no_room(monkeypat
         client = await broker.subscriber(b"c", (b"a/#", 2), b"b/#")
         await acl.publish(*topics(b"a", 6), qos=2)
         sent = await client.publishes(2, ack=False)
-        await acl.prune_and_crash()  # all four claims count as sent
+        await acl.prune_and_crash()  # after a crash, all claimed messages count as sent
         acl.denied = (b"a",)
         client = await broker.connect(b"c")
         await acl.publish(*topics(b"b", 9))
@@ -187,7 +190,7 @@ async def test_what_an_overlapping_subscription_has_delivered_does_not_come_agai
     client = await broker.connect(b"c")
     await acl.publish(*topics(b"a", 3))
     assert await client.payloads(1) == [b"a/1"]
-    await client.subscribe(b"a/2")  # too late for that message
+    await client.subscribe(b"a/2")  # a/2 was published before this subscription
     await acl.allow()
     assert await client.payloads(2) == [b"a/0", b"a/2"]
     await client.quiet()

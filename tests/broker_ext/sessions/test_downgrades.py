@@ -1,4 +1,4 @@
-"""A subscription that is made again with QoS 0 keeps its backlog [MQTT-3.8.4-3]."""
+"""A downgrade, which is a repeated SUBSCRIBE with QoS 0, keeps the backlog [MQTT-3.8.4-3]."""
 
 import pytest
 
@@ -10,7 +10,7 @@ COUNT = 40
 
 
 async def downgraded(broker):
-    """A device with two messages in flight and a backlog, which has subscribed with QoS 0."""
+    """Return a downgraded device with a backlog and two messages in flight, and its publisher."""
     await broker.offline_session(b"device", b"t")
     publisher = await broker.connect(b"publisher", clean=True)
     await publisher.deliver(b"t", *(b"%d" % number for number in range(COUNT)))
@@ -90,7 +90,7 @@ async def test_what_was_sent_with_qos0_does_not_come_again(disk, then):
 
 
 async def test_a_finished_downgrade_is_not_read_any_more(disk):
-    """Or the session would be reset when a message of that filter is deleted."""
+    """Otherwise the session would be reset when a message of that filter is deleted."""
     async with running(disk, max_inflight=2) as broker:
         device, publisher = await downgraded(broker)
         await device.subscribe(b"other")

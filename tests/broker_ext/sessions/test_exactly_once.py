@@ -1,4 +1,8 @@
-"""P5 and P6: QoS 2 exactly once both ways, and first things first, wherever it is cut (HK-23)."""
+"""QoS 2 is exactly once in both directions (P5), and retransmissions come first (P6).
+
+The tests interrupt an exchange at each step by a dropped connection, a takeover, a stop or a crash.
+In a step that is "under way", the commit has begun and hangs.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,13 @@ ENDS = ["cut", "takeover", "stop", "crash"]
 
 
 def cases(*steps: str) -> list[tuple[str, str]]:
-    """Every step, ended every way; but a stop waits for what is in flight (test_stop)."""
+    """Pair each step with each interruption, except a stop that would wait for a hung commit."""
     return [(s, e) for s in steps for e in ENDS if not (e == "stop" and "under way" in s)]
 
 
 @pytest.fixture(params=["memory", "lmdb", "sqlite"])
 async def broker(request: pytest.FixtureRequest) -> AsyncIterator[Broker]:
-    """What is promised here is promised over every store."""
+    """A broker on each kind of store."""
     with scratch() as path:
         backend = Memory(path) if request.param == "memory" else OnDisk(request.param, path)
         async with running(backend) as broker:
@@ -39,14 +43,14 @@ async def end(broker: Broker, client: Client, how: str) -> None:
         await broker.restart()
     elif how == "crash":
         await broker.crash_and_restart()
-    # takeover: the next CONNECT does it
+    # A takeover needs no action here: the test's next CONNECT causes it.
 
 
 # ------------------------------------------------------------------------------- inbound
 
 
 async def finish_publishing(client: Client, *, received: bool) -> None:
-    """What a client does with a QoS 2 message that it is not done with when it comes back."""
+    """Complete the QoS 2 exchange after a reconnect. ``received`` says whether PUBREC arrived."""
     if not received:
         client.publish(b"a", b"1", 2, packet_id=5, dup=True)
         assert (await client.next(Pubrec)).packet_id == 5
@@ -90,7 +94,7 @@ async def test_a_qos_2_message_of_a_publisher_is_taken_once(
     if gate is not None:
         gate.release()
     again = await broker.connect(b"p")
-    # after a crash, unless nothing of it was stored
+    # A crash before the first commit may lose the new session.
     nothing = how == "crash" and step == "publish under way"
     assert again.connack.session_present or nothing
     await finish_publishing(again, received=received)
@@ -139,7 +143,7 @@ async def test_a_fingerprint_whose_key_is_lost_causes_no_duplicate(broker):
 
 
 async def finish_publishing_another(client: Client) -> None:
-    """The id is free again: a new message under it is a new message."""
+    """Publish a second message with the released packet id."""
     client.publish(b"a", b"2", 2, packet_id=5)
     await client.next(Pubrec)
     client.send(Pubrel(5))
@@ -247,7 +251,7 @@ async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
     again = await broker.connect(b"s")
     assert again.connack.session_present
     await device.settle(again)
-    # the publisher was not told in one case: what it did not hear of may be gone with a crash
+    # A crash before the commit loses the message, but the publisher never got a PUBREC.
     lost = step == "claim under way" and how == "crash"
     assert device.payloads == ([] if lost else [b"1"])
     assert device.awaiting_pubrel == set()
@@ -259,7 +263,7 @@ async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
 async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_delivery(
     broker: Broker, how: str
 ) -> None:
-    """A bridge does so; a PUBLISH behind the PUBREL would be a second message to it."""
+    """Bridges do this. They would treat a PUBLISH after the PUBREL as a second message."""
     device = Receiver()
     subscriber = await broker.subscriber(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
@@ -282,7 +286,7 @@ async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_deli
     assert await broker.unsettled(b"s") == []
 
 
-# ------------------------------------------------------------------------------------ P6
+# ------------------------------------------------------------------- retransmission and order
 
 
 @pytest.mark.parametrize("how", ENDS)
@@ -343,7 +347,7 @@ async def test_what_waited_behind_the_window_comes_without_dup(broker: Broker, h
 async def test_a_client_that_comes_and_goes_misses_nothing_and_gets_nothing_settled_again(
     broker: Broker, how: str, count: int
 ) -> None:
-    """Acknowledged in part, out of order, over several connections."""
+    """Each connection acknowledges some of its messages, in reverse order."""
     await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     payloads = [b"%d" % n for n in range(count)]
@@ -408,8 +412,10 @@ async def test_a_restart_resumes_exactly(broker: Broker) -> None:
 async def test_after_a_restore_no_new_message_has_a_packet_id_that_its_client_remembers(
     broker: Broker,
 ) -> None:
-    """The client has received a message that the backup does not know, and waits for its PUBREL:
-    another message with that id would be a repetition to it."""
+    """The client still awaits the PUBREL of a message that is newer than the backup.
+
+    The client would discard a new message with that packet id as a duplicate.
+    """
     await broker.offline_session(b"dev", (b"t", 2))
     await broker.stop()
     broker.backend.back_up()

@@ -1,4 +1,8 @@
-"""A position of the client's own: SUBSCRIBE with User Properties reads the history from it."""
+"""Followers: clean MQTT 5 clients that read the history from a position of their choice.
+
+The User Properties of the SUBSCRIBE give the start: ``after`` a position, or the ``last`` n
+messages. Each delivery carries its position.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ from tests.support.retention import run_retention
 
 @pytest.fixture
 async def kept() -> AsyncIterator[Broker]:
-    """A broker that always logs k/#."""
+    """A broker that stores all messages of k/#, even without subscribers."""
     async with running(history_filters=("k/#",), retain_for_s=1000.0) as broker:
         yield broker
 
@@ -155,7 +159,7 @@ async def test_what_waits_for_a_slow_reader_is_a_position(kept: Broker) -> None:
     assert offsets == list(range(1, 2_001))
 
 
-# ----------------------------------------------------------------------------- what is refused
+# ----------------------------------------------------------------------------------- refusals
 
 
 async def test_0x83_a_position_whose_messages_are_gone_is_refused() -> None:
@@ -198,7 +202,7 @@ async def test_a_filter_that_is_not_always_logged_cannot_be_resumed(kept: Broker
     client = await reader(kept)
     suback = await ask(client, after((kept.core.opened.log.generation, 0)), b"other")
     assert verdict(suback)[0] == b"resume: 410 history-pruned"
-    assert (await ask(client, last(1), b"other")).reasons == b"\1"  # what there is
+    assert (await ask(client, last(1), b"other")).reasons == b"\1"  # a count is still allowed
     assert await client.payloads(1) == [b"m"]
 
 
@@ -256,7 +260,7 @@ async def test_0x97_readers_of_one_client_are_bounded(kept: Broker) -> None:
     assert (await ask(client, last(0), b"k/x")).reasons == b"\1"
 
 
-# ------------------------------------------------------------------------------ how it ends
+# ------------------------------------------------------------------ the end of a subscription
 
 
 async def test_a_loss_while_reading_ends_the_connection_with_the_verdict() -> None:

@@ -1,4 +1,4 @@
-"""An operator deletes sessions: those of one client, of one user, or of who stayed offline."""
+"""The admin operation ``forget`` deletes sessions by client id, user or time offline."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_its_client_id_is_free_for_another_user(durable_broker: Broker) ->
 async def test_a_connected_client_is_cut_off_and_its_will_is_published(
     durable_broker: Broker,
 ) -> None:
-    """Also one with a delay: it waits no longer than the session [MQTT5-3.1.3-9]."""
+    """The end of the session also ends the will's delay [MQTT5-3.1.3-9]."""
     broker = durable_broker
     watcher = await broker.subscriber(b"watcher", b"gone")
     client = await broker.connect(b"dev", version=5, will=DELAYED)

@@ -1,8 +1,7 @@
-"""HK-23: the connection, or the broker, ends after each turn of the loop of a whole exchange.
+"""Interrupts a series of QoS 1 and 2 exchanges after each iteration of the event loop.
 
-A publisher and a subscriber that do everything as the specification wants it; what they must be
-able to rely on is counted at the end: QoS 2 exactly once, QoS 1 at least once, in order, and
-nothing again that was acknowledged.
+A conforming publisher and subscriber then reconnect and finish. QoS 2 messages must arrive exactly
+once and in order, and QoS 1 messages at least once.
 """
 
 from __future__ import annotations
@@ -20,7 +19,10 @@ MESSAGES = [(b"1", 1), (b"2", 2), (b"3", 2), (b"4", 1), (b"5", 2)]
 
 
 class Publisher:
-    """pending: packet id -> (payload, QoS, whether PUBREC came), in the order they were sent."""
+    """Publishes ``MESSAGES``, and continues unfinished exchanges on a new connection.
+
+    ``pending`` maps packet ids to (payload, QoS, whether PUBREC arrived), in order of sending.
+    """
 
     def __init__(self) -> None:
         self.pending: dict[int, tuple[bytes, int, bool]] = {}
@@ -79,7 +81,7 @@ async def test_whatever_ends_after_whatever_turn_nothing_is_lost_or_doubled(
             await writing.cut()
         reading, writing = await broker.connect(b"s"), await broker.connect(b"p")
         assert reading.connack.session_present
-        assert writing.connack.session_present or not turns  # nothing of it was heard
+        assert writing.connack.session_present or not turns  # the publisher had sent nothing yet
         listening = asyncio.ensure_future(subscriber.run(reading))
         await asyncio.wait_for(publisher.run(writing), 30)
         await broker.turns(lambda: broker.is_idle(b"s"))
@@ -92,7 +94,7 @@ async def check(broker: Broker, subscriber: Receiver) -> None:
     taken = subscriber.payloads
     for payload, qos in MESSAGES:
         copies = taken.count(payload)
-        # QoS 1: published again and delivered again, each because an answer was cut off
+        # With QoS 1, a lost PUBACK on either connection can add one duplicate.
         assert copies == 1 if qos == 2 else 1 <= copies <= 3, taken
     firsts = list(dict.fromkeys(taken))
     assert [p for p in firsts if p in (b"2", b"3", b"5")] == [b"2", b"3", b"5"]

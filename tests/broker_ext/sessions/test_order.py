@@ -51,7 +51,7 @@ async def test_online_follows_the_will_offline(broker, is_online):
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("window", [2, 100])
 async def test_live_messages_keep_their_order(monkeypatch, window, clean, checks_acl):
-    monkeypatch.setattr(subscriber, "AHEAD_MIN", 4)  # with the small window it lags
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", 4)  # makes the session lag with the small window
     async with running(max_inflight=window) as broker:
         broker.core.router.checks_acl = checks_acl
         client = await broker.subscriber(b"c", b"t", clean=clean)
@@ -146,7 +146,7 @@ async def test_qos_0_overtakes_while_the_store_hangs(broker, monkeypatch):
 
 
 def time_passes(broker, client_id):
-    """Let the stall timer of a session run out."""
+    """Fire the session's stall timer. During a stall, live QoS 0 may overtake other messages."""
     timer = broker.session(client_id).subscriber.sender._stall_timer
     callback, arguments = timer._callback, timer._args
     timer.cancel()

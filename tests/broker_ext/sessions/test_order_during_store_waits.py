@@ -1,4 +1,4 @@
-"""What waits for a commit or a read keeps its place: QoS 2 messages, and retransmissions."""
+"""QoS 2 messages and retransmissions stay in order while they wait for a commit or a read."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_qos2_waits_for_its_packet_id_and_keeps_its_place(kind):
         await publisher.quiet()
         await broker.core.committer.drain()
         gate = broker.store.hang_submit()
-        later = [] if "feed" in kind else [1, 0]  # a feed has no order across QoS
+        later = [] if "feed" in kind else [1, 0]  # a follower has no order across QoS
         for qos in [2, *later]:
             publisher.publish(b"t", b"%d" % qos, qos)
         await gate.reached.wait()

@@ -1,4 +1,4 @@
-"""QoS 1 and 2 pass the live QoS 0 that waits for an overloaded link."""
+"""On an overloaded link, QoS 1 and 2 messages overtake unstored QoS 0 of other topics."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from broker_ext.sessions.subscriber import DELAYED_MS
 from tests.support.mqtt import running
 
 READINGS = [b"%d" % n * 300_000 for n in range(5)]
-"""More than a session reads ahead."""
+"""Together these are larger than a session's read-ahead."""
 
 
 @pytest.fixture(autouse=True)
@@ -16,7 +16,7 @@ def _no_stall_timer(monkeypatch):
 
 
 async def flooded(broker, seconds, readings_qos=1, **options):
-    """Return a device whose socket has been busy with readings for so long, and their source."""
+    """Return a device whose socket has been blocked for ``seconds``, and the readings' publisher."""
     device = await broker.subscriber(b"device", (b"r", readings_qos), (b"c/#", 2), **options)
     source, session = await broker.connect(clean=True), broker.session(b"device")
     session.peer.pause_writing()

@@ -1,5 +1,7 @@
-"""What is published with QoS 0 for who is offline (``queue_qos0``): once at most, in nobody's
-way."""
+"""``queue_qos0``: QoS 0 messages are queued for offline sessions, and arrive at most once.
+
+Many tests add the offline session "other", which makes the broker store every matching message.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.support.mqtt import Broker, Client, running
 from tests.support.retention import run_retention
 
 LARGE = [b"%d " % n + bytes(60_000) for n in range(200)]
-"""They fill a client's socket, and what is in front of it."""
+"""Enough data to fill a client's socket and the broker's write buffer."""
 
 
 def numbered(count: int, start: int = 0) -> list[bytes]:
@@ -25,7 +27,7 @@ def numbered(count: int, start: int = 0) -> list[bytes]:
 
 
 async def publish(publisher: Client, *payloads: bytes, topic: bytes = b"t") -> None:
-    """With QoS 0; the broker has handled it."""
+    """Publish with QoS 0, and wait until the broker has handled the messages."""
     await publisher.deliver(topic, *payloads, qos=0)
     await publisher.quiet()
 
@@ -37,7 +39,7 @@ async def publish_large(publisher: Client) -> None:
 
 
 def told(packets: Sequence[object]) -> list[tuple[bytes, int]]:
-    """Payload and QoS of what was sent; none of it as sent again."""
+    """Return the payload and QoS of each PUBLISH, and assert that DUP is not set."""
     assert all(type(packet) is Publish and not packet.dup for packet in packets)
     return [(packet.payload, packet.qos) for packet in packets]  # type: ignore[attr-defined]
 
@@ -78,9 +80,7 @@ async def test_who_is_here_costs_no_disk_and_gets_it_once(broker: Broker) -> Non
     await publish(publisher, *numbered(5))
     assert told(await device.publishes(5)) == at_most_once(*numbered(5))
     assert await broker.history() == []
-    await broker.offline_session(
-        b"other", b"t"
-    )  # now it is written, and this one has it from memory
+    await broker.offline_session(b"other", b"t")  # from now on, the messages are stored
     await publish(publisher, *numbered(5))
     assert told(await device.publishes(5)) == at_most_once(*numbered(5))
     assert await broker.history() == numbered(5)
@@ -111,7 +111,7 @@ async def test_stored_qos_0_keeps_its_place_behind_a_stalled_client() -> None:
 async def test_a_subscription_that_overlaps_one_with_qos_0_neither_loses_nor_repeats(
     gains: bytes, leaves: str
 ) -> None:
-    """While the new one is being saved, and its session is not through with what it missed."""
+    """A message arrives while the SUBSCRIBE is being committed and the session is lagging."""
     async with running(max_inflight=1) as broker:
         await broker.offline_session(b"other", b"t/1")
         await broker.offline_session(b"dev", b"x", (b"t/+", 0))
@@ -148,7 +148,7 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
-    await broker.offline_session(b"other", b"t")  # so that all of it is written
+    await broker.offline_session(b"other", b"t")  # makes the broker store QoS 0
     device = await broker.subscriber(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"had")
@@ -231,7 +231,7 @@ async def test_a_take_over_neither_loses_nor_repeats(broker: Broker) -> None:
 
 
 async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broker) -> None:
-    """At most once is no leave to throw it away."""
+    """The specification would allow dropping these messages, but the broker keeps them."""
     await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish_large(publisher)
@@ -252,7 +252,7 @@ async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broke
 
 
 async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -> None:
-    """P12: no more of it is in memory than what fills a socket."""
+    """P12: the broker reads only as much of the backlog as fills the socket."""
     await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish_large(publisher)
@@ -272,7 +272,7 @@ async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -
 
 @pytest.mark.promise("P18")
 async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
-    """P11: what was promised does not wait for what was not."""
+    """P11: a failing store does not delay QoS 0 for online clients."""
     async with running(commit_bytes_max=100_000) as broker:
         await broker.offline_session(b"dev", b"t")
         here = await broker.subscriber(b"here", b"t")
@@ -389,7 +389,7 @@ async def test_pruned_it_is_missed_by_nobody() -> None:
 
 @pytest.mark.parametrize("restart", [False, True])
 async def test_it_supersedes_nothing_that_was_promised(*, restart: bool) -> None:
-    """``keep: latest``: it may be lost, and then the message before it would be, too."""
+    """The QoS 0 message may be lost, and then the client would get neither message."""
     rules = (FilterRule(b"t", keep_latest=True),)
     async with running(filters=rules) as broker:
         await broker.offline_session(b"dev", b"t")
@@ -445,7 +445,7 @@ async def test_a_subscription_brings_nothing_that_is_older(broker: Broker) -> No
     await publish(publisher, b"a", topic=b"a")
     await publish(publisher, b"b", topic=b"b")
     device = await broker.connect(b"dev")
-    device.send_subscribe(b"b")  # it is not through with what it missed
+    device.send_subscribe(b"b")  # while the session is still reading its backlog
     got = await device.until_ping()
     await broker.core.committer.drain()
     got += await device.until_ping()
@@ -453,7 +453,7 @@ async def test_a_subscription_brings_nothing_that_is_older(broker: Broker) -> No
 
 
 async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:
-    """They take QoS 1 and 2; a session with the same filter makes the difference."""
+    """They skip QoS 0 messages even if these are stored for an offline session."""
     async with running(history_filters=("t",)) as broker:
         member = await broker.subscriber(b"member", b"$share/g/t")
         publisher = await broker.connect(b"pub", clean=True)
@@ -488,7 +488,8 @@ async def test_what_a_subscription_asks_for_holds_for_it(broker: Broker) -> None
     """Retain As Published, No Local, a Subscription Identifier, and the client's largest packet."""
     device = await broker.connect(b"dev", version=5)
     identifier = Properties(((Property.SUBSCRIPTION_IDENTIFIER, 7),))
-    await device.subscribe((b"#", 0x0D), properties=identifier)  # QoS 1, 0x04 and 0x08
+    # QoS 1, No Local, Retain As Published
+    await device.subscribe((b"#", 0x0D), properties=identifier)
     await device.disconnect()
     transient = await broker.connect(b"dev/2", version=5, clean=True)
     transient.publish(b"t", b"retained", 0, retain=True)

@@ -1,4 +1,4 @@
-"""What a returning client finds and is told after a restore, a loss or a restart."""
+"""Packet ids, CONNACK reasons, drop counters and wills after a restore or a lost session."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def test_packet_id_of_a_backup_hides_no_later_message(broker, dup):
     sensor.publish(b"t", b"in the backup", 2, packet_id=7)
     await sensor.next(Pubrec)
     await restore(broker)
-    for is_repeated in (dup, True):  # the new one counts once
+    for is_repeated in (dup, True):  # the second PUBLISH is a retransmission
         sensor = await broker.connect(b"sensor")
         assert sensor.connack.session_present
         sensor.publish(b"t", b"later", 2, packet_id=7, dup=is_repeated)
@@ -43,7 +43,10 @@ async def test_packet_id_of_a_backup_hides_no_later_message(broker, dup):
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("crashes", [False, True])
 async def test_packet_ids_are_adjusted_once_for_a_restore(broker, crashes):
-    """A second adjustment would return to the ids after the backup, and forget the new ids."""
+    """A restore shifts outgoing packet ids and forgets incoming ids.
+
+    Doing that twice would shift back to ids that the client remembers, and forget new incoming ids.
+    """
     await broker.offline_session(b"c", b"cmd", b"t")
     await (await broker.connect(clean=True)).deliver(b"cmd", *[b"queued"] * 5)
     await restore(broker)
@@ -80,7 +83,7 @@ async def test_an_unchecked_resume_is_told_until_the_client_has_answered(broker)
         assert told(client) == (True, b"409 generation-changed")
     outlook = (await session(broker.core, client_id="c"))["now"]
     assert (outlook["session_present"], outlook["code"]) == (True, 409)
-    broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
+    broker.clock.advance(ms=121_000)  # a client that stays this long has read its CONNACK
     await client.quiet()
     assert told(await broker.connect(b"c", version=5)) == (True, None)
 
@@ -118,7 +121,7 @@ async def test_a_lost_backlog_is_counted_and_its_reason_outlives_a_crash(
     await broker.crash_and_restart()
     client = await broker.connect(b"c", version=5)
     assert told(client) == (False, b"410 " + reason.encode())
-    broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
+    broker.clock.advance(ms=121_000)  # a client that stays this long has read its CONNACK
     await client.quiet()
     await broker.restart()
     assert told(await broker.connect(b"c", version=5)) == (True, None)

@@ -1,4 +1,7 @@
-"""A recovered will never replaces a newer retained message, and is an event."""
+"""Recovered wills: the wills of connections that ended with a restart, a crash or a lost node.
+
+A recovered will never replaces a newer retained message. An event records each outcome.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ async def set_state(client):
 
 
 async def recover(broker):
-    """Returns what a subscriber gets meanwhile, and the retained message afterwards."""
+    """Recover the wills. Return the payloads that were published, and the retained payload."""
     listener = await broker.connect(clean=True)
     await listener.subscribe((b"state", 0))
     await listener.until_ping()

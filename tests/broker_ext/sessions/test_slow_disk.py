@@ -13,7 +13,7 @@ FRAMES = [b"%02d" % n * 50_000 for n in range(15)]
 
 @asynccontextmanager
 async def during_a_commit(seconds):
-    """A broker with an offline session, whose running commit has taken so long."""
+    """A broker with an offline session, whose current commit has been running for ``seconds``."""
     async with running(commit_bytes_max=1_000_000) as broker:
         await broker.offline_session(b"forgotten", b"#")
         viewer = await broker.subscriber(b"viewer", b"live/#", clean=True)

@@ -1,4 +1,7 @@
-"""P8: subscription changes apply one at a time, are saved before they are granted, or undone."""
+"""Subscription changes apply in order, and are saved before they are acknowledged (P8).
+
+Also covers the retained messages that a new subscription receives.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +95,7 @@ async def test_each_filter_of_a_packet_answers_for_itself(broker: Broker) -> Non
         (b"a", 2), (b"a/#/b", 1), (b"forbidden/x", 1), (b"$share/g+/a", 1), (b"a", 0), (b"b+", 0)
     )
     assert codes == b"\x02\x80\x80\x80\x00\x80"
-    assert await stored(broker, b"c") == {b"a": 0}  # the last one holds
+    assert await stored(broker, b"c") == {b"a": 0}  # the last occurrence of a filter wins
     assert counted(broker, b"a") == [0]
 
 
@@ -185,7 +188,7 @@ async def test_a_publish_behind_a_subscribe_in_one_chunk_is_delivered(
 async def test_a_subscription_in_memory_is_in_force_as_soon_as_it_is_read(
     broker: Broker, version: int
 ) -> None:
-    """Two clients' bytes arrive in one turn of the loop: the message was sent after it."""
+    """The SUBSCRIBE and another client's PUBLISH arrive in one iteration of the event loop."""
     subscriber = await broker.connect(b"s", version=version, clean=True)
     publisher = await broker.connect(b"p", version=version, clean=True)
     of = {
@@ -470,7 +473,7 @@ async def test_a_retained_message_in_flight_comes_again_under_its_id(
     client = await broker.connect(b"c")
     await client.subscribe((b"#", 2))
     before = await client.publishes(2, ack=False)
-    publisher.publish(b"a", b"3", 1, retain=True)  # the copy in flight is held for this client
+    publisher.publish(b"a", b"3", 1, retain=True)  # the session keeps its copy of b"1"
     await broker.turns(lambda: len(broker.session(b"c").subscriber.window.inflights) == 3)
     await broker.core.committer.drain()
     if how == "cut":
@@ -547,7 +550,7 @@ async def test_a_state_is_replaced_above_a_limit_that_was_lowered(durable_broker
     assert await backend.payloads(1) == [b"on"]
 
 
-# ---------------------------------------------------------- leaving amid retained messages
+# --------------------------------------------------- changes while retained messages are sent
 
 
 async def retained(broker: Broker, count: int) -> None:
@@ -623,7 +626,7 @@ async def test_a_subscribe_of_a_session_that_keeps_up_costs_the_same_however_man
 async def test_a_message_is_not_delivered_by_the_old_qos_0_and_by_the_new_subscription(
     broker: Broker, *, is_saved: bool
 ) -> None:
-    """What is published while the new one is being saved."""
+    """The message is published while the new subscription is being committed."""
     await broker.offline_session(b"other", (b"t/#", 2))
     client = await broker.subscriber(b"c", (b"t/+", 0))
     publisher = await broker.connect(b"p", clean=True)

@@ -1,4 +1,8 @@
-"""P7: one owner, and the line of CONNECTs. P3: fences. P14: whose session it is."""
+"""Takeovers and the ownership of a client id.
+
+CONNECTs for one client id are handled in order (P7). The store refuses, or *fences*, the writes of
+an older connection (P3). A session belongs to the user who created it (P14).
+"""
 
 from __future__ import annotations
 
@@ -19,13 +23,13 @@ from tests.support.mqtt import Broker, Client, running, will
 UNAVAILABLE, NOT_AUTHORIZED, ID_REJECTED = 3, 5, 2
 
 
-# ------------------------------------------------------------------------------ the line
+# ------------------------------------------------------------------------- competing CONNECTs
 
 
 @pytest.mark.parametrize("clean", [False, True])
 async def test_the_newest_connection_owns_the_client_id(broker: Broker, clean: bool) -> None:
     older = await broker.connect(b"c", clean=clean)
-    await older.quiet()  # it is there, as far as the broker can know
+    await older.quiet()  # a PINGREQ shows the broker that the client is alive
     newer = await broker.connect(b"c", clean=clean)
     assert newer.connack.session_present is not clean
     await older.closed()
@@ -37,7 +41,7 @@ async def test_the_newest_connection_owns_the_client_id(broker: Broker, clean: b
 async def test_an_older_connection_that_its_client_has_reset_is_taken_over(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel knows that it is gone; our loop has not been told yet."""
+    """The kernel has seen the TCP reset, but the event loop has not noticed yet."""
 
     def reset() -> None:
         raise OSError(errno.ENOTCONN, "Transport endpoint is not connected")
@@ -126,7 +130,7 @@ async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() 
         for client in clients:
             client.send(client.connect_packet(b"c"))
         await gate.reached.wait()
-        for client in clients:  # the first one, whose Acquire hangs, does not wait longer either
+        for client in clients:  # the first CONNECT, whose Acquire hangs, times out too
             assert (await client.next(Connack)).reason == UNAVAILABLE
             await client.closed()
         assert line, "the first one is still loading"
@@ -242,7 +246,7 @@ async def test_a_connect_that_cannot_be_stored_is_refused_and_changes_nothing(
     assert await broker.history() == []
     again = await broker.connect(b"c")
     assert again.connack.session_present
-    gc.collect()  # a future whose error nobody looked at tells so when it is collected
+    gc.collect()  # asyncio logs an unretrieved exception when its future is collected
     assert not [r for r in caplog.records if r.name == "asyncio"]
 
 
@@ -285,7 +289,7 @@ async def test_a_late_write_of_an_older_incarnation_changes_nothing(
     newer = await broker.connect(b"c")
     await newer.publishes(1, ack=False)
     before = await broker.snapshot(b"c")
-    # a hand that is faster than the seal: as if the session had not been told
+    # Revive the old session, so that only the store's incarnation check can stop its write.
     session.client.state = SessionState.ONLINE
     record = session.record
     assert record is not None
@@ -363,7 +367,7 @@ async def test_another_user_who_presents_a_client_id_is_refused_and_changes_noth
     if online:
         await owner.quiet()
     else:
-        broker.recover_wills()  # hers is still there
+        broker.recover_wills()  # alice's will is still stored
         await broker.settled()
         listener = await broker.connect(b"l", user=b"alice")
         assert broker.core.metrics.wills == 1

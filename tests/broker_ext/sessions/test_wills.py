@@ -1,4 +1,7 @@
-"""P9: a will is published or deleted by the incarnation that stored it alone."""
+"""Wills: publication, recovery after a crash, Will Delay Interval, store failures and limits.
+
+A will belongs to one connection, and only the end of that connection publishes or deletes it (P9).
+"""
 
 from __future__ import annotations
 
@@ -144,7 +147,7 @@ async def test_after_a_crash_a_will_is_published_once_the_time_to_return_is_over
 
 @pytest.mark.promise("P9")
 async def test_who_came_back_is_told_when_the_will_that_waited_is_gone(broker: Broker) -> None:
-    """So another crash does not bring it back."""
+    """Otherwise a second crash would bring the will back."""
     await broker.connect(b"1", will=will(b"w"))
     await broker.crash_and_restart()
     gate = broker.store.hang_submit(nth=2)  # the first is Acquire
@@ -282,7 +285,7 @@ async def test_a_will_of_a_session_that_expired_is_published_by_who_finds_it_so(
     client = await delayed(broker, expiry=10)
     await client.cut()
     broker.clock.advance(ms=10_000)
-    await broker.connect(b"c", version=5)  # before anything is done by the clock
+    await broker.connect(b"c", version=5)  # before the expiry timer has run
     assert await broker.history() == [b"gone"]
 
 
@@ -352,12 +355,12 @@ async def test_clients_that_come_and_go_leave_no_deadlines_behind(broker: Broker
     assert broker.core.metrics.wills == 1
 
 
-# ------------------------------------------------------------------- several of one client
+# ---------------------------------------------------------------- several wills of one client
 
 
 @pytest.fixture(params=[1, -1], ids=["ascending", "descending"])
 def sorted_incarnations(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The store tells of wills in the order of these, whichever that is."""
+    """Make incarnations ascend or descend, because the store lists wills by incarnation."""
     numbers = count(128, request.param)
     monkeypatch.setattr(
         registry, "os", SimpleNamespace(urandom=lambda n: bytes([next(numbers)] * n))
@@ -365,7 +368,7 @@ def sorted_incarnations(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
 
 
 async def reconnect_and_crash(broker: Broker, payload: bytes, **options: Any) -> None:
-    """The broker dies when the new will is stored, and the one before it not deleted yet."""
+    """Crash after the new will is stored, and before the previous will is deleted."""
     before = await wills(broker)
     gate = broker.store.hang_submit(nth=2)
     client = await broker.dial()
@@ -404,7 +407,7 @@ async def test_wills_that_crashes_left_of_one_client_are_published_in_their_orde
 async def test_a_will_waits_no_longer_than_the_next_one_of_its_client(
     durable_broker: Broker, dies_first: bool
 ) -> None:
-    """Whatever its delay: who was to come back within it was there."""
+    """The rest of the first will's delay is ignored, because the client has connected since."""
     broker = durable_broker
     await broker.offline_session(b"l", b"w")
     client = await delayed(broker, 3000)
@@ -532,7 +535,7 @@ async def test_nobody_is_shown_a_will_twice_over_many_crashes() -> None:
         await listener.quiet()
 
 
-# ------------------------------------------------------------------ what a client may demand
+# ------------------------------------------------------------------------------------- limits
 
 
 def bytes_held(value: object) -> int:
@@ -565,7 +568,7 @@ async def test_a_stored_will_costs_no_memory_for_its_message(
 
 
 async def refused_with(broker: Broker, client_id: bytes, **options: Any) -> int:
-    """The reason that a CONNECT with a will gets; then its connection is cut."""
+    """Connect with a delayed will, drop the connection, and return the CONNACK's reason code."""
     client = await broker.dial()
     message = will(b"w")._replace(properties=Properties(((Property.WILL_DELAY_INTERVAL, 30),)))
     connack = await client.connect(client_id, version=5, will=message, **options)
@@ -584,7 +587,7 @@ async def test_0x97_wills_with_a_delay_are_bounded_for_each_user(limits: dict[st
         assert await refused_with(broker, b"ann's", user=b"ann") == 0
         assert await refused_with(broker, b"brief", expiry=0) == 0, "it would not wait"
         await broker.connect(b"fourth", will=will(b"w")), "MQTT 3.1.1 has no delay"
-        for _ in range(2):  # a client that has one already may come back, connected or not
+        for _ in range(2):  # a client may replace its own will, whether online or offline
             await (await delayed(broker)).cut()
             other = await delayed(broker, client_id=b"other")
         assert await refused_with(broker, b"third") == 0x97
@@ -606,7 +609,7 @@ async def test_wills_that_a_start_finds_count(durable_broker: Broker) -> None:
 
 @pytest.mark.parametrize("retain", [False, True])
 async def test_a_will_cannot_forge_a_topic_of_the_broker(broker: Broker, retain: bool) -> None:
-    """A PUBLISH there is acknowledged and goes nowhere; a will is taken and goes nowhere."""
+    """The broker accepts a PUBLISH or a will for $SYS, and then discards the message."""
     topic = b"$SYS/broker/version"
     await broker.offline_session(b"l", topic, b"$SYS/#")
     client = await broker.connect(b"c", will=will(topic, b"forged", 1, retain=retain))

@@ -25,7 +25,7 @@ async def wills(broker: Broker) -> list[bytes]:
 async def delayed(
     broker: Broker, seconds: int = 30, *, client_id: bytes = b"c", **options: Any
 ) -> Client:
-    """A client of MQTT 5 whose will waits; its session is kept for ever."""
+    """Connect an MQTT 5 client with a delayed will. By default, its session never expires."""
     message = will(b"w")._replace(properties=Properties(((Property.WILL_DELAY_INTERVAL, seconds),)))
     return await broker.connect(client_id, version=5, will=message, **options)
 

@@ -1,4 +1,4 @@
-"""Shared subscriptions: a group of members, each message for one of them."""
+"""Shared subscriptions: balancing, members that leave, durability and checked resume of groups."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def numbered(count: int, start: int = 0) -> list[bytes]:
 
 
 class Recipients:
-    """Clients that acknowledge whatever they get."""
+    """Clients that record and acknowledge every message in the background."""
 
     def __init__(self) -> None:
         self.got: dict[bytes, list[bytes]] = {}
         self.tasks: list[asyncio.Task[None]] = []
-        self._due: set[tuple[bytes, int]] = set()  # PUBRELs
+        self._due: set[tuple[bytes, int]] = set()  # the PUBRELs that are still expected
         self._more = asyncio.Event()
 
     @property
@@ -72,7 +72,7 @@ class Recipients:
             self._more.set()
 
     async def have(self, *payloads: bytes) -> None:
-        """Wait for as many; each of them once."""
+        """Wait until the clients together have received exactly these payloads."""
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             while len(self.all) < len(payloads) or self._due:
                 self._more.clear()
@@ -93,7 +93,7 @@ async def taking(*clients: Client) -> AsyncIterator[Recipients]:
 
 
 async def record(broker: Broker) -> Snapshot | None:
-    """What is stored of the group."""
+    """Return the stored record of the group ``JOBS``, or None."""
     await broker.core.committer.drain()
     store = broker.store.inner
     for consumer in await store.consumers():
@@ -111,7 +111,7 @@ async def claims(broker: Broker) -> tuple[Claim, ...]:
 
 
 async def is_settled(broker: Broker) -> None:
-    """The group has nothing in flight."""
+    """Wait until the group's record has no unacknowledged delivery."""
     async with asyncio.timeout(REPLY_TIMEOUT_S):
         while await claims(broker):  # noqa: ASYNC110 - a turn, not a time
             await asyncio.sleep(0)
@@ -126,7 +126,7 @@ async def members(broker: Broker, count: int, qos: int = 1, **options: Any) -> l
     return found
 
 
-# ---------------------------------------------------------------------------- who gets what
+# ---------------------------------------------------------------------------------- balancing
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
@@ -254,7 +254,7 @@ async def test_own_and_shared_deliveries_take_turns_in_a_full_window(broker: Bro
 async def test_a_window_of_1_is_shared_by_own_and_shared_deliveries(
     disk: Backend, clean: bool, qos: int, waited: bool
 ) -> None:
-    """The client only acknowledges: nothing else that it sends wakes the broker."""
+    """The client sends only acknowledgements, so no other packet can wake the broker."""
     async with running(disk, max_inflight=1) as broker:
         client = await broker.connect(b"c", clean=clean)
         other = await broker.connect(b"other")
@@ -275,7 +275,7 @@ async def test_a_window_of_1_is_shared_by_own_and_shared_deliveries(
         got = await client.payloads(40)
         assert [p for p in got if p.startswith(b"own")] == [b"own" + p for p in numbered(20)]
         assert sorted(p for p in got if not p.startswith(b"own")) == sorted(numbered(20))
-        if not waited:  # else the first ones of the group may have to be read again
+        if not waited:  # a backlog may have to be read again, which delays the group's messages
             assert got.index(b"0") < got.index(b"own2"), got
 
 
@@ -810,7 +810,7 @@ async def test_a_group_becomes_durable_with_its_first_durable_member(broker: Bro
 async def test_what_waited_in_memory_is_stored_before_it_goes_to_a_durable_member(
     broker: Broker, qos: int
 ) -> None:
-    """Else a crash forgets a packet id that its client has, and gives it to another message."""
+    """Otherwise, after a crash, the broker would reuse a packet id that the client remembers."""
     window = Properties(((Property.RECEIVE_MAXIMUM, 1),))
     first = await broker.connect(b"first", version=5, clean=True, properties=window)
     await first.subscribe((JOBS, qos))
@@ -1037,7 +1037,7 @@ async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is
     await publisher.deliver(b"t", *numbered(2), qos=2)
     (sent,) = await first.publishes(1, ack=False)
     await second.payloads(1)
-    await second.quiet()  # its PUBCOMP is not to be a second write that is refused
+    await second.quiet()  # wait for the PUBCOMP, so that only one write is fenced
     await broker.core.committer.drain()
     client_id = broker.core.groups.groups[JOBS].record.client_id
     await broker.core.committer.apply(Acquire(client_id, b"x" * 16, GROUP, broker.clock.now_ms()))
@@ -1099,7 +1099,7 @@ async def test_members_that_leave_while_the_history_is_read_lose_nothing(
     await only.disconnect()
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(1000))
-    await broker.restart()  # nothing of it is in memory now
+    await broker.restart()  # empties the cache of recent messages
     read = broker.store.hang_read()
     only = await broker.connect(b"member-0")
     await read.reached.wait()
@@ -1166,7 +1166,7 @@ async def test_a_group_that_was_offline_gets_the_last_value_of_each_topic(
 
 
 async def left_behind(broker: Broker) -> None:
-    """A group with twenty messages that nobody has had, and one that its member has in flight."""
+    """Stop the broker while the group has one message in flight and twenty queued messages."""
     (only,) = await members(broker, 1, 2)
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"0", qos=2)
@@ -1201,7 +1201,7 @@ async def test_a_group_of_another_generation_begins_again_where_so_configured(
     await broker.start(on_generation_change="reset")
     assert broker.core.metrics.resets == {"generation-changed": 1}
     assert await claims(broker) == ()
-    # its member is reset for itself, and gone with it is the last that the group had
+    # The session of the only member is reset too, which deletes the group.
     only = await broker.connect(b"member-0")
     assert not only.connack.session_present
     assert await record(broker) is None
@@ -1306,7 +1306,7 @@ async def test_an_operator_sees_how_far_groups_are_behind(broker: Broker) -> Non
 async def test_what_is_read_for_one_who_left_waits_for_one_with_more_than_its_window(
     broker: Broker,
 ) -> None:
-    """It is not undeliverable: it came back with a smaller window than it left with."""
+    """The member reconnects with a smaller window. That must not make messages undeliverable."""
     for name in (b"n", b"m"):
         member = await broker.connect(name, version=5)
         await member.subscribe((JOBS, 2))
