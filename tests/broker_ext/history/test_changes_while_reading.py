@@ -8,7 +8,7 @@ from tests.support.mqtt import Broker
 
 
 @pytest.mark.parametrize("change", ["subscribe", "unsubscribe"])
-async def test_delivery_goes_on_when_a_change_was_saved_during_a_read(
+async def test_delivery_continues_when_a_change_is_saved_during_a_read(
     broker: Broker, change: str
 ) -> None:
     """The read used the old filters, so the session must discard the result and read again."""

@@ -24,7 +24,7 @@ def keeping(*filters):
 
 
 @pytest.mark.parametrize("kept", [(), ("sensor/#",), ("sensors/b",), ("other", "sensors/+")])
-async def test_a_follower_of_what_is_not_kept_is_warned_and_cannot_resume(kept, caplog):
+async def test_a_follower_of_an_uncovered_filter_is_warned_and_cannot_resume(kept, caplog):
     filters = b"other", b"sensors/#"
     async with running(**keeping(*kept)) as broker:
         client = await reader(broker)
@@ -41,7 +41,7 @@ async def test_a_follower_of_what_is_not_kept_is_warned_and_cannot_resume(kept, 
         assert verdict(suback)[1][b"resume"].startswith(b"410 ")
 
 
-async def test_a_follower_of_what_is_kept_is_not_warned(caplog):
+async def test_a_follower_of_a_covered_filter_is_not_warned(caplog):
     async with running(**keeping("sensors/#")) as broker:
         suback = await ask(await reader(broker), last(0), b"sensors/+/temp")
         assert suback.properties.get(Property.REASON_STRING) is None
@@ -74,7 +74,7 @@ async def test_a_position_from_before_a_filter_was_added_is_refused(backend, fir
 
 
 @pytest.mark.parametrize("then", [("a/+", "b"), ("#",), ("a/1",)])
-async def test_a_position_holds_while_its_filter_stays_covered(backend, then):
+async def test_a_position_is_valid_while_its_filter_stays_covered(backend, then):
     async with running(backend, **keeping("a/+")) as broker:
         position = broker.core.history.position
         for _ in range(2):

@@ -17,7 +17,7 @@ KEPT = ("kept/#",)
 
 
 @pytest.fixture
-async def keeper() -> AsyncIterator[Broker]:
+async def history_broker() -> AsyncIterator[Broker]:
     """A broker that stores all messages of kept/#, even without subscribers."""
     async with running(history_filters=KEPT, retain_for_s=1_000_000.0) as broker:
         yield broker
@@ -36,73 +36,77 @@ async def test_a_reader_gets_what_is_published_from_now_on(broker: Broker) -> No
     assert got[0].position.generation == broker.core.history.generation
 
 
-async def test_a_reader_goes_on_where_it_was_over_a_restart(keeper: Broker) -> None:
-    async with keeper.core.history.subscribe(["kept/a"]) as messages:
-        await publish(keeper, b"kept/a", b"1")
+async def test_a_reader_resumes_from_its_position_after_a_restart(history_broker: Broker) -> None:
+    async with history_broker.core.history.subscribe(["kept/a"]) as messages:
+        await publish(history_broker, b"kept/a", b"1")
         await take(messages, 1)
         position = messages.progress()
-    await publish(keeper, b"kept/a", b"2", b"3")
-    await keeper.restart(history_filters=KEPT, retain_for_s=1_000_000.0)
-    await publish(keeper, b"kept/a", b"4")
-    async with keeper.core.history.subscribe(["kept/a"], resume=position) as messages:
+    await publish(history_broker, b"kept/a", b"2", b"3")
+    await history_broker.restart(history_filters=KEPT, retain_for_s=1_000_000.0)
+    await publish(history_broker, b"kept/a", b"4")
+    async with history_broker.core.history.subscribe(["kept/a"], resume=position) as messages:
         assert [m.payload for m in await take(messages, 3)] == [b"2", b"3", b"4"]
         reader = asyncio.ensure_future(anext(messages))
         head = await asyncio.wait_for(messages.verified, 30)
-        assert head == messages.progress() == keeper.core.history.position
-        await publish(keeper, b"kept/a", b"5")
+        assert head == messages.progress() == history_broker.core.history.position
+        await publish(history_broker, b"kept/a", b"5")
         assert (await asyncio.wait_for(reader, 30)).payload == b"5"
 
 
-async def test_progress_never_passes_a_message_that_is_still_to_come(keeper: Broker) -> None:
-    async with keeper.core.history.subscribe(["kept/#"]) as messages:
-        await publish(keeper, b"kept/a", b"1", b"2", b"3")
+async def test_progress_never_passes_an_unread_message(history_broker: Broker) -> None:
+    async with history_broker.core.history.subscribe(["kept/#"]) as messages:
+        await publish(history_broker, b"kept/a", b"1", b"2", b"3")
         assert [m.payload for m in await take(messages, 1)] == [b"1"]
         assert messages.progress().offset == 1
 
 
-async def test_the_last_messages_can_be_asked_for(keeper: Broker) -> None:
-    await publish(keeper, b"kept/a", b"1", b"2", b"3")
-    await publish(keeper, b"kept/b", b"x")
-    async with keeper.core.history.subscribe(["kept/a"], previous=2) as messages:
+async def test_previous_returns_the_last_matching_messages(history_broker: Broker) -> None:
+    await publish(history_broker, b"kept/a", b"1", b"2", b"3")
+    await publish(history_broker, b"kept/b", b"x")
+    async with history_broker.core.history.subscribe(["kept/a"], previous=2) as messages:
         assert [m.payload for m in await take(messages, 2)] == [b"2", b"3"]
-    async with keeper.core.history.subscribe(["kept/#"], previous=100) as messages:
+    async with history_broker.core.history.subscribe(["kept/#"], previous=100) as messages:
         assert [m.payload for m in await take(messages, 4)] == [b"1", b"2", b"3", b"x"]
 
 
 @pytest.mark.parametrize("previous", [0, 3])
-async def test_a_count_beside_a_position_is_refused(keeper: Broker, previous: int) -> None:
-    history = keeper.core.history
+async def test_previous_cannot_be_combined_with_resume(
+    history_broker: Broker, previous: int
+) -> None:
+    history = history_broker.core.history
     with pytest.raises(ValueError, match="cannot be combined"):
         history.subscribe(["kept/a"], resume=history.position, previous=previous)
 
 
-async def test_a_position_of_another_generation_is_refused_with_both(keeper: Broker) -> None:
+async def test_a_position_of_another_generation_is_refused_and_both_are_named(
+    history_broker: Broker,
+) -> None:
     with pytest.raises(DatabaseGenerationChanged) as refusal:
-        keeper.core.history.subscribe(["kept/a"], resume=Position("0" * 32, 0))
+        history_broker.core.history.subscribe(["kept/a"], resume=Position("0" * 32, 0))
     assert (refusal.value.held, refusal.value.current) == (
         "0" * 32,
-        keeper.core.history.generation,
+        history_broker.core.history.generation,
     )
 
 
-async def test_a_position_ahead_of_the_head_is_refused(keeper: Broker) -> None:
-    ahead = Position(keeper.core.history.generation, 1)
+async def test_a_position_ahead_of_the_head_is_refused(history_broker: Broker) -> None:
+    ahead = Position(history_broker.core.history.generation, 1)
     with pytest.raises(DatabaseGenerationChanged) as refusal:
-        keeper.core.history.subscribe(["kept/a"], resume=ahead)
+        history_broker.core.history.subscribe(["kept/a"], resume=ahead)
     assert (refusal.value.position, refusal.value.head) == (1, 0)
 
 
-async def test_a_position_that_nothing_kept_is_refused(keeper: Broker) -> None:
+async def test_a_filter_outside_history_filters_cannot_be_resumed(history_broker: Broker) -> None:
     """Matching messages may not have been stored while the reader was offline."""
-    history = keeper.core.history
+    history = history_broker.core.history
     start = history.position
-    await publish(keeper, b"kept/a", b"1")
+    await publish(history_broker, b"kept/a", b"1")
     with pytest.raises(ResumeHistoryUnavailable) as refusal:
         history.subscribe(["other/#"], resume=start)
     assert refusal.value.topic == b"other/#"
 
 
-async def test_a_filter_that_is_kept_only_since_later_is_refused_before(broker: Broker) -> None:
+async def test_a_position_from_before_a_filter_was_configured_is_refused(broker: Broker) -> None:
     await broker.offline_session(b"somebody", b"kept/a")
     await publish(broker, b"kept/a", b"1")
     early = Position(broker.core.history.generation, 0)
@@ -114,7 +118,7 @@ async def test_a_filter_that_is_kept_only_since_later_is_refused_before(broker: 
     await history.subscribe(["kept/a"], resume=history.position).aclose()
 
 
-async def test_what_was_pruned_after_the_position_is_refused_by_the_iterator() -> None:
+async def test_iterating_raises_if_messages_after_the_position_were_pruned() -> None:
     async with running(history_filters=KEPT, max_messages=2) as broker:
         start = broker.core.history.position
         await publish(broker, b"kept/a", b"1", b"2", b"3", b"4")
@@ -130,20 +134,20 @@ async def test_what_was_pruned_after_the_position_is_refused_by_the_iterator() -
                 await messages.verified
 
 
-async def test_only_committed_messages_are_handed_out(keeper: Broker) -> None:
-    async with keeper.core.history.subscribe(["kept/a"]) as messages:
-        client = await keeper.connect()
-        gate = keeper.store.hang_submit()
+async def test_only_committed_messages_are_handed_out(history_broker: Broker) -> None:
+    async with history_broker.core.history.subscribe(["kept/a"]) as messages:
+        client = await history_broker.connect()
+        gate = history_broker.store.hang_submit()
         client.publish(b"kept/a", b"1", qos=1)
         await asyncio.wait_for(gate.reached.wait(), 30)
         reader = asyncio.ensure_future(anext(messages))
-        await keeper.turns(lambda: reader.done() or messages._waiting is not None)
+        await history_broker.turns(lambda: reader.done() or messages._waiting is not None)
         assert not reader.done()
         gate.release()
         assert (await asyncio.wait_for(reader, 30)).payload == b"1"
 
 
-async def test_closing_ends_a_reader_that_waits_and_what_was_logged_for_it(
+async def test_closing_ends_a_waiting_reader_and_stops_storing_its_topics(
     broker: Broker,
 ) -> None:
     messages = broker.core.history.subscribe(["a"])
@@ -156,7 +160,7 @@ async def test_closing_ends_a_reader_that_waits_and_what_was_logged_for_it(
     assert await broker.history() == []
 
 
-async def test_filters_that_are_kept_hold_nothing_back() -> None:
+async def test_history_filters_without_retain_for_do_not_prevent_compaction() -> None:
     async with running(history_filters=KEPT) as broker:
         await publish(broker, b"kept/a", b"1", b"2")
         broker.clock.advance(ms=1)
@@ -164,15 +168,17 @@ async def test_filters_that_are_kept_hold_nothing_back() -> None:
         assert await broker.history() == []
 
 
-async def test_a_filter_that_is_no_longer_kept_is_no_longer_logged(keeper: Broker) -> None:
-    await publish(keeper, b"kept/a", b"1")
-    await keeper.restart(history_filters=())
-    await publish(keeper, b"kept/a", b"2")
-    assert await keeper.history() in ([], [b"1"])
-    assert await keeper.core.store.snapshot(b"\x00history") is None
+async def test_a_filter_removed_from_history_filters_is_no_longer_stored(
+    history_broker: Broker,
+) -> None:
+    await publish(history_broker, b"kept/a", b"1")
+    await history_broker.restart(history_filters=())
+    await publish(history_broker, b"kept/a", b"2")
+    assert await history_broker.history() in ([], [b"1"])
+    assert await history_broker.core.store.snapshot(b"\x00history") is None
 
 
 @pytest.mark.parametrize("filters", [[], [""], ["a/#/b"], ["a+"]])
-async def test_what_is_no_filter_is_refused(broker: Broker, filters: list[str]) -> None:
+async def test_invalid_filters_are_refused(broker: Broker, filters: list[str]) -> None:
     with pytest.raises(ValueError, match="filter"):
         broker.core.history.subscribe(filters)

@@ -106,7 +106,7 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
 @pytest.mark.case("HK-16")
 @pytest.mark.case("HK-17")
 @pytest.mark.parametrize(("found", "configured", "expected", "reason", "code"), TABLE)
-def test_the_verdict_on_a_stored_session(
+def test_the_verdict_follows_from_position_generation_and_loss(
     found: Snapshot, configured: str, expected: Verdict, reason: str, code: int
 ) -> None:
     finding = verdict(found, LOG, on_generation_change=configured)
@@ -116,7 +116,7 @@ def test_the_verdict_on_a_stored_session(
         assert finding == Finding(Verdict.RESUME)
 
 
-def test_a_refusal_says_what_was_held_and_what_is_there() -> None:
+def test_a_refusal_names_the_stored_position_and_the_state_of_the_history() -> None:
     pruned = verdict(snapshot(50, loss=LOST), LOG, on_generation_change="resume").error
     assert pruned == ResumeHistoryUnavailable(50, 60, b"t")
     other = verdict(snapshot(50, generation=BEFORE), LOG, on_generation_change="resume").error

@@ -188,7 +188,7 @@ async def test_retained_messages_that_were_never_sent_come_without_dup(disk: Bac
 
 
 @pytest.mark.promise("P5")
-async def test_a_large_retained_message_that_was_replaced_comes_again_as_it_was(
+async def test_a_large_retained_message_is_resent_unchanged_after_it_was_replaced(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -210,7 +210,7 @@ async def test_a_large_retained_message_that_was_replaced_comes_again_as_it_was(
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("removed", [b"", b"r/+", b"s", b"t"])
-async def test_a_clean_session_with_a_full_window_gets_them_in_their_place(
+async def test_a_clean_session_with_a_full_window_gets_retained_and_live_in_order(
     disk: Backend, qos: int, removed: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 3600)
@@ -249,7 +249,7 @@ async def test_a_clean_session_with_a_full_window_gets_them_in_their_place(
 
 
 @pytest.mark.parametrize("qos", [0, 1])
-async def test_a_message_waits_for_a_search_that_pauses(
+async def test_a_live_message_waits_until_the_retained_scan_has_finished(
     broker: Broker, qos: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.sessions.sender.STALL_S", 3600)

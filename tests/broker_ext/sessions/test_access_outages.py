@@ -61,7 +61,7 @@ def in_turn(answers):
 
 
 @pytest.mark.parametrize("http", ["status", "json"], indirect=True)
-async def test_one_of_two_backends_is_down(http):
+async def test_all_messages_arrive_if_every_second_acl_request_fails(http):
     client = await http.broker.subscriber(b"c", b"a")
     http.status = in_turn(cycle([503, 200]))
     for payload in topics(b"a", 10):
@@ -102,7 +102,7 @@ async def test_publishes_wait_in_order_until_the_server_is_back(http, qos, statu
 
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)
-async def test_a_plugin_that_has_stopped_first_ends_no_connection(http, caplog):
+async def test_a_stopped_acl_plugin_does_not_disconnect_publishers(http, caplog):
     device = await http.broker.connect(b"device")
     await http.broker.broker.plugins_manager.get_plugin("TopicAuthHttpPlugin").http.close()
     device.publish(b"a", b"reading", 1)
@@ -113,7 +113,7 @@ async def test_a_plugin_that_has_stopped_first_ends_no_connection(http, caplog):
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)
 @pytest.mark.parametrize(("status", "code"), [(503, 0x80), (403, 0x87)])
-async def test_an_undecided_subscribe_is_0x80_and_keeps_the_stored_one(http, status, code):
+async def test_a_failed_subscribe_check_keeps_the_existing_subscription(http, status, code):
     client = await http.broker.subscriber(b"c", b"a", version=5)
     http.status = lambda action: status if action == 4 else 200
     assert await client.subscribe(b"a") == bytes([code])
@@ -151,7 +151,7 @@ async def test_an_undecided_publish_is_not_acknowledged(broker, publishing, qos,
 
 
 @pytest.mark.usefixtures("_short_pauses")
-async def test_a_topic_that_stays_undecided_holds_its_publisher_up_once(broker, publishing):
+async def test_a_topic_that_stays_undecided_delays_its_publisher_only_once(broker, publishing):
     subscriber = await broker.subscriber(b"c", b"#")
     device = await broker.connect(b"device")
     for topic in (b"bad", b"good", b"bad", b"good"):
@@ -163,7 +163,7 @@ async def test_a_topic_that_stays_undecided_holds_its_publisher_up_once(broker, 
     assert broker.core.metrics.dropped_publish_denied == 2
 
 
-async def test_an_undecided_qos0_message_holds_nothing_up(broker, publishing):
+async def test_an_undecided_qos0_message_is_dropped_and_delays_no_later_message(broker, publishing):
     subscriber = await broker.subscriber(b"c", b"#")
     device = await broker.connect(b"device")
     device.publish(b"bad", b"bad", 0)
@@ -177,7 +177,7 @@ class DeniesWithNone(BaseTopicPlugin):
         return topic != "a/secret" or None
 
 
-async def test_another_plugins_none_skips_the_message_and_pauses_nothing(tmp_path):
+async def test_none_from_a_custom_plugin_denies_the_message_without_pausing_delivery(tmp_path):
     plugins = {**amqtt_broker.ANONYMOUS, f"{__name__}.DeniesWithNone": {}}
     async with amqtt_broker.running(tmp_path, plugins=plugins) as broker:
         client = await broker.subscriber(b"c", b"a/#")
@@ -239,7 +239,9 @@ async def test_a_later_subscription_does_not_hide_a_dropped_backlog(broker, acl)
 
 
 @pytest.mark.parametrize(("granted", "qos"), [(0, 0), (0, 1), (1, 0)])
-async def test_what_is_not_queued_for_a_paused_subscription_is_counted(monkeypatch, granted, qos):
+async def test_unqueued_qos_0_of_a_paused_subscription_is_counted_as_forbidden(
+    monkeypatch, granted, qos
+):
     async with running(queue_qos0=False) as broker:
         acl = Acl(broker, monkeypatch)
         await broker.offline_session(b"c", (b"a/#", granted), b"a/1")
@@ -306,7 +308,7 @@ class WillPlugin:
         await self.broker.core.wills.settle()
 
 
-async def die(broker, client_id=b"c"):
+async def drop_connection(broker, client_id=b"c"):
     await (await broker.connect(client_id, will=will(b"w"))).cut()
     await broker.core.wills.settle()
 
@@ -324,7 +326,7 @@ async def test_a_503_does_not_delete_a_will(http):
 @pytest.mark.parametrize("answer", [None, ConnectionRefusedError()])
 async def test_a_will_is_published_after_an_outage(broker, answer):
     plugin = WillPlugin(broker, answer)
-    await die(broker)
+    await drop_connection(broker)
     for _ in range(100):
         await plugin.wait(1000)
     assert len(plugin.sessions) == len([0, 1, 2, 4, 8, 16, 32, 62, 92])
@@ -337,8 +339,8 @@ async def test_a_will_is_published_after_an_outage(broker, answer):
 async def test_undecided_wills_are_bounded_in_time_and_number(broker, monkeypatch):
     monkeypatch.setattr(wills_module, "UNDECIDED_MAX", 1)
     plugin = WillPlugin(broker)
-    await die(broker)
-    await die(broker, b"one too many")
+    await drop_connection(broker)
+    await drop_connection(broker, b"one too many")
     await plugin.wait(HOUR_MS - 1)
     assert await wills(broker) == [b"gone"]
     await plugin.wait()
@@ -348,7 +350,7 @@ async def test_undecided_wills_are_bounded_in_time_and_number(broker, monkeypatc
 
 async def test_an_undecided_will_outlives_a_crash(durable_broker):
     WillPlugin(durable_broker)
-    await die(durable_broker)
+    await drop_connection(durable_broker)
     await durable_broker.core.committer.drain()
     await durable_broker.crash_and_restart(publish_wills_after_crash=False)
     await WillPlugin(durable_broker, answer=True).wait()
@@ -358,9 +360,9 @@ async def test_an_undecided_will_outlives_a_crash(durable_broker):
 @pytest.mark.promise("P9")
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("takes_over", [False, True])
-async def test_an_undecided_will_never_follows_the_return_of_its_client(broker, clean, takes_over):
+async def test_an_undecided_will_is_discarded_when_its_client_reconnects(broker, clean, takes_over):
     plugin = WillPlugin(broker)
-    await (broker.connect(b"c", will=will(b"w")) if takes_over else die(broker))
+    await (broker.connect(b"c", will=will(b"w")) if takes_over else drop_connection(broker))
     await broker.connect(b"c", clean=clean)
     plugin.answer = True
     await plugin.wait()

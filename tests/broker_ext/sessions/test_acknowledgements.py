@@ -48,7 +48,7 @@ async def test_a_retained_message_is_acknowledged_when_it_is_stored(
     assert [m.payload for m in await broker.store.inner.retained()] == [b"1"]
 
 
-async def test_a_message_that_nobody_durable_wants_costs_no_commit(broker: Broker) -> None:
+async def test_a_message_without_durable_subscribers_needs_no_commit(broker: Broker) -> None:
     listener = await broker.connect(b"l", clean=True)
     await listener.subscribe(b"a")
     publisher = await broker.connect(b"p", clean=True)
@@ -60,7 +60,7 @@ async def test_a_message_that_nobody_durable_wants_costs_no_commit(broker: Broke
     assert len(broker.store.batches) == before
 
 
-async def test_acknowledgements_leave_in_the_order_of_what_they_acknowledge(
+async def test_pubacks_are_sent_in_the_order_of_the_publishes(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"s", b"stored/#")
@@ -76,7 +76,7 @@ async def test_acknowledgements_leave_in_the_order_of_what_they_acknowledge(
     assert [(await publisher.next(Puback)).packet_id for _ in range(4)] == [1, 2, 3, 4]
 
 
-async def test_messages_of_one_chunk_share_one_commit(broker: Broker) -> None:
+async def test_messages_that_arrive_together_share_commits(broker: Broker) -> None:
     await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     before = len(broker.store.batches)
@@ -86,7 +86,7 @@ async def test_messages_of_one_chunk_share_one_commit(broker: Broker) -> None:
     assert len(broker.store.batches) - before <= 3
 
 
-async def test_a_message_is_stored_once_however_many_sleep(broker: Broker) -> None:
+async def test_a_message_for_several_offline_sessions_is_stored_once(broker: Broker) -> None:
     for n in range(5):
         await broker.offline_session(b"s%d" % n, b"a/#", b"a/+")
     publisher = await broker.connect(b"p", clean=True)
@@ -217,7 +217,7 @@ async def test_a_pubcomp_before_its_pubrel_ends_the_connection(
 
 
 @pytest.mark.parametrize("clean", [False, True], ids=["durable", "transient"])
-async def test_an_acknowledgement_of_what_is_not_known_is_answered_and_not_punished(
+async def test_acknowledgements_of_unknown_packet_ids_are_tolerated(
     broker: Broker, clean: bool
 ) -> None:
     """A client that resumes may know a delivery that the broker has finished, or has lost."""
@@ -281,7 +281,7 @@ async def test_overlapping_filters_deliver_a_backlog_once_at_the_highest_qos(
 
 
 @pytest.mark.promise("P10")
-async def test_a_queued_message_is_not_a_retained_one(broker: Broker) -> None:
+async def test_a_queued_message_is_delivered_without_the_retain_flag(broker: Broker) -> None:
     await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"a", b"1", 1, retain=True)

@@ -19,12 +19,12 @@ def problems_of(broker, client_id):
 async def test_qos_0_waits_up_to_the_limit_and_further_drops_are_a_problem(name, clean):
     async with running(max_queued_bytes=3000) as broker:
         panel = await broker.subscriber(b"panel", (name, 0), clean=clean)
-        hub = await broker.connect(clean=True)
+        publisher = await broker.connect(clean=True)
         peer = broker.session(b"panel").peer
         peer.pause_writing()
         states = [b"%d" % n * 1000 for n in range(5)]
-        await hub.deliver(b"t", *states, qos=0)
-        await hub.quiet()
+        await publisher.deliver(b"t", *states, qos=0)
+        await publisher.quiet()
         peer.resume_writing()
         assert await panel.payloads(3) == states[:3]
         await panel.quiet()
@@ -37,13 +37,13 @@ async def test_qos_0_does_not_overtake_at_a_busy_socket(monkeypatch):
     monkeypatch.setattr(sender, "STALL_TURNS", 0)
     async with running(max_queued_bytes=100) as broker:
         panel = await broker.subscriber(b"panel", b"t")
-        hub = await broker.connect(clean=True)
+        publisher = await broker.connect(clean=True)
         peer = broker.session(b"panel").peer
         peer.pause_writing()
-        await hub.deliver(b"t", b"first")
-        await hub.deliver(b"t", b"second", qos=0)
-        await hub.quiet()
-        await hub.quiet()
+        await publisher.deliver(b"t", b"first")
+        await publisher.deliver(b"t", b"second", qos=0)
+        await publisher.quiet()
+        await publisher.quiet()
         peer.resume_writing()
         assert await panel.payloads(2) == [b"first", b"second"]
 
@@ -58,14 +58,14 @@ async def busy_subscribers(broker, filters, qos):
 
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize("qos", [0, 1])
-async def test_the_largest_queue_gives_way_at_the_common_limit(qos):
+async def test_the_total_queue_limit_drops_from_the_largest_queue(qos):
     async with running(max_total_queued_bytes=55_000) as broker:
         large, small = await busy_subscribers(broker, [b"large", b"small"], qos)
-        hub = await broker.connect(clean=True)
+        publisher = await broker.connect(clean=True)
         pictures = [b"%d" % n * 10_000 for n in range(5)]
-        await hub.deliver(b"large", *pictures, qos=qos)
-        await hub.deliver(b"small", *pictures[:2], qos=qos)
-        await hub.quiet()
+        await publisher.deliver(b"large", *pictures, qos=qos)
+        await publisher.deliver(b"small", *pictures[:2], qos=qos)
+        await publisher.quiet()
         for name in (b"c0", b"c1"):
             broker.session(name).peer.resume_writing()
         assert await small.payloads(2) == pictures[:2]
@@ -80,10 +80,10 @@ async def test_the_largest_queue_gives_way_at_the_common_limit(qos):
 async def test_a_message_for_many_clients_counts_once(qos):
     async with running(max_total_queued_bytes=25_000) as broker:
         devices = await busy_subscribers(broker, [b"firmware"] * 5, qos)
-        hub = await broker.connect(clean=True)
+        publisher = await broker.connect(clean=True)
         parts = [b"%d" % n * 10_000 for n in range(3)]
-        await hub.deliver(b"firmware", *parts, qos=qos)
-        await hub.quiet()
+        await publisher.deliver(b"firmware", *parts, qos=qos)
+        await publisher.quiet()
         for number, device in enumerate(devices):
             broker.session(b"c%d" % number).peer.resume_writing()
             assert await device.payloads(2) == parts[:2]
@@ -93,14 +93,14 @@ async def test_a_message_for_many_clients_counts_once(qos):
 @pytest.mark.parametrize("way", ["live", "queued", "unacknowledged", "retained"])
 async def test_slow_devices_share_one_payload(durable_broker, way):
     broker, names, firmware = durable_broker, [b"a", b"b"], os.urandom(7 << 20)
-    hub = await broker.connect(clean=True)
+    publisher = await broker.connect(clean=True)
     if way == "retained":
-        hub.publish(b"firmware", firmware, 1, retain=True)
-        await hub.next(Puback)
+        publisher.publish(b"firmware", firmware, 1, retain=True)
+        await publisher.next(Puback)
     subscribe = broker.offline_session if way == "queued" else broker.subscriber
     devices = [await subscribe(name, b"firmware") for name in names]
     if way != "retained":
-        await hub.deliver(b"firmware", firmware)
+        await publisher.deliver(b"firmware", firmware)
 
     def large_writes():
         return [broker.session(name).peer.channel._large for name in names]

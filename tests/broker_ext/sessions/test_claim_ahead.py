@@ -27,7 +27,7 @@ async def test_a_kill_delivers_no_expired_message_that_was_never_sent(disk):
         assert await (await broker.connect(b"dev")).payloads(2) == [b"0", b"fresh"]
 
 
-async def test_a_fast_client_is_claimed_for_ahead_until_it_stalls(disk, monkeypatch):
+async def test_claims_beyond_the_window_are_released_when_a_fast_client_stalls(disk, monkeypatch):
     monkeypatch.setattr(claiming, "PERIOD_S", 3600)
     async with running(disk, max_inflight=2) as broker:
         await broker.offline_session(b"dev", b"t")

@@ -10,7 +10,7 @@ from storage.api import UNCLAIMED
 
 @pytest.mark.promise("P4")
 @pytest.mark.parametrize("is_last", [False, True], ids=["in the middle", "at the end"])
-async def test_one_that_gives_up_lets_nobody_pass_the_one_before_it(is_last):
+async def test_a_cancelled_waiter_does_not_release_the_lock_for_later_waiters(is_last):
     locks, passed = {}, []
 
     async def take_turn(name):

@@ -27,7 +27,7 @@ async def dead_letter(broker: Broker, client_id: bytes = b"s", qos: int = 1) -> 
     return letter.id
 
 
-async def test_a_client_that_takes_small_packets_does_not_fill_the_disk(
+async def test_the_oldest_dead_letters_are_deleted_at_max_dead_bytes(
     disk: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(disk, max_dead_letters=20, max_dead_bytes=3000) as broker:
@@ -60,16 +60,16 @@ async def counts(broker: Broker) -> Backlog:
     return found
 
 
-async def returned(broker: Broker) -> Client:
+async def reconnect(broker: Broker) -> Client:
     """Reconnect the client without a Maximum Packet Size."""
     return await broker.connect(b"s", clean=False, version=5)
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_a_reissued_letter_comes_to_its_client(durable_broker: Broker, qos: int) -> None:
+async def test_a_reissued_dead_letter_is_delivered_once(durable_broker: Broker, qos: int) -> None:
     broker = durable_broker
     await reissue(broker, await dead_letter(broker, qos=qos))
-    client = await returned(broker)
+    client = await reconnect(broker)
     await broker.core.reissued.look()
     (got,) = await client.publishes(1)
     assert (got.topic, got.payload, got.qos, got.retain) == (b"t", LARGE, qos, False)
@@ -78,34 +78,38 @@ async def test_a_reissued_letter_comes_to_its_client(durable_broker: Broker, qos
     await client.quiet()
 
 
-async def test_it_waits_while_its_client_is_offline(durable_broker: Broker) -> None:
+async def test_a_reissued_dead_letter_waits_while_its_client_is_offline(
+    durable_broker: Broker,
+) -> None:
     broker = durable_broker
     await reissue(broker, await dead_letter(broker))
     for _ in range(10):
         await broker.core.reissued.look()
         broker.clock.advance(ms=120_000)
     assert (await counts(broker)).waiting == 1
-    client = await returned(broker)
+    client = await reconnect(broker)
     await broker.core.reissued.look()
     assert [p.payload for p in await client.publishes(1)] == [LARGE]
 
 
-async def test_it_is_the_sessions_from_then_on(durable_broker: Broker) -> None:
+async def test_an_unacknowledged_reissued_dead_letter_is_resent_with_dup(
+    durable_broker: Broker,
+) -> None:
     """The outbox is done with the message, so the retransmission comes from the session's record."""
     broker = durable_broker
     await reissue(broker, await dead_letter(broker))
-    client = await returned(broker)
+    client = await reconnect(broker)
     await broker.core.reissued.look()
     await client.publishes(1, ack=False)
     assert (await counts(broker)).done == 1
     await client.disconnect()
-    again = await returned(broker)
+    again = await reconnect(broker)
     (got,) = await again.publishes(1)
     assert (got.payload, got.dup) == (LARGE, True)
 
 
 @pytest.mark.parametrize("reason", ["unsubscribed", "session gone"])
-async def test_one_that_nobody_wants_is_a_dead_letter_again(
+async def test_a_reissued_message_without_a_subscription_is_a_dead_letter_again(
     durable_broker: Broker, reason: str
 ) -> None:
     broker = durable_broker
@@ -121,7 +125,9 @@ async def test_one_that_nobody_wants_is_a_dead_letter_again(
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_one_of_a_group_comes_to_a_durable_member(durable_broker: Broker, qos: int) -> None:
+async def test_a_reissued_dead_letter_of_a_group_goes_to_a_durable_member(
+    durable_broker: Broker, qos: int
+) -> None:
     broker = durable_broker
     shared = (b"$share/g/t", 2)
     await (await broker.connect(b"other")).subscribe(shared)
@@ -149,7 +155,9 @@ async def test_one_of_a_group_comes_to_a_durable_member(durable_broker: Broker, 
     del other
 
 
-async def test_one_of_a_group_that_is_gone_is_a_dead_letter_again(durable_broker: Broker) -> None:
+async def test_a_reissued_message_of_a_deleted_group_is_a_dead_letter_again(
+    durable_broker: Broker,
+) -> None:
     broker = durable_broker
     client = await broker.connect(b"s", clean=False, version=5, properties=SMALL)
     await client.subscribe((b"$share/g/t", 2))

@@ -83,7 +83,7 @@ async def test_qos_0_of_a_paused_subscription_stays_in_its_backlog(broker, acl):
 
 
 @pytest.mark.promise("P18")
-async def test_a_paused_subscription_does_not_repeat_what_one_with_qos_0_had(broker, acl):
+async def test_resuming_does_not_repeat_messages_of_an_overlapping_qos_0_filter(broker, acl):
     await broker.offline_session(b"c", b"a/#", (b"+/0", 0))
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
@@ -94,7 +94,9 @@ async def test_a_paused_subscription_does_not_repeat_what_one_with_qos_0_had(bro
     assert await client.payloads(1) == [b"a/1"]
 
 
-async def test_an_overlapping_qos_0_filter_costs_a_paused_subscription_no_other_topic(broker, acl):
+async def test_a_paused_subscription_keeps_topics_that_an_overlapping_filter_does_not_match(
+    broker, acl
+):
     await broker.offline_session(b"c", b"a/#", (b"+/0", 0))
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
@@ -148,7 +150,7 @@ async def test_a_denied_topic_of_an_allowed_subscription_is_skipped_and_counted(
 
 
 @pytest.mark.promise("P6")
-async def test_messages_in_flight_wait_with_their_ids_and_take_no_room(monkeypatch):
+async def test_denied_in_flight_messages_keep_their_packet_ids_and_use_no_send_quota(monkeypatch):
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 1)
     async with running(max_inflight=2) as broker:
         acl = Acl(broker, monkeypatch)
@@ -166,7 +168,7 @@ async def test_messages_in_flight_wait_with_their_ids_and_take_no_room(monkeypat
         assert [(p.packet_id, p.dup) for p in again[:2]] == [(p.packet_id, True) for p in sent]
 
 
-async def test_retained_messages_that_were_due_wait_too(monkeypatch):
+async def test_a_paused_subscription_keeps_its_unsent_retained_messages(monkeypatch):
     monkeypatch.setattr(subscriber, "AHEAD_MIN", 2)
     async with running(max_inflight=1) as broker:
         acl = Acl(broker, monkeypatch)
@@ -184,7 +186,7 @@ async def test_retained_messages_that_were_due_wait_too(monkeypatch):
 
 
 @pytest.mark.promise("P10")
-async def test_what_an_overlapping_subscription_has_delivered_does_not_come_again(broker, acl):
+async def test_resuming_does_not_repeat_messages_of_an_overlapping_subscription(broker, acl):
     await broker.offline_session(b"c", b"a/#", b"a/1")
     acl.denied = (b"a/#",)
     client = await broker.connect(b"c")
@@ -239,7 +241,7 @@ async def test_after_the_grace_period_the_backlog_is_a_recorded_loss(durable_bro
     assert await client.payloads(1) == [b"a/new"]
 
 
-async def test_a_server_in_trouble_is_asked_less_and_less(broker, acl):
+async def test_rechecks_of_a_denied_subscription_back_off(broker, acl):
     await broker.offline_session(b"c", b"a/#")
     acl.denied = (b"a",)
     await broker.connect(b"c")
@@ -298,7 +300,7 @@ async def test_random_outages_and_crashes_deliver_all_once_and_in_order(disk, mo
         assert sorted(device.payloads, key=lambda t: t[:1]) == sorted(sent, key=lambda t: t[:1])
 
 
-async def test_a_feed_does_not_move_past_messages_during_an_outage(broker, monkeypatch):
+async def test_a_follower_skips_no_messages_during_an_acl_outage(broker, monkeypatch):
     acl = Acl(broker, monkeypatch)
     await broker.offline_session(b"keeper", b"a/#")
     client = await broker.connect(b"c", version=5, clean=True)

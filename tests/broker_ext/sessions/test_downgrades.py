@@ -23,7 +23,7 @@ async def downgraded(broker):
 
 @pytest.mark.parametrize("queue_qos0", [True, False])
 @pytest.mark.parametrize("then", ["reconnect", "restart", "crash"])
-async def test_the_backlog_comes_whole_and_later_messages_with_qos0(disk, then, queue_qos0):
+async def test_the_backlog_arrives_with_qos1_and_later_messages_with_qos0(disk, then, queue_qos0):
     options = {"max_inflight": 2, "queue_qos0": queue_qos0}
     async with running(disk, **options) as broker:
         device, publisher = await downgraded(broker)
@@ -71,7 +71,7 @@ async def test_an_unsubscribe_ends_a_downgrade(disk):
 
 
 @pytest.mark.parametrize("then", ["upgrade", "crash"])
-async def test_what_was_sent_with_qos0_does_not_come_again(disk, then):
+async def test_a_message_sent_with_qos0_is_not_resent(disk, then):
     async with running(disk, max_inflight=2) as broker:
         device, publisher = await downgraded(broker)
         await publisher.deliver(b"t", b"once")
@@ -89,7 +89,7 @@ async def test_what_was_sent_with_qos0_does_not_come_again(disk, then):
             assert payloads != [b"once"]
 
 
-async def test_a_finished_downgrade_is_not_read_any_more(disk):
+async def test_a_downgraded_filter_stops_reading_the_history_after_its_backlog(disk):
     """Otherwise the session would be reset when a message of that filter is deleted."""
     async with running(disk, max_inflight=2) as broker:
         device, publisher = await downgraded(broker)

@@ -18,12 +18,12 @@ from tests.storage.harness import Memory, OnDisk, scratch
 from tests.support.mqtt import Broker, Client, running
 from tests.support.receiver import Receiver
 
-ENDS = ["cut", "takeover", "stop", "crash"]
+INTERRUPTIONS = ["cut", "takeover", "stop", "crash"]
 
 
 def cases(*steps: str) -> list[tuple[str, str]]:
     """Pair each step with each interruption, except a stop that would wait for a hung commit."""
-    return [(s, e) for s in steps for e in ENDS if not (e == "stop" and "under way" in s)]
+    return [(s, e) for s in steps for e in INTERRUPTIONS if not (e == "stop" and "under way" in s)]
 
 
 @pytest.fixture(params=["memory", "lmdb", "sqlite"])
@@ -35,7 +35,7 @@ async def broker(request: pytest.FixtureRequest) -> AsyncIterator[Broker]:
             yield broker
 
 
-async def end(broker: Broker, client: Client, how: str) -> None:
+async def interrupt(broker: Broker, client: Client, how: str) -> None:
     """End the client's connection, or the broker."""
     if how == "cut":
         await client.cut()
@@ -64,7 +64,7 @@ async def finish_publishing(client: Client, *, received: bool) -> None:
     cases("publish under way", "published", "received", "release under way", "released"),
 )
 @pytest.mark.promise("P5")
-async def test_a_qos_2_message_of_a_publisher_is_taken_once(
+async def test_an_interrupted_qos_2_publish_is_stored_exactly_once(
     broker: Broker, how: str, step: str
 ) -> None:
     await broker.offline_session(b"s", (b"#", 2))
@@ -90,7 +90,7 @@ async def test_a_qos_2_message_of_a_publisher_is_taken_once(
             publisher.send(Pubrel(5))
             assert len(await publisher.until_ping()) <= 1
             await broker.core.committer.drain()
-    await end(broker, publisher, how)
+    await interrupt(broker, publisher, how)
     if gate is not None:
         gate.release()
     again = await broker.connect(b"p")
@@ -111,7 +111,7 @@ async def send_unreleased(client, packet_id, topic, payload, **more):
 
 
 @pytest.mark.promise("P5")
-@pytest.mark.parametrize("how", ENDS)
+@pytest.mark.parametrize("how", INTERRUPTIONS)
 async def test_a_restarted_publisher_reuses_its_unreleased_packet_ids(broker, how):
     await broker.offline_session(b"s", (b"#", 2))
     client = await broker.connect(b"p")
@@ -120,7 +120,7 @@ async def test_a_restarted_publisher_reuses_its_unreleased_packet_ids(broker, ho
     await send_unreleased(client, 1, b"a", b"on the same connection")
     alias = Properties(((Property.TOPIC_ALIAS, 1),))
     for _ in range(2):  # the second time, all are retransmissions
-        await end(broker, client, how)
+        await interrupt(broker, client, how)
         client = await broker.connect(b"p", version=5, expiry=60)
         await send_unreleased(client, 1, b"a", b"new")
         await send_unreleased(client, 2, b"other topic", b"2")
@@ -150,7 +150,7 @@ async def finish_publishing_another(client: Client) -> None:
     await client.next(Pubcomp)
 
 
-async def test_a_repeated_publish_is_answered_and_not_taken_again(broker: Broker) -> None:
+async def test_a_repeated_publish_is_acknowledged_but_stored_only_once(broker: Broker) -> None:
     await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p")
     gate = broker.store.hang_submit()
@@ -181,7 +181,7 @@ async def test_an_id_that_is_released_and_used_again_in_one_commit_is_durable(
     assert await broker.history() == [b"1", b"2"]
 
 
-async def test_a_transient_publisher_is_taken_once_within_its_connection(broker: Broker) -> None:
+async def test_a_repeated_publish_of_a_clean_session_is_stored_only_once(broker: Broker) -> None:
     await broker.offline_session(b"s", (b"#", 2))
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"a", b"1", 2, packet_id=5)
@@ -209,7 +209,7 @@ async def test_a_transient_publisher_is_taken_once_within_its_connection(broker:
     ),
 )
 @pytest.mark.promise("P5")
-async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
+async def test_an_interrupted_qos_2_delivery_arrives_exactly_once(
     broker: Broker, how: str, step: str
 ) -> None:
     device = Receiver()
@@ -245,7 +245,7 @@ async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
             else:
                 await subscriber.quiet()
                 assert await broker.unsettled(b"s") == []
-    await end(broker, subscriber, how)
+    await interrupt(broker, subscriber, how)
     if gate is not None:
         gate.release()
     again = await broker.connect(b"s")
@@ -259,7 +259,7 @@ async def test_a_qos_2_message_to_a_subscriber_is_taken_once(
 
 
 @pytest.mark.case("HK-23")
-@pytest.mark.parametrize("how", ENDS)
+@pytest.mark.parametrize("how", INTERRUPTIONS)
 async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_delivery(
     broker: Broker, how: str
 ) -> None:
@@ -271,7 +271,7 @@ async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_deli
     first, second = await subscriber.publishes(2, ack=False)
     device.take(first)
     device.take(second)
-    await end(broker, subscriber, how)
+    await interrupt(broker, subscriber, how)
     reading = broker.store.hang_read(nth=1)
     again = await broker.connect(b"s")
     await reading.reached.wait()
@@ -289,7 +289,7 @@ async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_deli
 # ------------------------------------------------------------------- retransmission and order
 
 
-@pytest.mark.parametrize("how", ENDS)
+@pytest.mark.parametrize("how", INTERRUPTIONS)
 @pytest.mark.promise("P6")
 async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
     broker: Broker, how: str
@@ -302,7 +302,7 @@ async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
     subscriber.send(Puback(before[1].packet_id), Pubrec(before[3].packet_id))
     assert (await subscriber.next(Pubrel)).packet_id == before[3].packet_id
     await broker.core.committer.drain()
-    await end(broker, subscriber, how)
+    await interrupt(broker, subscriber, how)
     publisher = await broker.connect(b"p", clean=True)
     if how != "takeover":
         await publisher.deliver(b"a", b"5", b"6")
@@ -321,8 +321,8 @@ async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
 
 
 @pytest.mark.case("HK-12")
-@pytest.mark.parametrize("how", ENDS)
-async def test_what_waited_behind_the_window_comes_without_dup(broker: Broker, how: str) -> None:
+@pytest.mark.parametrize("how", INTERRUPTIONS)
+async def test_messages_that_were_never_sent_arrive_without_dup(broker: Broker, how: str) -> None:
     await broker.stop()
     await broker.start(max_inflight=2)
     await broker.offline_session(b"s", b"#")
@@ -332,7 +332,7 @@ async def test_what_waited_behind_the_window_comes_without_dup(broker: Broker, h
     subscriber = await broker.connect(b"s")
     first = await subscriber.publishes(2, ack=False)
     await subscriber.quiet()
-    await end(broker, subscriber, how)
+    await interrupt(broker, subscriber, how)
     again = await broker.connect(b"s")
     got = await again.publishes(20)
     assert [p.payload for p in got] == payloads
@@ -342,9 +342,9 @@ async def test_what_waited_behind_the_window_comes_without_dup(broker: Broker, h
     assert await broker.unsettled(b"s") == []
 
 
-@pytest.mark.parametrize("how", ENDS)
+@pytest.mark.parametrize("how", INTERRUPTIONS)
 @pytest.mark.parametrize("count", [3, 150, 700])
-async def test_a_client_that_comes_and_goes_misses_nothing_and_gets_nothing_settled_again(
+async def test_reconnects_lose_no_message_and_repeat_no_acknowledged_message(
     broker: Broker, how: str, count: int
 ) -> None:
     """Each connection acknowledges some of its messages, in reverse order."""
@@ -363,7 +363,7 @@ async def test_a_client_that_comes_and_goes_misses_nothing_and_gets_nothing_sett
             settled.append(packet.payload)
         await client.until_ping()
         await broker.core.committer.drain()
-        await end(broker, client, how)
+        await interrupt(broker, client, how)
         if len(settled) == count:
             break
     assert sorted(settled) == sorted(payloads)

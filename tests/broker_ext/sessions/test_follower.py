@@ -30,14 +30,14 @@ from tests.support.retention import run_retention
 
 
 @pytest.fixture
-async def kept() -> AsyncIterator[Broker]:
+async def history_broker() -> AsyncIterator[Broker]:
     """A broker that stores all messages of k/#, even without subscribers."""
     async with running(history_filters=("k/#",), retain_for_s=1000.0) as broker:
         yield broker
 
 
-async def test_a_client_goes_on_from_its_own_position(kept: Broker) -> None:
-    broker = kept
+async def test_a_follower_resumes_from_its_own_position(history_broker: Broker) -> None:
+    broker = history_broker
     sender = await publisher(broker)
     for number in range(10):
         await sender.deliver(b"k/%d" % (number % 3), b"%d" % number, qos=1 + number % 2)
@@ -65,7 +65,7 @@ async def test_a_client_goes_on_from_its_own_position(kept: Broker) -> None:
     await client.quiet()
 
 
-async def test_a_position_holds_over_a_restart(disk: Any) -> None:
+async def test_a_position_stays_valid_after_a_crash(disk: Any) -> None:
     async with running(disk, history_filters=("k/#",), retain_for_s=1000.0) as broker:
         sender = await publisher(broker)
         await sender.deliver(b"k/1", *(b"%d" % n for n in range(5)))
@@ -80,21 +80,23 @@ async def test_a_position_holds_over_a_restart(disk: Any) -> None:
         assert await client.payloads(2) == [b"3", b"4"]
 
 
-async def test_who_does_not_ask_is_told_no_position(kept: Broker) -> None:
-    client = await reader(kept)
+async def test_an_ordinary_subscription_gets_no_position_properties(history_broker: Broker) -> None:
+    client = await reader(history_broker)
     unrelated = asking((b"resume", b"maybe"), (b"position", b"7"))
     assert (await ask(client, unrelated, (b"k/#", 1))).reasons == b"\1"
-    sender = await publisher(kept)
+    sender = await publisher(history_broker)
     await sender.deliver(b"k/1", b"m")
     (packet,) = await client.publishes(1)
     assert packet.properties is None
 
 
-async def test_a_delivery_keeps_its_properties_identifiers_and_options(kept: Broker) -> None:
-    client = await reader(kept)
+async def test_a_delivery_keeps_its_properties_identifiers_and_options(
+    history_broker: Broker,
+) -> None:
+    client = await reader(history_broker)
     properties = last(0, identifier=5)
     assert (await ask(client, properties, (b"k/#", 1 | 0x08))).reasons == b"\1"
-    sender = await publisher(kept)
+    sender = await publisher(history_broker)
     sent = Properties(
         ((Property.MESSAGE_EXPIRY_INTERVAL, 60), (Property.USER_PROPERTY, (b"position", b"theirs")))
     )
@@ -106,15 +108,15 @@ async def test_a_delivery_keeps_its_properties_identifiers_and_options(kept: Bro
     assert packet.properties.get(Property.MESSAGE_EXPIRY_INTERVAL) == 60
     assert packet.properties.all(Property.USER_PROPERTY) == (
         (b"position", b"1"),
-        (b"generation", kept.core.opened.log.generation.encode()),
+        (b"generation", history_broker.core.opened.log.generation.encode()),
         (b"position", b"theirs"),
     )
 
 
-async def test_qos_0_messages_come_live_without_a_position(kept: Broker) -> None:
-    client = await reader(kept)
+async def test_qos_0_messages_come_live_without_a_position(history_broker: Broker) -> None:
+    client = await reader(history_broker)
     await ask(client, last(0), (b"k/#", 2))
-    sender = await publisher(kept)
+    sender = await publisher(history_broker)
     await sender.deliver(b"k/1", b"0", qos=0)
     await sender.deliver(b"k/1", b"1", qos=1)
     got = sorted(await client.publishes(2), key=lambda p: p.payload)
@@ -122,19 +124,19 @@ async def test_qos_0_messages_come_live_without_a_position(kept: Broker) -> None
     await client.quiet()
 
 
-async def test_a_granted_qos_0_reads_the_history_too(kept: Broker) -> None:
-    sender = await publisher(kept)
+async def test_a_granted_qos_0_reads_the_history_too(history_broker: Broker) -> None:
+    sender = await publisher(history_broker)
     await sender.deliver(b"k/1", b"1", qos=2)
-    client = await reader(kept)
+    client = await reader(history_broker)
     assert (await ask(client, last(1), (b"k/#", 0))).reasons == b"\0"
     (packet,) = await client.publishes(1)
-    assert (packet.qos, place(packet)) == (0, (kept.core.opened.log.generation, 1))
+    assert (packet.qos, place(packet)) == (0, (history_broker.core.opened.log.generation, 1))
 
 
-async def test_no_local_holds_for_what_is_read(kept: Broker) -> None:
-    client = await reader(kept)
+async def test_no_local_applies_to_messages_from_the_history(history_broker: Broker) -> None:
+    client = await reader(history_broker)
     await client.deliver(b"k/1", b"own")
-    sender = await publisher(kept)
+    sender = await publisher(history_broker)
     await sender.deliver(b"k/1", b"other")
     await ask(client, last(2), (b"k/#", 1 | 0x04))
     assert await client.payloads(1) == [b"other"]
@@ -142,15 +144,15 @@ async def test_no_local_holds_for_what_is_read(kept: Broker) -> None:
     await client.quiet()
 
 
-async def test_what_waits_for_a_slow_reader_is_a_position(kept: Broker) -> None:
-    sender = await publisher(kept)
+async def test_the_backlog_of_a_slow_follower_stays_in_the_store(history_broker: Broker) -> None:
+    sender = await publisher(history_broker)
     for _ in range(20):
         await sender.deliver(b"k/1", *(bytes(100) for _ in range(100)))
-    client = await reader(kept, properties=Properties(((Property.RECEIVE_MAXIMUM, 2),)))
+    client = await reader(history_broker, properties=Properties(((Property.RECEIVE_MAXIMUM, 2),)))
     await ask(client, last(2_000), b"k/#")
     got = await client.publishes(2, ack=False)
     await client.quiet()
-    session: Any = kept.core.registry.owners[b"r"]
+    session: Any = history_broker.core.registry.owners[b"r"]
     assert not session.subscriber.window.ready
     for packet in got:
         client.send(Puback(packet.packet_id))
@@ -182,9 +184,9 @@ async def test_0x83_a_position_whose_messages_are_gone_is_refused() -> None:
         assert broker.core.metrics.feeds_refused == 1
 
 
-async def test_a_position_of_another_generation_or_ahead_is_refused(kept: Broker) -> None:
-    client = await reader(kept)
-    generation = kept.core.opened.log.generation
+async def test_a_position_of_another_generation_or_ahead_is_refused(history_broker: Broker) -> None:
+    client = await reader(history_broker)
+    generation = history_broker.core.opened.log.generation
     suback = await ask(client, after(("0" * 32, 0)), b"k/#")
     assert suback.reasons == bytes((REFUSED,))
     text, pairs = verdict(suback)
@@ -192,15 +194,15 @@ async def test_a_position_of_another_generation_or_ahead_is_refused(kept: Broker
     assert pairs[b"generation"] == generation.encode()
     suback = await ask(client, after((generation, 1)), b"k/#")
     assert verdict(suback)[0] == b"resume: 409 position-ahead"
-    assert not kept.core.registry.owners[b"r"].subscriber.subscriptions
+    assert not history_broker.core.registry.owners[b"r"].subscriber.subscriptions
 
 
-async def test_a_filter_that_is_not_always_logged_cannot_be_resumed(kept: Broker) -> None:
-    await kept.offline_session(b"s", b"#")
-    sender = await publisher(kept)
+async def test_a_filter_outside_history_filters_cannot_be_resumed(history_broker: Broker) -> None:
+    await history_broker.offline_session(b"s", b"#")
+    sender = await publisher(history_broker)
     await sender.deliver(b"other", b"m")
-    client = await reader(kept)
-    suback = await ask(client, after((kept.core.opened.log.generation, 0)), b"other")
+    client = await reader(history_broker)
+    suback = await ask(client, after((history_broker.core.opened.log.generation, 0)), b"other")
     assert verdict(suback)[0] == b"resume: 410 history-pruned"
     assert (await ask(client, last(1), b"other")).reasons == b"\1"  # a count is still allowed
     assert await client.payloads(1) == [b"m"]
@@ -221,38 +223,38 @@ async def test_a_filter_that_is_not_always_logged_cannot_be_resumed(kept: Broker
         (((b"resume-generation", b"0"), (b"resume-position", b"0x7")), b"not-a-number"),
     ],
 )
-async def test_what_cannot_be_understood_is_refused(
-    kept: Broker, pairs: tuple[tuple[bytes, bytes], ...], what: bytes
+async def test_a_malformed_start_position_is_refused_with_400(
+    history_broker: Broker, pairs: tuple[tuple[bytes, bytes], ...], what: bytes
 ) -> None:
-    client = await reader(kept)
+    client = await reader(history_broker)
     suback = await ask(client, asking(*pairs), b"k/#", b"forbidden")
     assert suback.reasons == bytes((REFUSED, 0x87))
     assert verdict(suback)[0] == b"resume: 400 " + what
     await client.quiet()
 
 
-async def test_a_session_that_is_kept_has_a_position_of_its_own(kept: Broker) -> None:
-    client = await kept.connect(b"d", version=5)
+async def test_a_persistent_session_cannot_request_a_start_position(history_broker: Broker) -> None:
+    client = await history_broker.connect(b"d", version=5)
     suback = await ask(client, last(0), b"k/#")
     assert suback.reasons == bytes((REFUSED,))
     assert verdict(suback)[0] == b"resume: 400 stored-session"
 
 
-async def test_only_what_the_client_may_subscribe_is_read(kept: Broker) -> None:
-    kept.core.router.checks_acl = True
-    sender = await publisher(kept)
-    await kept.offline_session(b"s", b"#")
+async def test_the_acl_applies_to_followers(history_broker: Broker) -> None:
+    history_broker.core.router.checks_acl = True
+    sender = await publisher(history_broker)
+    await history_broker.offline_session(b"s", b"#")
     await sender.deliver(b"secret", b"m")
     await sender.deliver(b"open", b"m")
-    client = await reader(kept)
+    client = await reader(history_broker)
     suback = await ask(client, last(2), b"#", b"forbidden/x")
     assert suback.reasons == b"\1\x87"
     assert [p.topic for p in await client.publishes(1)] == [b"open"]
     await client.quiet()
 
 
-async def test_0x97_readers_of_one_client_are_bounded(kept: Broker) -> None:
-    client = await reader(kept)
+async def test_0x97_follower_subscriptions_per_client_are_limited(history_broker: Broker) -> None:
+    client = await reader(history_broker)
     for number in range(FOLLOWER_SUBSCRIPTIONS_MAX):
         assert (await ask(client, last(0), b"k/%d" % number)).reasons == b"\1"
     assert (await ask(client, last(0), b"k/x")).reasons[0] == 0x97
@@ -263,7 +265,7 @@ async def test_0x97_readers_of_one_client_are_bounded(kept: Broker) -> None:
 # ------------------------------------------------------------------ the end of a subscription
 
 
-async def test_a_loss_while_reading_ends_the_connection_with_the_verdict() -> None:
+async def test_pruning_during_a_read_disconnects_the_follower_with_410() -> None:
     async with running(history_filters=("k/#",), max_messages=20) as broker:
         sender = await publisher(broker)
         await sender.deliver(b"k/1", *(bytes(100_000) for _ in range(10)))
@@ -284,22 +286,22 @@ async def test_a_loss_while_reading_ends_the_connection_with_the_verdict() -> No
         await client.closed()
 
 
-async def test_a_store_that_does_not_answer_refuses_or_closes(kept: Broker) -> None:
-    sender = await publisher(kept)
+async def test_a_failed_store_read_refuses_the_subscribe(history_broker: Broker) -> None:
+    sender = await publisher(history_broker)
     await sender.deliver(b"k/1", b"m")
-    await kept.restart()
-    client = await reader(kept)
-    kept.store.fail_read(StoreUnavailable("I/O error"))
-    suback = await ask(client, after((kept.core.opened.log.generation, 0)), b"k/#")
+    await history_broker.restart()
+    client = await reader(history_broker)
+    history_broker.store.fail_read(StoreUnavailable("I/O error"))
+    suback = await ask(client, after((history_broker.core.opened.log.generation, 0)), b"k/#")
     assert suback.reasons == b"\x80"
-    kept.store.heal()
+    history_broker.store.heal()
     assert (await ask(client, last(1), b"k/#")).reasons == b"\1"
     assert await client.payloads(1) == [b"m"]
 
 
-async def test_a_filter_is_served_by_the_newest_subscribe(kept: Broker) -> None:
-    client = await reader(kept)
-    sender = await publisher(kept)
+async def test_a_filter_is_served_by_the_newest_subscribe(history_broker: Broker) -> None:
+    client = await reader(history_broker)
+    sender = await publisher(history_broker)
     await client.subscribe(b"k/1")
     await ask(client, last(0), b"k/1", b"k/2")
     await sender.deliver(b"k/1", b"by position")
@@ -318,7 +320,7 @@ async def test_a_filter_is_served_by_the_newest_subscribe(kept: Broker) -> None:
     await client.quiet()
 
 
-async def test_a_reader_leaves_nothing_behind(broker: Broker) -> None:
+async def test_a_closed_connection_removes_its_follower_subscriptions(broker: Broker) -> None:
     for end in ("disconnect", "cut", "takeover"):
         client = await reader(broker)
         await ask(client, last(0), b"a/#", b"b")

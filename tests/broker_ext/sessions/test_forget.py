@@ -19,7 +19,7 @@ async def forgotten(broker: Broker, **which: Any) -> int:
     return int((await forget(broker.core, **which))["forgotten"])
 
 
-async def test_an_offline_session_is_gone_and_its_client_is_told(durable_broker: Broker) -> None:
+async def test_forget_deletes_an_offline_session_and_its_backlog(durable_broker: Broker) -> None:
     broker = durable_broker
     await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
@@ -38,7 +38,7 @@ async def test_an_offline_session_is_gone_and_its_client_is_told(durable_broker:
     assert broker.core.metrics.resumed == 0
 
 
-async def test_its_client_id_is_free_for_another_user(durable_broker: Broker) -> None:
+async def test_forget_frees_the_client_id_for_another_user(durable_broker: Broker) -> None:
     broker = durable_broker
     alice = await broker.connect(b"dev", user=b"alice")
     await alice.disconnect()
@@ -48,7 +48,7 @@ async def test_its_client_id_is_free_for_another_user(durable_broker: Broker) ->
     await broker.connect(b"dev", user=b"bob")
 
 
-async def test_a_connected_client_is_cut_off_and_its_will_is_published(
+async def test_forget_disconnects_an_online_client_and_publishes_its_will(
     durable_broker: Broker,
 ) -> None:
     """The end of the session also ends the will's delay [MQTT5-3.1.3-9]."""
@@ -63,13 +63,15 @@ async def test_a_connected_client_is_cut_off_and_its_will_is_published(
     assert await watcher.payloads(1) == [b"gone"]
 
 
-async def test_a_transient_session_ends_with_its_connection(broker: Broker) -> None:
+async def test_forget_disconnects_a_clean_session(broker: Broker) -> None:
     client = await broker.connect(b"dev", clean=True)
     assert await forgotten(broker, client_id="dev") == 1
     await client.closed()
 
 
-async def test_a_will_that_waits_for_its_client_is_published(durable_broker: Broker) -> None:
+async def test_forget_publishes_the_delayed_will_of_an_offline_client(
+    durable_broker: Broker,
+) -> None:
     broker = durable_broker
     watcher = await broker.subscriber(b"watcher", b"gone")
     client = await broker.connect(b"dev", version=5, will=DELAYED)
@@ -80,7 +82,7 @@ async def test_a_will_that_waits_for_its_client_is_published(durable_broker: Bro
     assert await watcher.payloads(1) == [b"gone"]
 
 
-async def test_what_it_had_retained_stays(durable_broker: Broker) -> None:
+async def test_forget_keeps_the_retained_messages_of_the_client(durable_broker: Broker) -> None:
     """Retained messages are no part of a session (section 4.1)."""
     broker = durable_broker
     client = await broker.connect(b"dev")
@@ -90,7 +92,7 @@ async def test_what_it_had_retained_stays(durable_broker: Broker) -> None:
     assert broker.core.retained.may_have(b"a")
 
 
-async def test_sessions_of_a_user_and_of_who_stayed_offline(durable_broker: Broker) -> None:
+async def test_forget_selects_sessions_by_user_and_time_offline(durable_broker: Broker) -> None:
     broker = durable_broker
     for client_id, user in ((b"a1", b"ann"), (b"b1", b"bob"), (b"a2", b"ann"), (b"a3", b"ann")):
         await (await broker.connect(client_id, user=user)).disconnect()

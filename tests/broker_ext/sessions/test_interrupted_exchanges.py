@@ -59,7 +59,7 @@ async def stopped(*tasks: asyncio.Task[None]) -> None:
 @pytest.mark.case("HK-23")
 @pytest.mark.parametrize("turns", range(36))
 @pytest.mark.parametrize("how", ["subscriber", "publisher", "takeover", "crash", "stop"])
-async def test_whatever_ends_after_whatever_turn_nothing_is_lost_or_doubled(
+async def test_qos_guarantees_hold_after_an_interruption_at_any_loop_iteration(
     turns: int, how: str
 ) -> None:
     async with running() as broker:

@@ -33,7 +33,7 @@ async def publish_mixed(broker, count, first=0):
 
 
 @pytest.mark.parametrize("is_online", [True, False])
-async def test_online_follows_the_will_offline(broker, is_online):
+async def test_the_will_offline_arrives_before_the_online_of_the_new_connection(broker, is_online):
     backend = await broker.subscriber(b"backend", b"tele/+/LWT")
     if not is_online:
         await backend.disconnect()
@@ -62,7 +62,7 @@ async def test_live_messages_keep_their_order(monkeypatch, window, clean, checks
 
 
 @pytest.mark.parametrize("granted", [0, 1])
-async def test_a_member_of_a_group_with_send_quota_gets_them_in_order(broker, granted):
+async def test_a_group_member_with_send_quota_gets_mixed_qos_in_order(broker, granted):
     await broker.offline_session(b"offline", b"$share/g/t")
     member = await broker.subscriber(b"c", (b"$share/g/t", granted))
     sent = await publish_mixed(broker, 80)
@@ -80,7 +80,7 @@ async def test_a_backlog_keeps_its_order_and_live_messages_follow_it(disk, monke
         assert await client.payloads(140) == sent
 
 
-async def test_a_fleet_reads_nothing_from_the_store_that_is_in_memory(broker):
+async def test_returning_sessions_read_recent_messages_from_the_cache(broker):
     names = [b"%d" % n for n in range(8)]
     for name in names:
         await broker.offline_session(name, b"t")
@@ -90,7 +90,7 @@ async def test_a_fleet_reads_nothing_from_the_store_that_is_in_memory(broker):
     assert broker.core.router.committer.reads == 0
 
 
-async def test_only_the_first_read_of_a_connection_in_a_crowd_is_small(disk, monkeypatch):
+async def test_only_the_first_history_read_of_a_connection_is_marked_as_first(disk, monkeypatch):
     monkeypatch.setattr(readers, "CROWD_MIN", 0)
     firsts, read = [], readers.WaitingReaders.read
 
@@ -108,7 +108,7 @@ async def test_only_the_first_read_of_a_connection_in_a_crowd_is_small(disk, mon
         assert sum(firsts) == 1
 
 
-async def test_queued_qos_0_that_waited_for_its_turn_comes_with_the_next_connection():
+async def test_unsent_queued_qos_0_keeps_its_order_after_a_reconnect():
     async with running(max_inflight=1) as broker:
         await broker.offline_session(b"c", b"t")
         publisher = await broker.connect(clean=True)
@@ -145,7 +145,7 @@ async def test_qos_0_overtakes_while_the_store_hangs(broker, monkeypatch):
     assert await client.payloads(1) == [b"stored"]
 
 
-def time_passes(broker, client_id):
+def fire_stall_timer(broker, client_id):
     """Fire the session's stall timer. During a stall, live QoS 0 may overtake other messages."""
     timer = broker.session(client_id).subscriber.sender._stall_timer
     callback, arguments = timer._callback, timer._args
@@ -153,7 +153,7 @@ def time_passes(broker, client_id):
     callback(*arguments)
 
 
-async def test_a_turn_of_the_loop_that_takes_long_is_no_stall():
+async def test_a_slow_event_loop_iteration_is_not_a_stall():
     async with running(max_inflight=1) as broker:
         client = await broker.subscriber(b"c", b"t", clean=True)
         publisher = await broker.connect(clean=True)
@@ -162,12 +162,12 @@ async def test_a_turn_of_the_loop_that_takes_long_is_no_stall():
         publisher.publish(b"t", b"live", 0)
         await publisher.quiet()
         client.send(Puback(first.packet_id))
-        time_passes(broker, b"c")  # before the broker has read that PUBACK
+        fire_stall_timer(broker, b"c")  # before the broker has read that PUBACK
         assert await client.payloads(2) == [b"queued", b"live"]
 
 
 @pytest.mark.parametrize("others_are_served", [True, False])
-async def test_to_wait_for_its_turn_to_read_is_no_stall(disk, others_are_served):
+async def test_a_pending_read_is_a_stall_only_if_no_other_read_completes(disk, others_are_served):
     async with running(disk, queue_qos0=False) as broker:
         for name in (b"c", b"other"):
             await broker.offline_session(name, b"t")
@@ -187,7 +187,7 @@ async def test_to_wait_for_its_turn_to_read_is_no_stall(disk, others_are_served)
         await publisher.quiet()
         if others_are_served:
             await (await broker.connect(b"other")).payloads(1)
-        time_passes(broker, b"c")
+        fire_stall_timer(broker, b"c")
         for _ in range(2 * sender.STALL_TURNS):
             await asyncio.sleep(0)
         turn.set()

@@ -8,7 +8,7 @@ from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property
 from tests.support.mqtt import running
 
-FEED = Properties(((Property.USER_PROPERTY, (b"previous-count", b"0")),))
+FOLLOW = Properties(((Property.USER_PROPERTY, (b"previous-count", b"0")),))
 READERS = {
     "clean, QoS 0": (True, b"t", 0, None),
     "clean, QoS 1": (True, b"t", 1, None),
@@ -17,7 +17,7 @@ READERS = {
     "member, QoS 0": (True, b"$share/g/t", 0, None),
     "member, QoS 2": (True, b"$share/g/t", 2, None),
     "persistent member, QoS 0": (False, b"$share/g/t", 0, None),
-    "feed, QoS 0": (True, b"t", 0, FEED),
+    "feed, QoS 0": (True, b"t", 0, FOLLOW),
 }
 
 
@@ -30,7 +30,7 @@ async def reader_of(broker, kind):
 
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("kind", READERS)
-async def test_qos2_waits_for_its_packet_id_and_keeps_its_place(kind):
+async def test_qos2_is_forwarded_in_order_after_its_packet_id_is_committed(kind):
     async with running(history_filters=("t",) if "feed" in kind else ()) as broker:
         reader = await reader_of(broker, kind)
         publisher = await broker.connect(b"publisher")
@@ -81,7 +81,7 @@ async def test_qos0_passes_a_qos2_message_that_cannot_be_committed(broker):
     assert await reader.payloads(1) == [b"2"]
 
 
-async def test_waiting_for_a_commit_takes_no_room_in_the_queue():
+async def test_messages_that_await_a_commit_do_not_count_against_the_queue_limit():
     async with running(max_queued_messages=1) as broker:
         reader = await reader_of(broker, "clean, QoS 1")
         publisher = await broker.connect(b"publisher")

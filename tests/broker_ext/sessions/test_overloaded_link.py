@@ -59,7 +59,7 @@ async def test_a_command_without_send_quota_does_not_hold_up_qos_0():
         assert [one.payload for one in got] == [b"open", *READINGS]
 
 
-async def test_stored_qos_0_keeps_its_place_and_the_client_is_listed(broker):
+async def test_stored_qos_0_is_not_overtaken_and_the_delay_is_reported_as_a_problem(broker):
     await broker.offline_session(b"forgotten", b"#")
     device, source = await flooded(broker, 0)
     await source.deliver(b"c/valve", b"open")
@@ -72,7 +72,7 @@ async def test_stored_qos_0_keeps_its_place_and_the_client_is_listed(broker):
     assert await device.payloads(8) == [*READINGS, b"open", b"again", b"again"]
 
 
-async def test_a_subscription_with_qos_0_lets_commands_pass_beside_an_offline_session(broker):
+async def test_commands_overtake_a_qos_0_subscription_even_if_its_messages_are_stored(broker):
     await broker.offline_session(b"forgotten", b"#")
     device, source = await flooded(broker, sender.OVERLOAD_CHECKS, readings_qos=0)
     await source.deliver(b"c/valve", b"open")

@@ -38,20 +38,20 @@ async def publish_large(publisher: Client) -> None:
         await publisher.broker.core.committer.drain()
 
 
-def told(packets: Sequence[object]) -> list[tuple[bytes, int]]:
+def payloads_and_qos(packets: Sequence[object]) -> list[tuple[bytes, int]]:
     """Return the payload and QoS of each PUBLISH, and assert that DUP is not set."""
     assert all(type(packet) is Publish and not packet.dup for packet in packets)
     return [(packet.payload, packet.qos) for packet in packets]  # type: ignore[attr-defined]
 
 
-def at_most_once(*payloads: bytes) -> list[tuple[bytes, int]]:
+def with_qos0(*payloads: bytes) -> list[tuple[bytes, int]]:
     return [(payload, 0) for payload in payloads]
 
 
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("restart", ["", "restart", "crash_and_restart"])
 @pytest.mark.promise("P18")
-async def test_an_offline_client_gets_it_once_with_qos_0(
+async def test_an_offline_client_gets_queued_qos_0_once(
     durable_broker: Broker, qos: int, restart: str
 ) -> None:
     broker = durable_broker
@@ -65,7 +65,7 @@ async def test_an_offline_client_gets_it_once_with_qos_0(
         await getattr(broker, restart)()
     device = await broker.connect(b"dev")
     got = [(packet.payload, packet.qos) for packet in await device.publishes(6)]
-    assert sorted(got) == sorted([*at_most_once(*numbered(5)), (b"sure", 1)])
+    assert sorted(got) == sorted([*with_qos0(*numbered(5)), (b"sure", 1)])
     assert [payload for payload, qos in got if not qos] == numbered(5)
     assert broker.core.metrics.queued_qos0 == 5
     await device.quiet()
@@ -74,15 +74,15 @@ async def test_an_offline_client_gets_it_once_with_qos_0(
     await device.quiet()
 
 
-async def test_who_is_here_costs_no_disk_and_gets_it_once(broker: Broker) -> None:
+async def test_an_online_client_gets_qos_0_once_whether_or_not_it_is_stored(broker: Broker) -> None:
     device = await broker.subscriber(b"dev", b"t", (b"#", 2))
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, *numbered(5))
-    assert told(await device.publishes(5)) == at_most_once(*numbered(5))
+    assert payloads_and_qos(await device.publishes(5)) == with_qos0(*numbered(5))
     assert await broker.history() == []
     await broker.offline_session(b"other", b"t")  # from now on, the messages are stored
     await publish(publisher, *numbered(5))
-    assert told(await device.publishes(5)) == at_most_once(*numbered(5))
+    assert payloads_and_qos(await device.publishes(5)) == with_qos0(*numbered(5))
     assert await broker.history() == numbered(5)
     await device.disconnect()
     await broker.restart()
@@ -98,7 +98,7 @@ async def test_stored_qos_0_keeps_its_place_behind_a_stalled_client() -> None:
         publisher = await broker.connect(b"pub", clean=True)
         await publisher.deliver(b"t", *numbered(3), qos=1)
         await publish(publisher, b"waits")
-        assert told(await device.publishes(1, ack=False)) == [(b"0", 1)]
+        assert payloads_and_qos(await device.publishes(1, ack=False)) == [(b"0", 1)]
         await device.disconnect()
         await publish(publisher, b"missed")
         device = await broker.connect(b"dev")
@@ -119,7 +119,7 @@ async def test_a_subscription_that_overlaps_one_with_qos_0_neither_loses_nor_rep
         await publisher.deliver(b"x", *numbered(3))
         await publish(publisher, b"queued", topic=b"x")
         device = await broker.connect(b"dev")
-        assert told(await device.publishes(1, ack=False)) == [(b"0", 1)]
+        assert payloads_and_qos(await device.publishes(1, ack=False)) == [(b"0", 1)]
         gate = broker.store.hang_submit()
         device.send_subscribe((gains, 1))
         await gate.reached.wait()
@@ -140,11 +140,11 @@ async def test_a_subscription_that_overlaps_one_with_qos_0_neither_loses_nor_rep
             assert await device.payloads(4) == [*numbered(2, 1), b"queued", b"amid"]
         await device.quiet()
         await publish(publisher, b"new", topic=b"t/1")
-        assert told(await device.publishes(1)) == at_most_once(b"new")
+        assert payloads_and_qos(await device.publishes(1)) == with_qos0(b"new")
 
 
 @pytest.mark.promise("P18")
-async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
+async def test_delivered_qos_0_is_not_repeated_after_a_crash(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -152,7 +152,7 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
     device = await broker.subscriber(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publish(publisher, b"had")
-    assert told(await device.publishes(1)) == at_most_once(b"had")
+    assert payloads_and_qos(await device.publishes(1)) == with_qos0(b"had")
     await broker.core.committer.drain()
     await broker.crash_and_restart()
     publisher = await broker.connect(b"pub", clean=True)
@@ -160,16 +160,18 @@ async def test_of_a_connection_that_died_with_the_broker_nothing_comes_again(
     await broker.core.committer.drain()
     await broker.crash_and_restart()
     device = await broker.connect(b"dev")
-    assert told(await device.publishes(1)) == at_most_once(b"missed")
+    assert payloads_and_qos(await device.publishes(1)) == with_qos0(b"missed")
     other = await broker.connect(b"other")
-    assert told(await other.publishes(2)) == at_most_once(b"had", b"missed")
+    assert payloads_and_qos(await other.publishes(2)) == with_qos0(b"had", b"missed")
     for client in (device, other):
         await client.quiet()
 
 
 @pytest.mark.promise("P18")
 @pytest.mark.parametrize("subscribes", [False, True])
-async def test_a_crash_leaves_what_waits_behind_a_full_window(disk, *, subscribes: bool) -> None:
+async def test_qos_0_queued_behind_a_full_window_survives_a_crash(
+    disk, *, subscribes: bool
+) -> None:
     async with running(disk, max_inflight=2) as broker:
         await broker.offline_session(b"dev", b"t", (b"zero", 0))
         publisher = await broker.connect(b"pub", clean=True)
@@ -211,7 +213,7 @@ async def test_a_backlog_is_sent_after_the_commit_of_the_cursor(broker: Broker) 
     await broker.turns(lambda: b"dev" not in broker.core.registry.owners)
     advance.release()
     device = await broker.connect(b"dev")
-    assert told(await device.publishes(2)) == at_most_once(b"queued", b"live")
+    assert payloads_and_qos(await device.publishes(2)) == with_qos0(b"queued", b"live")
     assert broker.core.metrics.dropped_qos0 == 0
 
 
@@ -227,10 +229,10 @@ async def test_a_take_over_neither_loses_nor_repeats(broker: Broker) -> None:
         got += device._packets
         device = newer
     got += await device.until_ping()
-    assert told(got) == at_most_once(*numbered(20))
+    assert payloads_and_qos(got) == with_qos0(*numbered(20))
 
 
-async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broker) -> None:
+async def test_unsent_qos_0_stays_queued_for_the_next_connection(broker: Broker) -> None:
     """The specification would allow dropping these messages, but the broker keeps them."""
     await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
@@ -247,7 +249,7 @@ async def test_what_a_connection_was_not_sent_is_left_for_the_next(broker: Broke
     await publish(publisher, b"later")
     device = await broker.connect(b"dev")
     got = await device.publishes(len(LARGE) - sent + 2)
-    assert told(got) == at_most_once(*LARGE[sent:], b"meanwhile", b"later")
+    assert payloads_and_qos(got) == with_qos0(*LARGE[sent:], b"meanwhile", b"later")
     await device.quiet()
 
 
@@ -265,13 +267,13 @@ async def test_a_backlog_waits_for_a_client_that_does_not_read(broker: Broker) -
     assert session.subscriber.cursor.reading is None
     assert 0 < broker.core.metrics.queued_qos0 < len(LARGE)
     await publish(publisher, b"last")
-    assert told(await device.publishes(len(LARGE) + 1)) == at_most_once(*LARGE, b"last")
+    assert payloads_and_qos(await device.publishes(len(LARGE) + 1)) == with_qos0(*LARGE, b"last")
     assert broker.core.metrics.dropped_qos0 == 0
     assert not session.subscriber.cursor.catches_up
 
 
 @pytest.mark.promise("P18")
-async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
+async def test_qos_0_is_delivered_but_not_queued_while_the_store_is_full() -> None:
     """P11: a failing store does not delay QoS 0 for online clients."""
     async with running(commit_bytes_max=100_000) as broker:
         await broker.offline_session(b"dev", b"t")
@@ -282,12 +284,12 @@ async def test_while_the_store_cannot_write_it_flows_and_is_not_kept() -> None:
         await broker.turns(lambda: broker.core.committer.failing_since is not None)
         lost = [b"%d " % n + bytes(5000) for n in range(40)]
         await publish(publisher, *lost)
-        assert told(await here.publishes(41)) == at_most_once(b"kept", *lost)
+        assert payloads_and_qos(await here.publishes(41)) == with_qos0(b"kept", *lost)
         broker.store.heal()
         await broker.core.committer.drain()
         await publish(publisher, b"kept, too")
         device = await broker.connect(b"dev")
-        assert told(await device.publishes(2)) == at_most_once(b"kept", b"kept, too")
+        assert payloads_and_qos(await device.publishes(2)) == with_qos0(b"kept", b"kept, too")
 
 
 @pytest.mark.promise("P12")
@@ -334,12 +336,12 @@ async def test_a_publisher_may_leave_and_return_while_the_store_is_busy(size):
         await publish(await returning, b"last")
         leaving.cancel()
         device = await broker.connect(b"dev")
-        assert told(await device.publishes(4)) == at_most_once(*payloads, b"last")
+        assert payloads_and_qos(await device.publishes(4)) == with_qos0(*payloads, b"last")
 
 
 @pytest.mark.promise("P11")
 @pytest.mark.parametrize("size", [50, 5000])
-async def test_while_a_commit_hangs_it_flows_and_is_not_kept(size, monkeypatch):
+async def test_qos_0_is_delivered_but_not_queued_while_a_commit_hangs(size, monkeypatch):
     monkeypatch.setattr("storage.commit.stall.STALL_S", 0.05)
     async with running(commit_bytes_max=100_000) as broker:
         committer = broker.core.committer
@@ -352,7 +354,7 @@ async def test_while_a_commit_hangs_it_flows_and_is_not_kept(size, monkeypatch):
         await broker.turns(lambda: committer.is_crowded)
         for number in numbered(20):
             publisher.publish(b"t", number + bytes(size), 0)
-            assert told(await here.publishes(1)) == at_most_once(number + bytes(size))
+            assert payloads_and_qos(await here.publishes(1)) == with_qos0(number + bytes(size))
         assert committer.waiting_bytes < 101_000
         assert broker.core.metrics.dropped_qos0 >= 19
         gate.release()
@@ -374,7 +376,7 @@ async def test_a_plugin_that_cannot_be_paused_does_not_fill_the_memory(broker):
 
 
 @pytest.mark.promise("P18")
-async def test_pruned_it_is_missed_by_nobody() -> None:
+async def test_pruned_qos_0_does_not_reset_the_session() -> None:
     async with running(max_messages=5) as broker:
         await broker.offline_session(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
@@ -384,11 +386,11 @@ async def test_pruned_it_is_missed_by_nobody() -> None:
         await broker.restart(max_messages=5)
         device = await broker.connect(b"dev")
         assert device.connack.session_present
-        assert told(await device.publishes(5)) == at_most_once(*numbered(5, 45))
+        assert payloads_and_qos(await device.publishes(5)) == with_qos0(*numbered(5, 45))
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_it_supersedes_nothing_that_was_promised(*, restart: bool) -> None:
+async def test_keep_latest_never_replaces_qos_1_with_qos_0(*, restart: bool) -> None:
     """The QoS 0 message may be lost, and then the client would get neither message."""
     rules = (FilterRule(b"t", keep_latest=True),)
     async with running(filters=rules) as broker:
@@ -401,14 +403,14 @@ async def test_it_supersedes_nothing_that_was_promised(*, restart: bool) -> None
             await broker.restart()
         device = await broker.connect(b"dev")
         got = await device.publishes(2, ack=False)
-        assert sorted(told(got)) == [(b"after", 0), (b"sure", 1)]
+        assert sorted(payloads_and_qos(got)) == [(b"after", 0), (b"sure", 1)]
         await broker.crash_and_restart()
         device = await broker.connect(b"dev")
         assert [p.payload for p in await device.publishes(1)] == [b"sure"]
         await device.quiet()
 
 
-async def test_it_expires() -> None:
+async def test_queued_qos_0_expires() -> None:
     rules = (FilterRule(b"short", expire_after_ms=5000),)
     async with running(filters=rules) as broker:
         await broker.offline_session(b"dev", b"#")
@@ -420,12 +422,12 @@ async def test_it_expires() -> None:
         await publisher.quiet()
         broker.clock.advance(ms=5001)
         device = await broker.connect(b"dev")
-        assert told(await device.publishes(1)) == at_most_once(b"kept")
+        assert payloads_and_qos(await device.publishes(1)) == with_qos0(b"kept")
         await device.quiet()
         assert broker.core.metrics.expired_messages == 2
 
 
-async def test_it_is_kept_for_what_is_subscribed_with_qos_1_or_2_only(broker: Broker) -> None:
+async def test_qos_0_is_queued_only_for_subscriptions_with_qos_1_or_2(broker: Broker) -> None:
     await broker.offline_session(b"dev", (b"zero", 0), (b"one", 1))
     publisher = await broker.connect(b"pub", clean=True)
     for topic in (b"zero", b"one", b"none", b"$SYS/x"):
@@ -433,12 +435,12 @@ async def test_it_is_kept_for_what_is_subscribed_with_qos_1_or_2_only(broker: Br
     await publish(publisher, b"other", topic=b"other")
     assert await broker.history() == [b"one"]
     device = await broker.connect(b"dev")
-    assert told(await device.publishes(1)) == at_most_once(b"one")
+    assert payloads_and_qos(await device.publishes(1)) == with_qos0(b"one")
     await device.subscribe((b"none", 1), (b"other", 1), (b"zero", 1))
     await device.quiet()
 
 
-async def test_a_subscription_brings_nothing_that_is_older(broker: Broker) -> None:
+async def test_a_new_subscription_gets_no_earlier_qos_0(broker: Broker) -> None:
     await broker.offline_session(b"other", b"#")
     await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"pub", clean=True)
@@ -449,16 +451,16 @@ async def test_a_subscription_brings_nothing_that_is_older(broker: Broker) -> No
     got = await device.until_ping()
     await broker.core.committer.drain()
     got += await device.until_ping()
-    assert told([p for p in got if type(p) is not Suback]) == at_most_once(b"a")
+    assert payloads_and_qos([p for p in got if type(p) is not Suback]) == with_qos0(b"a")
 
 
-async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:
+async def test_qos_0_is_not_queued_for_groups_or_history_readers() -> None:
     """They skip QoS 0 messages even if these are stored for an offline session."""
     async with running(history_filters=("t",)) as broker:
         member = await broker.subscriber(b"member", b"$share/g/t")
         publisher = await broker.connect(b"pub", clean=True)
         await publish(publisher, b"live")
-        assert told(await member.publishes(1)) == at_most_once(b"live")
+        assert payloads_and_qos(await member.publishes(1)) == with_qos0(b"live")
         await member.disconnect()
         async with broker.core.history.subscribe("t") as reader:
             await publish(publisher, b"lost")
@@ -469,22 +471,22 @@ async def test_nothing_is_kept_for_sinks_groups_and_readers() -> None:
             await publisher.deliver(b"t", b"sure")
             assert (await anext(reader)).payload == b"sure"
         member = await broker.connect(b"member")
-        assert told(await member.publishes(1)) == [(b"sure", 1)]
+        assert payloads_and_qos(await member.publishes(1)) == [(b"sure", 1)]
         await member.quiet()
 
 
-async def test_topic_plugins_are_asked(broker: Broker) -> None:
+async def test_the_acl_applies_to_queued_qos_0(broker: Broker) -> None:
     await broker.offline_session(b"dev", b"#")
     publisher = await broker.connect(b"pub", clean=True)
     for topic in (b"open", b"secret"):
         await publish(publisher, topic, topic=topic)
     broker.core.router.checks_acl = True
     device = await broker.connect(b"dev")
-    assert told(await device.publishes(1)) == at_most_once(b"open")
+    assert payloads_and_qos(await device.publishes(1)) == with_qos0(b"open")
     await device.quiet()
 
 
-async def test_what_a_subscription_asks_for_holds_for_it(broker: Broker) -> None:
+async def test_subscription_options_apply_to_queued_qos_0(broker: Broker) -> None:
     """Retain As Published, No Local, a Subscription Identifier, and the client's largest packet."""
     device = await broker.connect(b"dev", version=5)
     identifier = Properties(((Property.SUBSCRIPTION_IDENTIFIER, 7),))
@@ -506,7 +508,7 @@ async def test_what_a_subscription_asks_for_holds_for_it(broker: Broker) -> None
     assert broker.core.metrics.too_large == 1
 
 
-async def test_switched_off_it_is_as_if_it_had_not_been() -> None:
+async def test_queue_qos0_false_neither_stores_nor_replays_qos_0() -> None:
     async with running(queue_qos0=False) as broker:
         await broker.offline_session(b"dev", b"t")
         publisher = await broker.connect(b"pub", clean=True)
@@ -529,7 +531,9 @@ async def test_a_live_session_saves_its_position_with_each_stored_message(broker
     for offset, qos_levels in ((1, [0]), (3, [0, 1]), (4, [0]), (7, [0, 0, 0])):
         for qos in qos_levels:
             broker.core.router.publish(b"t", b"m", qos)
-        assert told(await device.publishes(len(qos_levels))) == [(b"m", q) for q in qos_levels]
+        assert payloads_and_qos(await device.publishes(len(qos_levels))) == [
+            (b"m", q) for q in qos_levels
+        ]
         await device.quiet()
         await broker.core.committer.drain()
         stored = await broker.store.snapshot(b"dev")

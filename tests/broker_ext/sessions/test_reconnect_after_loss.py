@@ -19,14 +19,14 @@ async def restore(broker):
     await broker.start()
 
 
-def told(client):
+def resume_result(client):
     properties = dict(client.connack.properties.all(Property.USER_PROPERTY))
     return client.connack.session_present, properties.get(b"resume")
 
 
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("dup", [False, True])
-async def test_packet_id_of_a_backup_hides_no_later_message(broker, dup):
+async def test_a_restored_packet_id_does_not_make_a_new_message_a_duplicate(broker, dup):
     await broker.offline_session(b"backend", (b"t", 2))
     sensor = await broker.connect(b"sensor")
     sensor.publish(b"t", b"in the backup", 2, packet_id=7)
@@ -53,7 +53,7 @@ async def test_packet_ids_are_adjusted_once_for_a_restore(broker, crashes):
     one_at_a_time = Properties(((Property.RECEIVE_MAXIMUM, 1),))
     for is_repeated in (False, True):
         client = await broker.connect(b"c", version=5, properties=one_at_a_time)
-        assert told(client) == (True, b"409 generation-changed")
+        assert resume_result(client) == (True, b"409 generation-changed")
         (first,) = await client.publishes(1, ack=False)
         client.publish(b"t", b"once", 2, packet_id=7, dup=is_repeated)
         await client.next(Pubrec)
@@ -75,17 +75,17 @@ async def test_a_reset_reports_the_same_offsets_after_a_restart(broker):
     assert dict(client.connack.properties.all(Property.USER_PROPERTY))[b"floor"] == b"1"
 
 
-async def test_an_unchecked_resume_is_told_until_the_client_has_answered(broker):
+async def test_connack_reports_an_unchecked_resume_until_the_client_has_read_it(broker):
     await broker.offline_session(b"c", b"t")
     await restore(broker)
     for _ in range(2):
         client = await broker.connect(b"c", version=5)
-        assert told(client) == (True, b"409 generation-changed")
+        assert resume_result(client) == (True, b"409 generation-changed")
     outlook = (await session(broker.core, client_id="c"))["now"]
     assert (outlook["session_present"], outlook["code"]) == (True, 409)
     broker.clock.advance(ms=121_000)  # a client that stays this long has read its CONNACK
     await client.quiet()
-    assert told(await broker.connect(b"c", version=5)) == (True, None)
+    assert resume_result(await broker.connect(b"c", version=5)) == (True, None)
 
 
 @pytest.mark.parametrize(
@@ -120,22 +120,24 @@ async def test_a_lost_backlog_is_counted_and_its_reason_outlives_a_crash(
     assert getattr(broker.core.metrics, counter) == 3
     await broker.crash_and_restart()
     client = await broker.connect(b"c", version=5)
-    assert told(client) == (False, b"410 " + reason.encode())
+    assert resume_result(client) == (False, b"410 " + reason.encode())
     broker.clock.advance(ms=121_000)  # a client that stays this long has read its CONNACK
     await client.quiet()
     await broker.restart()
-    assert told(await broker.connect(b"c", version=5)) == (True, None)
+    assert resume_result(await broker.connect(b"c", version=5)) == (True, None)
 
 
 async def test_a_clean_start_counts_the_backlog_that_it_discards(broker):
     await broker.offline_session(b"c", b"t")
     await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2")
-    assert told(await broker.connect(b"c", version=5, clean=True)) == (False, None)
+    assert resume_result(await broker.connect(b"c", version=5, clean=True)) == (False, None)
     assert broker.core.metrics.dropped_session_ended == 2
 
 
 @pytest.mark.parametrize("topic_filter", [b"t", b"$share/g/t"])
-async def test_what_a_clean_session_leaves_unacknowledged_is_counted(broker, topic_filter):
+async def test_unacknowledged_messages_of_a_clean_session_are_counted_as_dropped(
+    broker, topic_filter
+):
     client = await broker.subscriber(b"c", (topic_filter, 2), clean=True)
     await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2", b"3", qos=2)
     first, *_ = await client.publishes(3, ack=False)

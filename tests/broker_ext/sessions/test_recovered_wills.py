@@ -86,7 +86,7 @@ async def test_a_will_without_retain_is_published(broker):
 
 
 @pytest.mark.parametrize("returns", [False, True])
-async def test_the_will_of_a_lost_node(broker, returns):
+async def test_the_will_of_a_lost_node_is_published_unless_superseded(broker, returns):
     await application(broker, b"first")
     broker.session(b"first").peer.finish(NODE_LOST)
     if returns:
@@ -95,7 +95,7 @@ async def test_the_will_of_a_lost_node(broker, returns):
 
 
 @pytest.mark.parametrize("returns", [False, True])
-async def test_a_will_whose_number_has_no_boot(broker, returns):
+async def test_a_will_stored_without_a_boot_number_is_published_unless_superseded(broker, returns):
     message = Entry(0, b"state", b"offline", 1, RETAINED)
     await broker.core.committer.apply(StoreWill(Will(b"old", bytes(16), b"", message, number=1)))
     await set_state(await broker.connect(clean=True))
@@ -105,14 +105,14 @@ async def test_a_will_whose_number_has_no_boot(broker, returns):
     assert await recover(broker) == (([], b"online") if returns else ([b"offline"], b"offline"))
 
 
-async def test_wills_that_are_not_published_are_events_too(broker):
+async def test_a_discarded_recovered_will_produces_an_event(broker):
     await broker.connect(b"a", will=will(b"w"))
     await broker.restart(publish_wills_after_crash=False)
     broker.recover_wills()
     assert outcomes(broker) == [("a", "discarded")]
 
 
-async def test_a_will_that_is_not_recovered_is_no_event(broker):
+async def test_an_ordinary_will_produces_no_recovery_event(broker):
     await broker.offline_session(b"l", b"w")
     await (await delayed(broker)).cut()
     pass_time(broker, 30)

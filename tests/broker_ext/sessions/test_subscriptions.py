@@ -89,7 +89,7 @@ async def test_messages_that_come_while_a_refused_subscribe_was_in_flight_are_de
     await client.quiet()
 
 
-async def test_each_filter_of_a_packet_answers_for_itself(broker: Broker) -> None:
+async def test_each_filter_of_a_subscribe_gets_its_own_reason_code(broker: Broker) -> None:
     client = await broker.connect(b"c")
     codes = await client.subscribe(
         (b"a", 2), (b"a/#/b", 1), (b"forbidden/x", 1), (b"$share/g+/a", 1), (b"a", 0), (b"b+", 0)
@@ -136,7 +136,7 @@ async def test_an_unsuback_waits_for_the_commit_and_is_not_sent_if_it_fails(
     assert len(broker.core.router._places) == 0
 
 
-async def test_a_topic_that_was_unsubscribed_is_not_logged_any_more(broker: Broker) -> None:
+async def test_messages_are_no_longer_stored_after_an_unsubscribe(broker: Broker) -> None:
     client = await broker.subscriber(b"c", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
@@ -185,7 +185,7 @@ async def test_a_publish_behind_a_subscribe_in_one_chunk_is_delivered(
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_a_subscription_in_memory_is_in_force_as_soon_as_it_is_read(
+async def test_a_clean_subscription_applies_as_soon_as_the_subscribe_is_read(
     broker: Broker, version: int
 ) -> None:
     """The SUBSCRIBE and another client's PUBLISH arrive in one iteration of the event loop."""
@@ -203,7 +203,7 @@ async def test_a_subscription_in_memory_is_in_force_as_soon_as_it_is_read(
     await publisher.quiet()
 
 
-async def test_what_follows_a_malformed_packet_is_not_read_and_what_precedes_it_is_done(
+async def test_only_the_packets_before_a_malformed_packet_are_handled(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"s", b"#")
@@ -460,7 +460,7 @@ async def test_more_retained_messages_than_the_window_all_come(clean: bool) -> N
 
 
 @pytest.mark.parametrize("how", ["cut", "restart", "crash"])
-async def test_a_retained_message_in_flight_comes_again_under_its_id(
+async def test_a_retained_message_in_flight_is_resent_with_its_packet_id(
     broker: Broker, how: str
 ) -> None:
     publisher = await broker.connect(b"p", clean=True)
@@ -494,7 +494,7 @@ async def test_a_retained_message_in_flight_comes_again_under_its_id(
     assert (snapshot.claims, snapshot.copies) == ((), {})
 
 
-async def test_a_retained_message_that_was_replaced_during_the_walk_comes_once(
+async def test_a_retained_message_replaced_during_the_retained_scan_arrives_once(
     broker: Broker,
 ) -> None:
     await broker.stop()
@@ -528,7 +528,7 @@ async def test_retained_messages_beyond_the_limit_are_delivered_and_not_retained
         assert caplog.text.count("retained messages are full") == 1
 
 
-async def test_a_state_that_no_longer_fits_leaves_no_stale_one(durable_broker):
+async def test_a_retained_message_over_the_limit_deletes_the_stale_value(durable_broker):
     broker = durable_broker
     await broker.restart(max_retained_bytes=100)
     device = await broker.connect(b"device", clean=True)
@@ -541,7 +541,7 @@ async def test_a_state_that_no_longer_fits_leaves_no_stale_one(durable_broker):
     await backend.quiet()
 
 
-async def test_a_state_is_replaced_above_a_limit_that_was_lowered(durable_broker):
+async def test_a_retained_message_can_be_replaced_after_the_limit_was_lowered(durable_broker):
     broker = durable_broker
     broker.core.router.publish(b"lamp", b"off", 1, retain=True)
     await broker.restart(max_retained_bytes=1)
@@ -576,7 +576,7 @@ async def test_retained_messages_that_all_fit_cost_no_commit_of_their_own(broker
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_an_unsubscribe_amid_retained_messages_ends_them(
+async def test_an_unsubscribe_stops_the_remaining_retained_messages(
     monkeypatch: pytest.MonkeyPatch, clean: bool
 ) -> None:
     monkeypatch.setattr("broker_ext.sessions.subscriber.AHEAD_MIN", 10)
@@ -601,7 +601,7 @@ async def test_an_unsubscribe_amid_retained_messages_ends_them(
         assert not session.subscriber.retained
 
 
-async def test_a_subscribe_of_a_session_that_keeps_up_costs_the_same_however_many_it_has(
+async def test_subscription_changes_of_a_live_session_do_not_rebuild_its_reader(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await broker.subscriber(b"c", *(b"f/%d" % n for n in range(100)))
@@ -623,7 +623,7 @@ async def test_a_subscribe_of_a_session_that_keeps_up_costs_the_same_however_man
 
 
 @pytest.mark.parametrize("is_saved", [True, False])
-async def test_a_message_is_not_delivered_by_the_old_qos_0_and_by_the_new_subscription(
+async def test_a_new_subscription_that_overlaps_a_qos_0_filter_causes_no_duplicate(
     broker: Broker, *, is_saved: bool
 ) -> None:
     """The message is published while the new subscription is being committed."""

@@ -56,7 +56,9 @@ async def test_an_older_connection_that_its_client_has_reset_is_taken_over(
     await newer.quiet()
 
 
-async def test_a_takeover_saves_the_acknowledgements_of_its_own_turn(broker: Broker) -> None:
+async def test_a_takeover_keeps_the_latest_acknowledgements_of_the_old_connection(
+    broker: Broker,
+) -> None:
     older = await broker.subscriber(b"c", b"#")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1", b"2")
@@ -93,12 +95,12 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
             client.send(Subscribe(1, (SubscribeFilter(b"a/%d" % (n % 5), 1),)))
         winners = []
 
-        async def fate(client: Client) -> None:
+        async def await_suback(client: Client) -> None:
             assert (await client.next(Connack)).reason == 0
             await client.next(Suback)
             winners.append(client)
 
-        tasks = [asyncio.ensure_future(fate(client)) for client in clients]
+        tasks = [asyncio.ensure_future(await_suback(client)) for client in clients]
         await asyncio.gather(*tasks, return_exceptions=True)
         owner = broker.session(b"c")
         assert len(broker.core.registry.owners) == 1
@@ -121,9 +123,9 @@ async def test_a_thousand_connects_for_one_id_end_with_one_owner() -> None:
 
 
 @pytest.mark.promise("P7")
-async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() -> None:
+async def test_a_connect_that_timed_out_holds_the_lock_until_its_write_ends() -> None:
     async with running(takeover_timeout_s=0.2) as broker:
-        line = broker.core.registry._locks
+        locks = broker.core.registry._locks
         broker.store.batches.clear()  # ignore what the broker wrote at its start
         gate = broker.store.hang_submit()
         clients = [await broker.dial() for _ in range(4)]
@@ -133,21 +135,21 @@ async def test_one_that_gave_up_keeps_its_place_until_its_predecessor_is_done() 
         for client in clients:  # the first CONNECT, whose Acquire hangs, times out too
             assert (await client.next(Connack)).reason == UNAVAILABLE
             await client.closed()
-        assert line, "the first one is still loading"
+        assert locks, "the first one is still loading"
         last = await broker.dial()
-        foremost = line[b"c"]
+        foremost = locks[b"c"]
         last.send(last.connect_packet(b"c"))
-        await broker.turns(lambda: line[b"c"] is not foremost)
+        await broker.turns(lambda: locks[b"c"] is not foremost)
         assert len(broker.store.batches) == 1, "nobody passes it"
         gate.release()
         assert (await last.next(Connack)).reason == 0
         await last.quiet()
-        assert line == {}
+        assert locks == {}
 
 
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.promise("P7")
-async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
+async def test_a_queued_connect_of_a_client_that_left_takes_nothing_over(
     broker: Broker, clean: bool
 ) -> None:
     broker.store.batches.clear()  # ignore what the broker wrote at its start
@@ -157,19 +159,19 @@ async def test_one_whose_client_left_while_it_waited_takes_nothing_over(
     await gate.reached.wait()
     waiting = await broker.dial()
     waiting.send(waiting.connect_packet(b"c", clean=clean, will=will(b"w")))
-    line = broker.core.registry._locks
-    foremost = line[b"c"]
-    await broker.turns(lambda: line[b"c"] is not foremost)
+    locks = broker.core.registry._locks
+    foremost = locks[b"c"]
+    await broker.turns(lambda: locks[b"c"] is not foremost)
     await waiting.cut()
     gate.release()
     assert (await first.next(Connack)).reason == 0
     await first.quiet()
-    await broker.turns(lambda: not line)
+    await broker.turns(lambda: not locks)
     assert broker.session(b"c").peer in broker.core.connection_set.connections
     assert [type(op) for batch in broker.store.batches for op in batch.ops] == [Acquire]
 
 
-async def test_a_client_that_leaves_while_its_session_is_loaded_leaves_it_as_it_was(
+async def test_a_disconnect_while_the_session_is_loading_leaves_the_session_intact(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"c", b"#")
@@ -359,10 +361,10 @@ async def test_another_user_who_presents_a_client_id_is_refused_and_changes_noth
     if not online:
         await broker.crash_and_restart()
     before = await broker.snapshot(b"c")
-    thief = await broker.dial()
-    answer = await thief.connect(b"c", user=b"mallory", clean=clean, will=will(b"w", b"mine"))
+    other_user = await broker.dial()
+    answer = await other_user.connect(b"c", user=b"mallory", clean=clean, will=will(b"w", b"mine"))
     assert answer.reason == NOT_AUTHORIZED
-    await thief.closed()
+    await other_user.closed()
     assert await broker.snapshot(b"c") == before
     if online:
         await owner.quiet()
@@ -376,7 +378,7 @@ async def test_another_user_who_presents_a_client_id_is_refused_and_changes_noth
     assert again.connack.session_present
 
 
-async def test_a_client_that_is_not_authorized_is_told_so(broker: Broker) -> None:
+async def test_an_unauthorized_connect_is_refused_and_stores_nothing(broker: Broker) -> None:
     client = await broker.dial()
     assert (await client.connect(b"c", user=b"nobody")).reason == NOT_AUTHORIZED
     await client.closed()
@@ -384,7 +386,7 @@ async def test_a_client_that_is_not_authorized_is_told_so(broker: Broker) -> Non
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_a_record_that_nobody_has_claimed_yet_is_its_first_client_s(
+async def test_a_session_without_an_owner_accepts_the_first_user(
     broker: Broker, clean: bool
 ) -> None:
     await broker.core.committer.apply(Acquire(b"c", b"Z" * 16, UNCLAIMED, 0))
@@ -404,7 +406,7 @@ async def test_an_empty_client_id_is_for_clean_sessions_only(broker: Broker) -> 
     assert len(broker.core.registry.owners) == 2
 
 
-async def test_a_client_id_has_a_maximum() -> None:
+async def test_a_client_id_longer_than_the_limit_is_rejected() -> None:
     async with running(max_client_id_bytes=30) as broker:
         longest = await broker.connect("\N{CRAB}/ x".encode() * 4 + b"12")
         assert longest.connack.reason == 0
@@ -420,29 +422,31 @@ async def test_client_ids_that_look_alike_are_different_sessions(broker: Broker)
     assert len(await broker.store.consumers()) == len(names)
 
 
-async def test_another_user_does_not_stand_in_the_line_of_a_client_id(broker: Broker) -> None:
+async def test_another_user_is_refused_without_waiting_for_the_client_id_lock(
+    broker: Broker,
+) -> None:
     owner = await broker.connect(b"c", user=b"alice")
     await owner.disconnect()
     gate = broker.store.hang_submit()
     owner = await broker.dial()
     owner.send(owner.connect_packet(b"c", user=b"alice"))
     await gate.reached.wait()
-    thief = await broker.dial()
-    assert (await thief.connect(b"c", user=b"mallory")).reason == NOT_AUTHORIZED
+    other_user = await broker.dial()
+    assert (await other_user.connect(b"c", user=b"mallory")).reason == NOT_AUTHORIZED
     gate.release()
     assert (await owner.next(Connack)).session_present
 
 
 @pytest.mark.parametrize("online", [False, True])
-async def test_another_user_uses_up_nothing_of_the_allowance_of_a_client_id(online: bool) -> None:
+async def test_another_user_does_not_use_up_the_connect_rate_of_a_client_id(online: bool) -> None:
     async with running(max_connects_per_second=1.0) as broker:
         owner = await broker.connect(b"c", user=b"alice")
         await owner.quiet()
         if not online:
             await owner.disconnect()
         for _ in range(5):
-            thief = await broker.dial()
-            assert (await thief.connect(b"c", user=b"mallory")).reason == NOT_AUTHORIZED
+            other_user = await broker.dial()
+            assert (await other_user.connect(b"c", user=b"mallory")).reason == NOT_AUTHORIZED
         assert (await broker.connect(b"c", user=b"alice")).connack.session_present
         assert broker.core.metrics.connects_delayed == 0
 

@@ -125,7 +125,7 @@ async def test_the_will_of_an_older_incarnation_does_not_touch_the_newer_one(
 
 
 @pytest.mark.promise("P9")
-async def test_after_a_crash_a_will_is_published_once_the_time_to_return_is_over(
+async def test_after_a_crash_a_will_is_published_when_the_recovery_delay_ends(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"l", b"w")
@@ -146,7 +146,7 @@ async def test_after_a_crash_a_will_is_published_once_the_time_to_return_is_over
 
 
 @pytest.mark.promise("P9")
-async def test_who_came_back_is_told_when_the_will_that_waited_is_gone(broker: Broker) -> None:
+async def test_connack_waits_until_the_recovered_will_is_deleted(broker: Broker) -> None:
     """Otherwise a second crash would bring the will back."""
     await broker.connect(b"1", will=will(b"w"))
     await broker.crash_and_restart()
@@ -162,7 +162,7 @@ async def test_who_came_back_is_told_when_the_will_that_waited_is_gone(broker: B
     assert await wills(broker) == []
 
 
-async def test_after_a_crash_during_the_time_to_return_the_will_is_still_there(
+async def test_a_will_survives_a_second_crash_during_the_recovery_delay(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"l", b"w")
@@ -239,7 +239,7 @@ async def test_a_client_that_returns_within_the_delay_cancels_its_will(
     assert await broker.history() == []
 
 
-async def test_a_takeover_cancels_a_will_that_would_wait(broker: Broker) -> None:
+async def test_a_takeover_cancels_a_delayed_will(broker: Broker) -> None:
     """[MQTT5-3.1.3-9]: a new connection to this session before the delay is over."""
     await broker.offline_session(b"l", b"w")
     first = await delayed(broker)
@@ -278,7 +278,7 @@ async def test_a_will_waits_no_longer_than_its_session_is_kept(broker: Broker, e
     assert await broker.history() == [b"gone"]
 
 
-async def test_a_will_of_a_session_that_expired_is_published_by_who_finds_it_so(
+async def test_a_connect_that_finds_its_session_expired_publishes_the_will(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"l", b"w")
@@ -315,7 +315,7 @@ async def test_disconnect_with_will_publishes_it_after_the_delay(broker: Broker)
     assert await broker.history() == [b"gone"]
 
 
-async def test_the_delay_of_a_connection_that_died_with_the_broker_begins_at_the_start(
+async def test_the_will_delay_begins_at_the_first_restart_after_a_crash(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -331,7 +331,7 @@ async def test_the_delay_of_a_connection_that_died_with_the_broker_begins_at_the
     assert await wills(broker) == []
 
 
-async def test_a_will_that_was_due_while_the_broker_was_offline_waits_for_its_client(
+async def test_a_will_due_during_downtime_still_waits_for_the_recovery_delay(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"l", b"w")
@@ -346,7 +346,7 @@ async def test_a_will_that_was_due_while_the_broker_was_offline_waits_for_its_cl
     assert await broker.history() == [b"gone"]
 
 
-async def test_clients_that_come_and_go_leave_no_deadlines_behind(broker: Broker) -> None:
+async def test_reconnects_do_not_accumulate_will_deadlines(broker: Broker) -> None:
     for _ in range(50):
         await (await delayed(broker, 100_000)).cut()
     assert len(broker.core.wills._due) == 1
@@ -387,7 +387,7 @@ async def reconnect_and_crash(broker: Broker, payload: bytes, **options: Any) ->
 
 @pytest.mark.usefixtures("sorted_incarnations")
 @pytest.mark.promise("P9")
-async def test_wills_that_crashes_left_of_one_client_are_published_in_their_order(
+async def test_recovered_wills_of_one_client_are_published_in_order(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -404,7 +404,7 @@ async def test_wills_that_crashes_left_of_one_client_are_published_in_their_orde
 @pytest.mark.usefixtures("sorted_incarnations")
 @pytest.mark.parametrize("dies_first", [False, True])
 @pytest.mark.promise("P9")
-async def test_a_will_waits_no_longer_than_the_next_one_of_its_client(
+async def test_a_delayed_will_is_published_no_later_than_the_next_will_of_its_client(
     durable_broker: Broker, dies_first: bool
 ) -> None:
     """The rest of the first will's delay is ignored, because the client has connected since."""
@@ -424,7 +424,7 @@ async def test_a_will_waits_no_longer_than_the_next_one_of_its_client(
 
 
 @pytest.mark.promise("P9")
-async def test_a_client_is_answered_after_its_last_will_is_published(broker: Broker) -> None:
+async def test_connack_waits_until_the_previous_will_is_published(broker: Broker) -> None:
     """However slow a topic plugin is: "offline" never follows the "online" of the next connection.
     Other clients do not wait."""
     await broker.offline_session(b"l", b"w")
@@ -469,7 +469,7 @@ async def test_a_connect_whose_will_cannot_be_stored_is_refused_and_has_none(
         assert await broker.history() == []
 
 
-async def test_a_will_of_a_time_when_the_store_fails_is_published_when_it_is_over(
+async def test_a_will_is_published_after_the_store_recovers_from_write_errors(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"l", b"w")
@@ -480,7 +480,9 @@ async def test_a_will_of_a_time_when_the_store_fails_is_published_when_it_is_ove
     assert await wills(broker) == []
 
 
-async def test_a_will_that_cannot_be_read_is_published_when_it_can(broker: Broker) -> None:
+async def test_a_will_is_published_after_the_store_recovers_from_a_read_error(
+    broker: Broker,
+) -> None:
     await broker.offline_session(b"l", b"w")
     client = await broker.connect(b"c", will=will(b"w"))
     broker.store.fail_read(StoreUnavailable("I/O error"))
@@ -504,7 +506,7 @@ async def test_a_client_is_refused_while_its_last_will_cannot_be_read(broker: Br
     assert await wills(broker) == []
 
 
-async def test_a_will_is_published_only_if_the_topic_plugins_permit_it_then(
+async def test_the_acl_checks_a_will_when_it_is_published(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"l", b"#")
@@ -522,7 +524,7 @@ async def test_a_will_is_published_only_if_the_topic_plugins_permit_it_then(
     assert await wills(broker) == []
 
 
-async def test_nobody_is_shown_a_will_twice_over_many_crashes() -> None:
+async def test_each_will_is_published_once_across_repeated_crashes() -> None:
     async with running() as other:
         await other.offline_session(b"l", (b"w", 2))
         for n in range(5):
@@ -567,7 +569,7 @@ async def test_a_stored_will_costs_no_memory_for_its_message(
     assert len(await wills(broker)) == 10
 
 
-async def refused_with(broker: Broker, client_id: bytes, **options: Any) -> int:
+async def connack_reason(broker: Broker, client_id: bytes, **options: Any) -> int:
     """Connect with a delayed will, drop the connection, and return the CONNACK's reason code."""
     client = await broker.dial()
     message = will(b"w")._replace(properties=Properties(((Property.WILL_DELAY_INTERVAL, 30),)))
@@ -583,28 +585,28 @@ async def test_0x97_wills_with_a_delay_are_bounded_for_each_user(limits: dict[st
     async with running(**limits) as broker:
         await (await delayed(broker)).cut()
         other = await delayed(broker, client_id=b"other")
-        assert await refused_with(broker, b"third") == 0x97
-        assert await refused_with(broker, b"ann's", user=b"ann") == 0
-        assert await refused_with(broker, b"brief", expiry=0) == 0, "it would not wait"
+        assert await connack_reason(broker, b"third") == 0x97
+        assert await connack_reason(broker, b"ann's", user=b"ann") == 0
+        assert await connack_reason(broker, b"brief", expiry=0) == 0, "it would not wait"
         await broker.connect(b"fourth", will=will(b"w")), "MQTT 3.1.1 has no delay"
         for _ in range(2):  # a client may replace its own will, whether online or offline
             await (await delayed(broker)).cut()
             other = await delayed(broker, client_id=b"other")
-        assert await refused_with(broker, b"third") == 0x97
+        assert await connack_reason(broker, b"third") == 0x97
         await other.disconnect()
-        assert await refused_with(broker, b"third") == 0
+        assert await connack_reason(broker, b"third") == 0
         pass_time(broker, 30)
         await broker.settled()
         assert not broker.core.wills._kept
 
 
-async def test_wills_that_a_start_finds_count(durable_broker: Broker) -> None:
+async def test_recovered_wills_count_against_max_delayed_wills(durable_broker: Broker) -> None:
     broker = durable_broker
     await (await delayed(broker)).cut()
     await delayed(broker, client_id=b"other")
     await broker.crash_and_restart(max_delayed_wills=2)
-    assert await refused_with(broker, b"third") == 0x97
-    assert await refused_with(broker, b"other") == 0
+    assert await connack_reason(broker, b"third") == 0x97
+    assert await connack_reason(broker, b"other") == 0
 
 
 @pytest.mark.parametrize("retain", [False, True])
@@ -620,7 +622,7 @@ async def test_a_will_cannot_forge_a_topic_of_the_broker(broker: Broker, retain:
     assert await wills(broker) == []
 
 
-async def test_a_will_whose_session_ended_with_the_connection_does_not_wait_after_a_crash(
+async def test_the_will_of_a_clean_session_ignores_its_will_delay_after_a_crash(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker

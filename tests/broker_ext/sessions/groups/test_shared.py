@@ -81,7 +81,7 @@ class Recipients:
 
 
 @asynccontextmanager
-async def taking(*clients: Client) -> AsyncIterator[Recipients]:
+async def acknowledging(*clients: Client) -> AsyncIterator[Recipients]:
     recipients = Recipients()
     recipients.add(*clients)
     try:
@@ -110,7 +110,7 @@ async def claims(broker: Broker) -> tuple[Claim, ...]:
     return () if snapshot is None else snapshot.claims
 
 
-async def is_settled(broker: Broker) -> None:
+async def wait_until_settled(broker: Broker) -> None:
     """Wait until the group's record has no unacknowledged delivery."""
     async with asyncio.timeout(REPLY_TIMEOUT_S):
         while await claims(broker):  # noqa: ASYNC110 - a turn, not a time
@@ -132,29 +132,31 @@ async def members(broker: Broker, count: int, qos: int = 1, **options: Any) -> l
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.promise("P15")
-async def test_each_message_is_for_one_member_and_they_have_equal_parts(
+async def test_each_message_goes_to_one_member_and_members_get_equal_shares(
     broker: Broker, version: int, qos: int, *, clean: bool
 ) -> None:
     team = await members(broker, 3, qos, version=version, clean=clean)
     publisher = await broker.connect(b"pub", version=version)
-    async with taking(*team) as recipients:
+    async with acknowledging(*team) as recipients:
         await publisher.deliver(b"t", *numbered(30), qos=qos)
         await recipients.have(*numbered(30))
         assert [len(got) for got in recipients.got.values()] == [10, 10, 10]
         assert all(got == sorted(got, key=int) for got in recipients.got.values())
 
 
-async def test_members_on_disk_share_what_comes(durable_broker: Broker, version: int) -> None:
+async def test_durable_and_clean_members_share_stored_messages(
+    durable_broker: Broker, version: int
+) -> None:
     broker = durable_broker
     team = [*await members(broker, 2, 2, version=version)]
     clean = await broker.connect(b"clean", clean=True, version=version)
     await clean.subscribe((JOBS, 1))
     publisher = await broker.connect(b"pub", version=version)
-    async with taking(*team, clean) as recipients:
+    async with acknowledging(*team, clean) as recipients:
         await publisher.deliver(b"t", *numbered(300), qos=2)
         await recipients.have(*numbered(300))
         assert min(map(len, recipients.got.values())) >= 50
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
 async def test_groups_and_ordinary_subscriptions_are_separate(broker: Broker, version: int) -> None:
@@ -164,10 +166,10 @@ async def test_groups_and_ordinary_subscriptions_are_separate(broker: Broker, ve
     await other.subscribe((JOBS, 1))
     publisher = await broker.connect(b"pub", version=version)
     await publisher.deliver(b"t", b"x", b"y", qos=2)
-    async with taking(both, other) as recipients:
+    async with acknowledging(both, other) as recipients:
         await recipients.have(*[b"x", b"y"] * 3)
         assert len(recipients.got[b"other"]) == 1
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
 async def test_delivered_qos_is_the_lower_of_published_and_that_of_the_member(
@@ -183,12 +185,12 @@ async def test_delivered_qos_is_the_lower_of_published_and_that_of_the_member(
         assert (got.qos, got.dup, got.retain) == (qos, False, False)
 
 
-async def test_a_member_with_qos_0_gets_its_part_and_no_more(broker: Broker) -> None:
+async def test_a_qos_0_member_gets_only_its_equal_share(broker: Broker) -> None:
     quick, slow = await members(broker, 2)
     passing = await broker.connect(b"passing")
     await passing.subscribe((JOBS, 0))
     publisher = await broker.connect(b"pub")
-    async with taking(quick, passing) as recipients:
+    async with acknowledging(quick, passing) as recipients:
         await publisher.deliver(b"t", *numbered(30))
         held = await slow.publishes(10, ack=False)
         await recipients.have(*(set(numbered(30)) - {p.payload for p in held}))
@@ -199,14 +201,14 @@ async def test_a_member_with_qos_0_gets_its_part_and_no_more(broker: Broker) -> 
 async def test_a_slow_member_holds_no_more_than_its_window(broker: Broker, version: int) -> None:
     slow, quick = await members(broker, 2, version=version)
     publisher = await broker.connect(b"pub")
-    async with taking(quick) as recipients:
+    async with acknowledging(quick) as recipients:
         await publisher.deliver(b"t", *numbered(1000))
         held = await slow.publishes(100, ack=False)
         await recipients.have(*(set(numbered(1000)) - {p.payload for p in held}))
     await slow.quiet()
 
 
-async def test_what_nobody_has_send_quota_for_waits_as_a_cursor_and_comes_in_order(
+async def test_a_backlog_beyond_the_send_quota_stays_in_the_store_and_arrives_in_order(
     durable_broker: Broker, version: int
 ) -> None:
     (only,) = await members(durable_broker, 1, version=version)
@@ -280,9 +282,7 @@ async def test_a_window_of_1_is_shared_by_own_and_shared_deliveries(
 
 
 @pytest.mark.parametrize("clean", [False, True], ids=["durable", "transient"])
-async def test_a_window_of_1_is_not_kept_for_messages_that_expired(
-    disk: Backend, clean: bool
-) -> None:
+async def test_expired_messages_do_not_block_a_window_of_1(disk: Backend, clean: bool) -> None:
     async with running(disk, max_inflight=1) as broker:
         client = await broker.connect(b"c", clean=clean)
         await client.subscribe((JOBS, 1), (b"own", 1))
@@ -298,7 +298,7 @@ async def test_a_window_of_1_is_not_kept_for_messages_that_expired(
         assert await client.payloads(6) == numbered(6)
 
 
-async def test_where_no_packet_id_is_free_the_group_waits(
+async def test_the_group_waits_while_its_member_has_no_free_packet_id(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (client,) = await members(broker, 1)
@@ -314,7 +314,9 @@ async def test_where_no_packet_id_is_free_the_group_waits(
     assert await client.payloads(3) == numbered(3, 3)
 
 
-async def test_messages_of_before_the_group_are_not_for_it(broker: Broker, version: int) -> None:
+async def test_a_new_group_gets_no_earlier_or_retained_messages(
+    broker: Broker, version: int
+) -> None:
     await broker.offline_session(b"sleeper", b"t")
     publisher = await broker.connect(b"pub")
     publisher.publish(b"t", b"old", 1, retain=True)
@@ -325,7 +327,7 @@ async def test_messages_of_before_the_group_are_not_for_it(broker: Broker, versi
     await client.quiet()
 
 
-async def test_topics_stay_with_a_member_where_so_configured() -> None:
+async def test_shared_order_topic_keeps_each_topic_with_one_member() -> None:
     async with running(shared_order="topic") as broker:
         team = [await broker.connect(b"member-%d" % n) for n in range(3)]
         for client in team:
@@ -362,7 +364,9 @@ async def test_topics_stay_with_a_member_where_so_configured() -> None:
         (b"$share/g/a#", None),
     ],
 )
-def test_the_filter_behind_a_shared_one(name: bytes, plain: bytes | None) -> None:
+def test_filter_of_strips_the_share_prefix_and_rejects_malformed_names(
+    name: bytes, plain: bytes | None
+) -> None:
     assert filter_of(name) == plain
 
 
@@ -377,7 +381,9 @@ async def test_a_malformed_shared_filter_is_refused(
     assert codes == (b"\x8f\x01" if version == 5 else b"\x80\x01")
 
 
-async def test_the_topic_plugins_are_asked_for_the_filter(broker: Broker, version: int) -> None:
+async def test_the_acl_checks_the_filter_without_its_share_prefix(
+    broker: Broker, version: int
+) -> None:
     client = await broker.connect(b"dev", version=version)
     codes = await client.subscribe((b"$share/g/forbidden/x", 1), (b"$share/forbidden/x", 1))
     assert codes == (b"\x87\x01" if version == 5 else b"\x80\x01")
@@ -391,7 +397,7 @@ async def test_no_local_on_a_shared_subscription_is_a_protocol_error(broker: Bro
     assert not broker.core.groups.groups
 
 
-async def test_connack_does_not_say_that_they_are_not_available(broker: Broker) -> None:
+async def test_connack_does_not_declare_shared_subscriptions_unavailable(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5)
     assert client.connack.properties is not None
     assert client.connack.properties.get(Property.SHARED_SUBSCRIPTION_AVAILABLE) is None
@@ -419,7 +425,7 @@ async def test_each_member_has_its_own_options(broker: Broker) -> None:
 
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("then", ["", "restart", "crash_and_restart"])
-async def test_what_is_sent_again_keeps_its_identifier_and_its_retain_flag(
+async def test_a_resent_message_keeps_its_subscription_identifier_and_retain_flag(
     durable_broker: Broker, qos: int, then: str
 ) -> None:
     broker = durable_broker
@@ -445,7 +451,7 @@ async def test_what_is_sent_again_keeps_its_identifier_and_its_retain_flag(
     assert [(p.retain, p.properties) for p in first + again] == [(True, mine)] * (8 - len(taken))
 
 
-async def test_what_one_member_may_not_have_goes_to_another() -> None:
+async def test_a_message_that_the_acl_denies_to_one_member_goes_to_another() -> None:
     def prepare(broker: Broker) -> None:
         broker.slow = True
 
@@ -459,14 +465,14 @@ async def test_what_one_member_may_not_have_goes_to_another() -> None:
 
         refused.peer.hooks.may_receive = may_not  # type: ignore[attr-defined]
         publisher = await broker.connect(b"pub")
-        async with taking(*team) as recipients:
+        async with acknowledging(*team) as recipients:
             await publisher.deliver(b"t", *numbered(20))
             await recipients.have(*numbered(20))
             assert len(recipients.got[allowed.client_id]) == 20
             allowed.peer.hooks.may_receive = may_not  # type: ignore[attr-defined]
             await publisher.deliver(b"t", b"nobody's")
             await publisher.quiet()
-            await is_settled(broker)
+            await wait_until_settled(broker)
         assert broker.core.groups.groups[JOBS].cursor.live
 
 
@@ -484,7 +490,7 @@ async def test_a_message_that_is_too_large_for_one_member_goes_to_another(broker
     await publisher.deliver(b"t", bytes(200), b"small")
     assert await small.payloads(1) == [b"small"]
     assert broker.core.metrics.too_large == 1
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
 # ------------------------------------------------------------------------------ members leave
@@ -502,7 +508,7 @@ async def test_qos_1_that_was_not_acknowledged_goes_to_another_member_at_once(
     got = await first.publishes(10, ack=False)
     first.send(Puback(got[0].packet_id))
     await first.quiet()
-    async with taking(second) as recipients:
+    async with acknowledging(second) as recipients:
         await recipients.have(*(set(numbered(20)) - {p.payload for p in got}))
         recipients.got[second.client_id].clear()
         if leaves == "cut":
@@ -517,10 +523,10 @@ async def test_qos_1_that_was_not_acknowledged_goes_to_another_member_at_once(
             )
         await recipients.have(*(p.payload for p in got[1:]))
         assert all(payloads == sorted(payloads, key=int) for payloads in recipients.got.values())
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
-async def test_what_goes_to_another_member_is_a_first_publish_under_its_own_id(
+async def test_a_reassigned_message_has_a_free_packet_id_and_no_dup_flag(
     broker: Broker, version: int
 ) -> None:
     first, second = await members(broker, 2, version=version)
@@ -534,7 +540,7 @@ async def test_what_goes_to_another_member_is_a_first_publish_under_its_own_id(
     assert again.packet_id != two.packet_id
 
 
-async def test_qos_1_of_a_member_that_is_alone_comes_back_with_its_id_and_dup(
+async def test_qos_1_is_resent_to_the_only_member_with_its_packet_id_and_dup(
     durable_broker: Broker, version: int
 ) -> None:
     broker = durable_broker
@@ -551,7 +557,7 @@ async def test_qos_1_of_a_member_that_is_alone_comes_back_with_its_id_and_dup(
         assert [(p.payload, p.packet_id) for p in again] == [(p.payload, p.packet_id) for p in got]
         assert all(p.dup for p in again)
     first.send(*(Puback(p.packet_id) for p in got))
-    await is_settled(broker)
+    await wait_until_settled(broker)
     await first.quiet()
 
 
@@ -589,12 +595,12 @@ async def test_qos_2_that_was_sent_waits_for_its_member(
     await first.next(Pubrel)
     first.send(Pubcomp(again.packet_id))
     await first.quiet()
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
 @pytest.mark.parametrize("ends", ["clean start", "expires", "transient", "restart"])
 @pytest.mark.promise("P15")
-async def test_qos_2_that_was_sent_is_for_nobody_else_when_its_session_ends(
+async def test_qos_2_in_flight_is_not_reassigned_when_its_session_ends(
     durable_broker: Broker, ends: str
 ) -> None:
     """[MQTT-4.8.2-5]"""
@@ -625,7 +631,7 @@ async def test_qos_2_that_was_sent_is_for_nobody_else_when_its_session_ends(
     elif ends == "restart":
         await broker.crash_and_restart()
         second = await broker.connect(b"member-1")
-    await is_settled(broker)
+    await wait_until_settled(broker)
     await second.quiet()
     del sent
 
@@ -654,11 +660,13 @@ async def test_a_member_that_unsubscribes_finishes_what_was_sent(
     first.send(Pubcomp(got[0].packet_id), Pubrec(again.packet_id))
     await first.next(Pubrel)
     first.send(Pubcomp(again.packet_id))
-    await is_settled(broker)
+    await wait_until_settled(broker)
     await first.quiet()
 
 
-async def test_the_last_member_may_finish_before_the_record_goes(durable_broker: Broker) -> None:
+async def test_the_record_stays_until_the_last_member_completes_its_deliveries(
+    durable_broker: Broker,
+) -> None:
     broker = durable_broker
     (only,) = await members(broker, 1, 2)
     publisher = await broker.connect(b"pub")
@@ -682,7 +690,7 @@ async def test_the_last_member_may_finish_before_the_record_goes(durable_broker:
 
 
 @pytest.mark.promise("P15")
-async def test_what_was_claimed_and_not_sent_goes_to_another_whatever_its_qos(
+async def test_qos_2_that_was_claimed_but_not_sent_is_reassigned(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -691,7 +699,7 @@ async def test_what_was_claimed_and_not_sent_goes_to_another_whatever_its_qos(
     session = broker.session(b"member-0")
     session.peer.congested = True
     group = broker.core.groups.groups[JOBS]
-    async with taking(quick) as recipients:
+    async with acknowledging(quick) as recipients:
         await publisher.deliver(b"t", b"a", qos=2)
         await recipients.have(b"a")
         session.peer.resume_writing()
@@ -709,14 +717,12 @@ async def test_what_was_claimed_and_not_sent_goes_to_another_whatever_its_qos(
         assert recipients.all == [b"a"]
         await slow.cut()
         await recipients.have(b"a", b"b")
-    await is_settled(broker)
+    await wait_until_settled(broker)
     assert group.cursor.live
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_a_member_that_refuses_a_message_is_the_last_to_get_it(
-    broker: Broker, qos: int
-) -> None:
+async def test_a_message_that_a_member_rejects_is_not_reassigned(broker: Broker, qos: int) -> None:
     """[MQTT-4.8.2-6]"""
     first, second = await members(broker, 2, 2, version=5)
     publisher = await broker.connect(b"pub")
@@ -727,7 +733,7 @@ async def test_a_member_that_refuses_a_message_is_the_last_to_get_it(
     assert len(await second.payloads(1)) == 1
     await first.cut()
     await second.quiet()
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
 # --------------------------------------------------------------------------------- durability
@@ -750,15 +756,15 @@ async def test_a_group_survives_with_nobody_connected(disk: Backend, version: in
         got = await clean.payloads(60)
         assert got == numbered(60)
         first = await broker.connect(b"member-0", version=version)
-        async with taking(first, clean) as recipients:
+        async with acknowledging(first, clean) as recipients:
             await recipients.have(*numbered(40, 60))
-        await is_settled(broker)
+        await wait_until_settled(broker)
 
 
 async def test_a_group_of_transient_members_costs_no_disk(broker: Broker, version: int) -> None:
     team = await members(broker, 2, 2, version=version, clean=True)
     publisher = await broker.connect(b"pub")
-    async with taking(*team) as recipients:
+    async with acknowledging(*team) as recipients:
         await publisher.deliver(b"t", *numbered(20), qos=2)
         await recipients.have(*numbered(20))
     assert await broker.history() == []
@@ -768,7 +774,9 @@ async def test_a_group_of_transient_members_costs_no_disk(broker: Broker, versio
     assert not broker.core.groups.groups
 
 
-async def test_transient_members_hand_on_and_queue_in_memory(broker: Broker) -> None:
+async def test_a_transient_group_queues_in_memory_up_to_the_limit_and_reassigns(
+    broker: Broker,
+) -> None:
     first, second = await members(broker, 2, 1, clean=True)
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *numbered(1300))
@@ -794,7 +802,7 @@ async def test_a_group_becomes_durable_with_its_first_durable_member(broker: Bro
         first.send(Pubcomp((await first.next(Pubrel)).packet_id))
     await publisher.deliver(b"t", *numbered(2, 2), qos=2)
     assert await broker.history() == numbered(2, 2)
-    async with taking(first, durable) as recipients:
+    async with acknowledging(first, durable) as recipients:
         await recipients.have(*numbered(2, 2))
     await durable.disconnect()
     await first.disconnect()
@@ -807,7 +815,7 @@ async def test_a_group_becomes_durable_with_its_first_durable_member(broker: Bro
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_what_waited_in_memory_is_stored_before_it_goes_to_a_durable_member(
+async def test_a_message_queued_in_memory_is_stored_before_it_goes_to_a_durable_member(
     broker: Broker, qos: int
 ) -> None:
     """Otherwise, after a crash, the broker would reuse a packet id that the client remembers."""
@@ -828,7 +836,7 @@ async def test_what_waited_in_memory_is_stored_before_it_goes_to_a_durable_membe
 
 
 @pytest.mark.parametrize(("qos", "handed_on"), [(1, [b"1", b"2", b"3"]), (2, [b"2", b"3"])])
-async def test_a_durable_member_takes_from_memory_and_hands_on_like_any_other(
+async def test_messages_queued_in_memory_are_reassigned_when_a_durable_member_leaves(
     broker: Broker, qos: int, handed_on: list[bytes]
 ) -> None:
     window = Properties(((Property.RECEIVE_MAXIMUM, 1),))
@@ -843,7 +851,7 @@ async def test_a_durable_member_takes_from_memory_and_hands_on_like_any_other(
     assert len(broker.core.groups.groups[JOBS].unassigned) == 2
     await durable.disconnect()
     first.send(Puback(held.packet_id) if qos == 1 else Pubrec(held.packet_id))
-    async with taking(first) as recipients:
+    async with acknowledging(first) as recipients:
         await recipients.have(*handed_on)
     await broker.restart()
     durable = await broker.connect(b"durable", version=5, expiry=100)
@@ -852,7 +860,9 @@ async def test_a_durable_member_takes_from_memory_and_hands_on_like_any_other(
 
 
 @pytest.mark.parametrize("ends", ["unsubscribes", "starts clean", "expires", "asks for QoS 0"])
-async def test_the_record_goes_with_the_last_durable_member(broker: Broker, ends: str) -> None:
+async def test_the_record_is_deleted_when_the_last_durable_member_leaves_the_group(
+    broker: Broker, ends: str
+) -> None:
     client = await broker.connect(b"dev", version=5, expiry=10)
     await client.subscribe((JOBS, 1))
     publisher = await broker.connect(b"pub")
@@ -916,7 +926,7 @@ async def test_a_subscribe_whose_group_cannot_be_saved_changes_nothing(
     assert await client.payloads(1) == [b"x"]
 
 
-async def test_a_record_that_a_crash_left_behind_goes_at_start(durable_broker: Broker) -> None:
+async def test_a_group_record_without_members_is_deleted_at_start(durable_broker: Broker) -> None:
     broker = durable_broker
     (only,) = await members(broker, 1)
     await only.disconnect()
@@ -935,13 +945,15 @@ async def test_a_record_that_a_crash_left_behind_goes_at_start(durable_broker: B
     del session
 
 
-async def test_what_the_group_had_is_pruned_although_members_sleep(broker: Broker) -> None:
+async def test_offline_members_do_not_keep_delivered_messages_in_the_history(
+    broker: Broker,
+) -> None:
     team = await members(broker, 2)
     await team[0].disconnect()
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(20))
     assert len(await team[1].payloads(20)) == 20
-    await is_settled(broker)
+    await wait_until_settled(broker)
     broker.core._checkpoint()
     await broker.core.committer.drain()
     broker.clock.advance(ms=1)
@@ -957,7 +969,7 @@ async def test_what_the_group_had_is_pruned_although_members_sleep(broker: Broke
     assert await client.payloads(20) == numbered(20, 20)
 
 
-async def test_a_group_that_lost_history_goes_on_with_what_is_left(
+async def test_a_group_continues_with_the_remaining_messages_after_pruning(
     durable_broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker = durable_broker
@@ -977,7 +989,7 @@ async def test_a_group_that_lost_history_goes_on_with_what_is_left(
     await only.quiet()
 
 
-async def test_a_delivery_that_lost_its_message_is_told_and_passed_over(
+async def test_pruned_in_flight_messages_are_skipped_and_counted_as_a_gap(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -995,10 +1007,10 @@ async def test_a_delivery_that_lost_its_message_is_told_and_passed_over(
     assert all(p.dup for p in got)
     await only.quiet()
     assert broker.core.metrics.gaps >= 1
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
-async def test_received_is_committed_before_pubrel(durable_broker: Broker) -> None:
+async def test_pubrel_is_sent_only_after_the_pubrec_is_committed(durable_broker: Broker) -> None:
     broker = durable_broker
     (only,) = await members(broker, 1, 2)
     publisher = await broker.connect(b"pub")
@@ -1025,11 +1037,11 @@ async def test_no_delivery_before_its_claim_is_committed(broker: Broker, version
         await client.quiet()
     gate.release()
     await publisher.next(Puback)
-    async with taking(*team) as recipients:
+    async with acknowledging(*team) as recipients:
         await recipients.have(b"x")
 
 
-async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is_stored(
+async def test_a_fenced_group_reloads_its_record_and_loses_nothing(
     broker: Broker,
 ) -> None:
     first, second = await members(broker, 2, 2)
@@ -1048,15 +1060,15 @@ async def test_after_a_write_that_is_refused_the_group_begins_again_with_what_is
     again = await first.next(Publish)
     assert (again.packet_id, again.dup, again.payload) == (sent.packet_id, True, sent.payload)
     first.send(Pubrec(sent.packet_id))
-    async with taking(first, second) as recipients:
+    async with acknowledging(first, second) as recipients:
         await recipients.have(b"3")
         await publisher.deliver(b"t", *numbered(10, 10), qos=2)
         await recipients.have(b"3", *numbered(10, 10))
-        await is_settled(broker)
+        await wait_until_settled(broker)
     assert broker.core.metrics.fenced == 1
 
 
-async def test_a_group_is_read_again_once_however_many_writes_were_refused(broker: Broker) -> None:
+async def test_several_fenced_writes_reload_a_group_only_once(broker: Broker) -> None:
     (only,) = await members(broker, 1)
     group = broker.core.groups.groups[JOBS]
     await broker.core.committer.drain()
@@ -1069,7 +1081,7 @@ async def test_a_group_is_read_again_once_however_many_writes_were_refused(broke
     assert sum(isinstance(op, Acquire) for op in ops) == 1
 
 
-async def test_a_group_that_begins_again_still_waits_for_a_member_that_is_offline(
+async def test_a_reloaded_group_keeps_the_qos_2_delivery_of_an_offline_member(
     broker: Broker,
 ) -> None:
     other, away = await members(broker, 2, 2)
@@ -1111,7 +1123,7 @@ async def test_members_that_leave_while_the_history_is_read_lose_nothing(
     assert await only.payloads(1000) == numbered(1000)
 
 
-async def test_a_member_with_qos_0_that_leaves_before_the_commit_costs_nothing(
+async def test_no_message_is_lost_if_a_qos_0_member_leaves_before_the_commit(
     broker: Broker,
 ) -> None:
     (durable,) = await members(broker, 1)
@@ -1127,10 +1139,12 @@ async def test_a_member_with_qos_0_that_leaves_before_the_commit_costs_nothing(
     await publisher.next(Puback)
     durable = await broker.connect(b"member-0")
     assert await durable.payloads(1) == [b"x"]
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
-async def test_what_was_settled_is_pruned_when_everybody_has_left(broker: Broker) -> None:
+async def test_acknowledged_messages_are_pruned_while_all_members_are_offline(
+    broker: Broker,
+) -> None:
     team = await members(broker, 2)
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", *numbered(20))
@@ -1165,7 +1179,7 @@ async def test_a_group_that_was_offline_gets_the_last_value_of_each_topic(
 # ------------------------------------------------------------------------------ checked resume
 
 
-async def left_behind(broker: Broker) -> None:
+async def stop_with_backlog(broker: Broker) -> None:
     """Stop the broker while the group has one message in flight and twenty queued messages."""
     (only,) = await members(broker, 1, 2)
     publisher = await broker.connect(b"pub")
@@ -1177,8 +1191,10 @@ async def left_behind(broker: Broker) -> None:
     await broker.stop()
 
 
-async def test_a_group_of_another_generation_goes_on_and_is_bound(broker: Broker) -> None:
-    await left_behind(broker)
+async def test_a_group_resumes_after_a_restore_and_adopts_the_new_generation(
+    broker: Broker,
+) -> None:
+    await stop_with_backlog(broker)
     assert isinstance(broker.store.inner, MemoryStore)
     restore(broker.store.inner, "f" * 32)
     await broker.start()
@@ -1186,16 +1202,16 @@ async def test_a_group_of_another_generation_goes_on_and_is_bound(broker: Broker
     only = await broker.connect(b"member-0")
     assert only.connack.session_present
     assert await only.payloads(21) == numbered(21)
-    await is_settled(broker)
+    await wait_until_settled(broker)
     found = await record(broker)
     assert found is not None
     assert found.consumer.generation == "f" * 32
 
 
-async def test_a_group_of_another_generation_begins_again_where_so_configured(
+async def test_on_generation_change_reset_resets_a_group_after_a_restore(
     broker: Broker,
 ) -> None:
-    await left_behind(broker)
+    await stop_with_backlog(broker)
     assert isinstance(broker.store.inner, MemoryStore)
     restore(broker.store.inner, "f" * 32)
     await broker.start(on_generation_change="reset")
@@ -1208,8 +1224,8 @@ async def test_a_group_of_another_generation_begins_again_where_so_configured(
     assert not broker.core.router.audience(b"t").log
 
 
-async def test_a_group_ahead_of_the_head_begins_again_at_the_head(broker: Broker) -> None:
-    await left_behind(broker)
+async def test_a_group_with_a_position_beyond_the_head_is_reset(broker: Broker) -> None:
+    await stop_with_backlog(broker)
     assert isinstance(broker.store.inner, MemoryStore)
     consumers = broker.store.inner._tables.consumers
     client_id = next(name for name in consumers if name.startswith(GROUP))
@@ -1225,8 +1241,8 @@ async def test_a_group_ahead_of_the_head_begins_again_at_the_head(broker: Broker
     assert await other.payloads(1) == [b"new"]
 
 
-async def test_a_group_whose_record_was_left_out_by_a_repair_begins_again(broker: Broker) -> None:
-    await left_behind(broker)
+async def test_a_group_whose_record_is_missing_is_reset(broker: Broker) -> None:
+    await stop_with_backlog(broker)
     assert isinstance(broker.store.inner, MemoryStore)
     consumers = broker.store.inner._tables.consumers
     gone = consumers.pop(next(name for name in consumers if name.startswith(GROUP)))
@@ -1237,10 +1253,10 @@ async def test_a_group_whose_record_was_left_out_by_a_repair_begins_again(broker
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"new", qos=2)
     assert await only.payloads(1) == [b"new"]
-    await is_settled(broker)
+    await wait_until_settled(broker)
 
 
-async def test_a_group_whose_record_is_damaged_begins_again_and_the_others_go_on(
+async def test_a_damaged_group_record_resets_only_that_group(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     await broker.offline_session(b"dev", JOBS, b"$share/h/u")
@@ -1303,7 +1319,7 @@ async def test_an_operator_sees_how_far_groups_are_behind(broker: Broker) -> Non
     assert all(row["client_id"][0] != "\0" for row in (await sessions(broker.core))["sessions"])
 
 
-async def test_what_is_read_for_one_who_left_waits_for_one_with_more_than_its_window(
+async def test_messages_wait_for_a_member_with_more_in_flight_than_its_receive_maximum(
     broker: Broker,
 ) -> None:
     """The member reconnects with a smaller window. That must not make messages undeliverable."""
@@ -1333,7 +1349,7 @@ async def test_what_is_read_for_one_who_left_waits_for_one_with_more_than_its_wi
 
 @pytest.mark.parametrize("withheld_max", [3, 1024])
 @pytest.mark.parametrize("packet_bytes_max", [0, 4])
-async def test_a_member_that_a_plugin_denies_ends_no_message_of_an_offline_member(
+async def test_a_denied_member_cannot_drop_the_backlog_of_an_offline_member(
     broker, monkeypatch, withheld_max, packet_bytes_max
 ):
     async def may_receive(_topic):
