@@ -10,6 +10,6 @@ __all__ = ["certificate"]
 
 @pytest.fixture
 def no_listeners(monkeypatch):
-    """The tests' own plugin gets no events, which would send every packet through the inbox."""
+    """Remove the test plugin's event handlers, which would force packets onto the slow path."""
     for name in [name for name in vars(Recorder) if name.startswith("on_")]:
         monkeypatch.delattr(Recorder, name)

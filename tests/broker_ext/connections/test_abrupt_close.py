@@ -30,7 +30,7 @@ async def received(broker):
 
 
 async def hang_up(broker, *packets, client_id=b"sensor", **options):
-    """Send packets of which the first one waits, and close."""
+    """Send packets and close the socket at once. The first packet must block in the broker."""
     sensor = await broker.connect(client_id, will=WILL, **options)
     connection = broker.session(client_id).peer
     sensor.send(*packets)

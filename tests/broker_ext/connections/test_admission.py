@@ -18,7 +18,7 @@ def few_places(monkeypatch):
 
 
 async def arrive(broker, client_ids, *, hang=True):
-    """Send CONNECTs one after the other. hang: in their authentication."""
+    """Send CONNECTs in order. With ``hang``, their authentication blocks."""
     broker.authenticating = asyncio.Event() if hang else None
     clients = []
     for client_id in client_ids:

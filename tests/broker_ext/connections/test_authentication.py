@@ -1,4 +1,4 @@
-"""Enhanced authentication: AUTH packets between a client and a method that somebody provides."""
+"""MQTT 5 enhanced authentication: AUTH exchanges with a method that a plugin provides."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ METHOD = b"riddle"
 
 
 class Riddle:
-    """Asks back ``steps`` times, and believes who says "friend"."""
+    """An authentication method that sends ``steps`` challenges, and accepts "friend" as alice."""
 
     def __init__(self, client_id: bytes, steps: int = 1) -> None:
         self.client_id = client_id

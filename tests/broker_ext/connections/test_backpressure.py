@@ -1,4 +1,4 @@
-"""Many publishers at once share one budget of bytes, and hold up nobody else."""
+"""Backpressure: while the store is busy, all publishers share one limit on buffered bytes."""
 
 import pytest
 

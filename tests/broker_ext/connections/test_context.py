@@ -1,4 +1,4 @@
-"""What a plugin sees and does through its context."""
+"""amqtt's ``BrokerContext``, through which other plugins publish and see sessions."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A message that a connection drops is counted, unless its sender is told."""
+"""Drop counters for refused publishes and rejected deliveries."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""With topic plugins that are asked for each packet and each delivery: the same promises."""
+"""Order and delivery guarantees hold when an asynchronous ACL plugin checks every packet.
+
+The mock plugin denies receiving "secret", and publishing or subscribing to "forbidden".
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from tests.support.mqtt import Broker, running
 
 @pytest.fixture
 async def broker() -> AsyncIterator[Broker]:
-    """Every packet goes through the lane, every delivery is asked for."""
+    """A broker that asks the ACL plugin about every incoming packet and every delivery."""
 
     def prepare(broker: Broker) -> None:
         broker.slow = True
@@ -123,7 +126,7 @@ async def test_a_client_that_leaves_while_a_plugin_is_asked_loses_nothing(
 
 @asynccontextmanager
 async def holding(session: Session) -> AsyncIterator[asyncio.Event]:
-    """The topic plugins of a client do not answer until the block ends."""
+    """Block a session's delivery checks. Yield an event that is set when a check begins."""
     answer, asked = asyncio.Event(), asyncio.Event()
 
     async def thinks(topic: bytes) -> bool:
@@ -150,7 +153,7 @@ async def test_what_was_claimed_before_a_crash_is_asked_about_before_it_is_sent(
         await broker.crash_and_restart(max_inflight=1)
         broker.core.router.checks_acl = True
         client = await broker.connect(b"c")
-        for _ in range(2 if qos == 2 else 0):  # for all we know it has them: they come to an end
+        for _ in range(2 if qos == 2 else 0):  # the client may hold these ids, so PUBREL frees them
             client.send(Pubcomp((await client.next(Pubrel)).packet_id))
         assert await client.payloads(1) == [b"3"]
         await client.quiet()
@@ -177,7 +180,7 @@ async def test_a_copy_of_a_retained_message_is_asked_about_before_it_is_sent() -
 async def test_a_subscription_that_is_not_permitted_any_more_is_not_served(
     broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Nor what was claimed for it; until it is permitted again."""
+    """The pause includes the subscription's unacknowledged messages."""
     caplog.set_level("INFO", "amqtt_durable")
     client = await broker.subscriber(b"c", (b"a/#", 1), (b"b", 1), (b"$share/g/s", 1))
     publisher = await broker.connect(b"p", clean=True)
@@ -245,7 +248,7 @@ async def test_what_is_acknowledged_while_it_is_asked_about_again_is_not_sent_ag
 async def test_what_is_still_asked_about_when_the_connection_ends_was_not_sent(
     broker: Broker,
 ) -> None:
-    """So it is not sent with DUP, and of a group it is for another member, even with QoS 2."""
+    """So the message has no DUP flag later, and a group may reassign it even with QoS 2."""
     client = await broker.subscriber(b"c", (b"a", 2), (b"$share/g/s", 2))
     publisher = await broker.connect(b"p", clean=True)
     async with holding(broker.session(b"c")) as asked:

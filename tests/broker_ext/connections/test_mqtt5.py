@@ -1,4 +1,4 @@
-"""MQTT 5 beside 3.1.1 on one port: each exchange, over the wire."""
+"""MQTT 5 connections: CONNACK properties, session expiry, reset reasons, aliases and flow."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def properties(*pairs: tuple[int, int | bytes | tuple[bytes, bytes]]) -> Propert
 
 
 def told(client: Client) -> Properties:
-    """The properties of its CONNACK."""
+    """Return the properties of the client's CONNACK."""
     assert client.connack.properties is not None
     return client.connack.properties
 
@@ -239,13 +239,13 @@ async def test_expiry_counts_from_the_disconnect_over_restarts_and_clock_jumps(
         for name, expiry in ((b"short", 100), (b"long", 1000), (b"ever", FOR_EVER)):
             client = await broker.connect(name, version=5, expiry=expiry)
             await client.subscribe(b"t")
-            broker.clock.advance(ms=500_000)  # while connected nothing counts
+            broker.clock.advance(ms=500_000)  # time spent connected does not count
             await client.disconnect()
         broker.clock.advance(ms=50_000)
         await run_retention(broker.core)
         await (broker.restart() if stops else broker.crash_and_restart())
         broker.clock.jump(ms=-3_600_000)
-        await broker.restart()  # the clock was set back: time does not
+        await broker.restart()  # the broker's time ignores the jump of the wall clock
         assert (await broker.connect(b"ever", version=5)).connack.session_present
         broker.clock.advance(ms=60_000)
         await broker.core._expire()
@@ -280,11 +280,11 @@ async def test_an_expiry_is_that_of_the_last_connection(broker: Broker) -> None:
     assert (await broker.connect(b"dev", version=4)).connack.session_present
 
 
-# ------------------------------------------------------------------------------- verdicts
+# ------------------------------------------------------------------------ reasons for a reset
 
 
 async def pruned(broker: Broker) -> None:
-    """An offline session that lost what it had not had."""
+    """Create an offline session, and let retention delete its backlog."""
     await broker.offline_session(b"dev", b"t")
     publisher = await broker.connect(b"pub", clean=True)
     await publisher.deliver(b"t", *(b"%d" % i for i in range(10)))
@@ -306,7 +306,7 @@ async def test_a_reset_is_told_in_a_reason_string_and_again_until_it_was_heard()
             )
             await client.cut()
         client = await broker.connect(b"dev", version=5)
-        broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
+        broker.clock.advance(ms=121_000)  # a client that stays this long has read its CONNACK
         await client.quiet()
         await client.cut()
         client = await broker.connect(b"dev", version=5)

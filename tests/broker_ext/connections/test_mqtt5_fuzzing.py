@@ -1,5 +1,8 @@
-"""Whatever an MQTT 5 client says: what the broker answers is MQTT 5 within the client's terms, and
-nobody else notices. Hypothesis drives the whole connection: registry, session, router, store."""
+"""Fuzzes a whole broker with random MQTT 5 packets and bytes, over an in-memory transport.
+
+Every answer must be valid MQTT 5 and respect the limits in the client's CONNECT. The broker must
+log no exception, and must still serve another client afterwards.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +45,11 @@ from tests.support.clock import ManualClock
 from tests.support.hooks import SilentHooks
 
 TURNS = 12
-"""Turns of the loop after which whatever was sent is answered."""
+"""Event loop iterations that are enough for the broker to answer a packet."""
 
 
 class Echo:
-    """Asks once, and believes whoever answers."""
+    """An authentication method that sends one challenge, and accepts any answer but "foe"."""
 
     asked = False
 
@@ -85,7 +88,7 @@ class Hooks(SilentHooks):
 
 @dataclass
 class CheckingTransport:
-    """A transport, and the judge of what is written to it."""
+    """A fake transport that checks each packet from the broker against the protocol."""
 
     connect: Connect
     closed: bool = False
@@ -100,7 +103,7 @@ class CheckingTransport:
         self.terms = ConnectOptions.of(self.connect)
         self.decoder = Decoder(server=False, version=5)
 
-    # what an asyncio transport does
+    # The methods of an asyncio transport.
     def write(self, data: bytes) -> None:
         for raw in split(data):
             if self.terms.packet_bytes_max:
@@ -162,7 +165,7 @@ class CheckingTransport:
             assert len(self.in_flight) <= self.terms.receive_maximum
 
     def says(self, packet: Packet) -> None:
-        """What the client sends may settle what is in flight."""
+        """Update the in-flight state for a packet that the client sends."""
         match packet:
             case Puback() if self.in_flight.get(packet.packet_id) == 1:
                 del self.in_flight[packet.packet_id]
@@ -179,7 +182,7 @@ class CheckingTransport:
 
 
 def split(data: bytes) -> list[bytes]:
-    """Whole packets, by their fixed headers."""
+    """Split bytes into packets, using the lengths in their fixed headers."""
     out: list[bytes] = []
     at = 0
     while at < len(data):
@@ -195,7 +198,7 @@ def split(data: bytes) -> list[bytes]:
     return out
 
 
-# ------------------------------------------------------------------------- what is drawn
+# ---------------------------------------------------------------------- Hypothesis strategies
 
 topics = st.sampled_from((b"a", b"topic/1", b"topic/2", b"no", b"$SYS/x"))
 
@@ -247,7 +250,7 @@ subscribes = st.builds(
 )
 ACKNOWLEDGE = "acknowledge"
 HEAR = "hear"
-"""Somebody else publishes."""
+"""The step in which another client publishes."""
 LATER = "later"
 auths = st.tuples(st.sampled_from((0x18, 0x18, 0x19)), st.sampled_from((b"m", b"n"))).flatmap(
     lambda drawn: st.sampled_from((None, b"", b"friend", b"foe")).map(

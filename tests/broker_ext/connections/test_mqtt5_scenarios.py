@@ -1,6 +1,7 @@
-"""What MQTT 5 clients say to each other, from end to end: the scenarios that interoperability tests
-go through. Each runs on both stores, with sessions that end with their connection and with stored
-ones."""
+"""End-to-end MQTT 5 scenarios, as in interoperability suites.
+
+Each scenario runs on both databases, and most run with clean and with persistent sessions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""MQTT 5: what a publisher is told in PUBACK and PUBREC: 0x10, 0x97; and 3.1.1 as before."""
+"""Reason codes in PUBACK and PUBREC: 0x10 (No matching subscribers), 0x97 (Quota exceeded)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NO_MATCHING, QUOTA = 0x10, 0x97
 
 
 async def told(client: Client, topic: bytes, qos: int, *, retain: bool = False) -> int:
-    """The reason code of one message."""
+    """Publish a message, and return the reason code of its acknowledgement."""
     number = client.publish(topic, b"m", qos, retain=retain)
     packet = await client.next(Puback if qos == 1 else Pubrec)  # type: ignore[type-var]
     assert packet.packet_id == number  # type: ignore[attr-defined]
@@ -56,8 +56,8 @@ async def test_0x97_a_message_that_cannot_be_retained_is_refused_whole() -> None
         assert await told(sender, b"1", 1, retain=True) == 0
         for qos in (1, 2):
             assert await told(sender, b"2", qos, retain=True) == QUOTA
-        sender.publish(b"3", b"m", 0, retain=True)  # nobody can be told: delivered, not retained
-        assert await told(sender, b"1", 2, retain=True) == 0  # there is one of this topic
+        sender.publish(b"3", b"m", 0, retain=True)  # QoS 0 is delivered, but not retained
+        assert await told(sender, b"1", 2, retain=True) == 0  # a replacement fits
         assert await told(sender, b"4", 1) == 0
         got = await listener.publishes(4)
         assert [p.topic for p in got] == [b"1", b"3", b"1", b"4"]

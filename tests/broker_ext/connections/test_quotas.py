@@ -1,4 +1,4 @@
-"""What a client may have of topics and subscriptions, and what it is told beyond that (P12)."""
+"""Limits on a client's topics and subscriptions, and the reason codes beyond them (P12)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_0x8f_a_filter_that_is_too_long_or_too_deep_is_refused(
 async def test_0x90_a_message_to_a_topic_that_is_too_long_or_too_deep_is_not_taken(
     strict: Broker, version: int, topic: bytes
 ) -> None:
-    """MQTT 3.1.1 cannot say no [MQTT-3.3.5-2]."""
+    """MQTT 3.1.1 has no negative acknowledgement [MQTT-3.3.5-2]."""
     code = 0x90 if version == 5 else 0
     subscriber = await strict.subscriber(b"s", b"#")
     publisher = await strict.connect(version=version, clean=True)
@@ -89,7 +89,7 @@ async def test_0x97_subscriptions_of_a_client_are_bounded(
 
 
 async def test_what_the_filters_of_one_client_add_to_a_match_is_bounded(broker: Broker) -> None:
-    """32,768 filters of 'a' and '+' match every topic of 'a's, each another way."""
+    """A pattern is the position of a filter's wildcards. Each pattern costs a lookup per topic."""
     client = await broker.connect(clean=True, version=5)
     filters = [b"/".join(levels) + b"/x" for levels in product((b"+", b"a"), repeat=9)]
     codes = await client.subscribe(*filters[:-1])  # the last one has no wildcard

@@ -1,4 +1,7 @@
-"""Every reason code that the broker sends, over the wire; the page ``mqtt`` has the table."""
+"""Provokes the broker's MQTT 5 error codes, which ``docs/mqtt.md`` lists.
+
+A test's name gives the expected reason code, and then its cause.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ def properties(*pairs: tuple[int, Any]) -> Properties:
 
 
 async def refused(broker: Broker, client_id: bytes = b"dev", **options: Any) -> Connack:
-    """The CONNACK of a CONNECT that is not accepted; then the connection is closed."""
+    """Send a CONNECT that the broker refuses, and return the CONNACK."""
     client = await broker.dial()
     connack = await client.connect(client_id, version=5, **options)
     await client.closed()
@@ -45,19 +48,19 @@ async def refused_raw(broker: Broker, data: bytes) -> Connack:
 
 
 async def disconnected(client: Client) -> Disconnect:
-    """Why the broker ended a connection: the last it says."""
+    """Return the broker's DISCONNECT, and wait for the connection to close."""
     packet = await client.next(Disconnect)
     await client.closed()
     return packet
 
 
 def connect_5(rest: bytes, flags: int = 2) -> bytes:
-    """A CONNECT from its flags on. rest: properties, client id, ..."""
+    """Build a raw CONNECT. ``rest`` is the bytes from the properties onwards."""
     body = b"\x00\x04MQTT\x05" + bytes((flags,)) + b"\x00\x00" + rest
     return b"\x10" + bytes((len(body),)) + body
 
 
-# ------------------------------------------------------------------- what breaks the rules
+# ------------------------------------------------------------------------ protocol violations
 
 
 @pytest.mark.parametrize(
@@ -141,7 +144,7 @@ async def test_0x82_a_packet_that_breaks_the_protocol_is_told_so(
     told = await disconnected(client)
     assert told.reason == 0x82
     assert told.properties is not None
-    assert b"[MQTT" in told.properties.get(Property.REASON_STRING)  # the clause, in our words
+    assert b"[MQTT" in told.properties.get(Property.REASON_STRING)  # cites the specification
 
 
 async def test_0x8f_an_empty_filter_and_a_filter_that_is_none(broker: Broker) -> None:
@@ -181,7 +184,7 @@ async def test_0x93_more_in_flight_than_the_receive_maximum() -> None:
             client.publish(b"t", b"1", 2, packet_id=i)
         for _ in range(3):
             await client.next(Pubrec)
-        client.publish(b"t", b"1", 2, packet_id=2, dup=True)  # the same once more is no more
+        client.publish(b"t", b"1", 2, packet_id=2, dup=True)  # a retransmission does not count
         await client.next(Pubrec)
         await client.deliver(b"t", b"1", qos=0)
         client.publish(b"t", b"1", 1, packet_id=4)
@@ -234,7 +237,7 @@ async def test_0x95_a_packet_that_is_too_large() -> None:
 async def test_0x95_a_client_that_cannot_be_told_what_it_must_know(broker: Broker) -> None:
     small = properties((Property.MAXIMUM_PACKET_SIZE, 12))
     assert (await refused(broker, properties=small)).reason == 0x95
-    client = await broker.dial()  # not even that
+    client = await broker.dial()  # this client's limit is too small even for the refusal
     client.reads(5)
     packet = client.connect_packet(
         b"dev", version=5, properties=properties((Property.MAXIMUM_PACKET_SIZE, 4))

@@ -1,4 +1,4 @@
-"""``keep: latest`` in a full queue in memory: a subscriber always ends with a value."""
+"""``keep: latest`` in in-memory queues: a slow subscriber skips values, but always gets one."""
 
 import pytest
 
@@ -37,7 +37,7 @@ async def test_the_older_value_goes_only_if_the_newer_takes_its_place(
 
 
 async def fill_socket(broker, publisher):
-    """Have the broker's socket to the device take no more, although the device reads."""
+    """Pause writing to the device as if its socket were full. Return a function that resumes."""
     peer = broker.session(b"dev").peer
     peer.pause_writing()
     await publisher.quiet()

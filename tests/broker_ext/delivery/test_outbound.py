@@ -1,4 +1,7 @@
-"""The deliveries of one session as a pure machine: every order of events is a few calls."""
+"""Unit tests of ``Window`` and ``Ledger``: a session's in-flight messages and stored claims.
+
+There is no socket or store. The helpers below play the role of the session.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ def snapshot(
 
 
 class Outbound(Window):
-    """A window over a ledger that nobody writes."""
+    """A ``Window`` with its own ``Ledger``, and no store behind it."""
 
     ledger: Ledger
 
@@ -69,12 +72,12 @@ class Outbound(Window):
         return ids(inflight for inflight in self.inflights.values() if inflight.sent)
 
     def release_unsent(self) -> int | None:
-        """What a session does at its end."""
+        """Release unsent claims as a closing session does, and return the new cursor or None."""
         self.mark_unsent()
         return super().release_unsent()
 
     def collect(self) -> Changes:
-        """What a record does when a batch is closed."""
+        """Return the changes for the next commit."""
         changes = self.ledger.changes()
         self.ledger.joined = False
         return changes
@@ -86,7 +89,7 @@ class Outbound(Window):
 
 
 def commit(window: Outbound, changes: Changes | None = None) -> Changes:
-    """What a session does when its write is committed."""
+    """Mark the changes as committed, and return them. The default is all pending changes."""
     if changes is None:
         changes = window.collect()
     window.ledger.committed(changes)
@@ -94,7 +97,7 @@ def commit(window: Outbound, changes: Changes | None = None) -> Changes:
 
 
 def send_all(window: Outbound) -> list[InFlightMessage]:
-    """What a session does when it may write: skip what needs no sending, stop at the window."""
+    """Mark committed deliveries as sent until the window is full, and return them."""
     sent = []
     while window.ready and window.ready[0].is_due and window.sent < window.size:
         inflight = window.ready.popleft()
@@ -108,7 +111,7 @@ def send_all(window: Outbound) -> list[InFlightMessage]:
 
 
 def new(changes: Changes) -> list[InFlightMessage]:
-    """The deliveries that are claimed."""
+    """Return the newly claimed deliveries."""
     return [inflight for row in changes.rows for inflight in row.inflights]
 
 
@@ -255,7 +258,7 @@ def test_the_delivery_of_a_group_has_an_id_and_a_place_until_it_is_released() ->
     lent, again = (InFlightMessage(None, 9, None, 1) for _ in range(2))
     assert window.add(lent)
     assert lent.packet_id == 2
-    assert not window.add(again, 2)  # one that comes back for its id, which is in use
+    assert not window.add(again, 2)  # a retransmission whose packet id is in use
     assert window.add(again, 7)
     window.claim(entry(2), 1)
     assert sorted(window.inflights) == [1, 2, 3, 7]
@@ -271,7 +274,7 @@ def test_the_delivery_of_a_group_has_an_id_and_a_place_until_it_is_released() ->
 
 
 def sent(qos: int, count: int = 1) -> Outbound:
-    """``count`` deliveries, sent: offsets and packet ids 1, 2, ..."""
+    """Return a window with ``count`` sent deliveries, whose offsets and packet ids start at 1."""
     window = Outbound(100, 100)
     for offset in range(1, count + 1):
         window.claim(entry(offset), qos)
@@ -400,7 +403,7 @@ def test_what_an_earlier_connection_left_goes_first_with_its_ids_and_dup() -> No
         (20, 15, False),
     ]
     assert [f.attempts for f in inflights] == [0, 0, 254, 255, 0]
-    assert window.sent == 6  # PUBREL is due: that one fills the window, too
+    assert window.sent == 6  # the delivery that awaits PUBREL counts too
 
 
 def test_a_retained_copy_is_restored_with_its_message() -> None:
@@ -425,7 +428,7 @@ def test_a_retained_copy_is_restored_with_its_message() -> None:
 def test_an_acknowledgement_of_what_an_earlier_connection_sent_counts_before_it_is_sent_again(
     qos: int,
 ) -> None:
-    """A bridge repeats its PUBREC when it comes back; then the PUBLISH would be a second copy."""
+    """A bridge repeats its PUBREC after a reconnect. A PUBLISH after that would be a duplicate."""
     window = Outbound(10, 10)
     window.restore(snapshot(Claim(1, (Delivery(1, 5, qos), Delivery(2, 6, qos)))))
     if qos == 1:
@@ -516,10 +519,10 @@ def test_a_retained_copy_that_was_never_sent_is_claimed_again_before_it_is() -> 
 
 
 class DeliveryMachine(RuleBasedStateMachine):
-    """One session over a store that applies what it collects; connections come, go and crash.
+    """A model of one session, its store and its client, with random disconnects and crashes.
 
-    The client of the model settles what it gets, in any order, late, again, or not at all. What
-    it keeps: the packet ids of QoS 2 messages it has taken and not finished.
+    The client acknowledges in any order, late, twice or never. Across connections, the client
+    remembers the packet ids of unfinished QoS 2 messages.
     """
 
     def __init__(self) -> None:
@@ -533,7 +536,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.head = 0
         self.flying: list[tuple[Changes, int, int]] = []
         self.wire: list[InFlightMessage] = []
-        self.taken: dict[int, int] = {}  # offset -> copies a client's application took
+        self.taken: dict[int, int] = {}  # offset -> copies that the application received
         self.half: dict[int, int] = {}  # QoS 2: packet id -> offset, PUBREC sent
         self.last_sent = 0
         self.connect()
@@ -567,7 +570,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.got_pubrel = set(due)
 
     def apply(self, changes: Changes, cursor: int, next_packet_id: int) -> None:
-        """One Advance, with the checks of the store."""
+        """Apply one ``Advance`` operation, with the same checks as the store."""
         for number in (*(c.number for c in changes.claims), *changes.settled):
             assert number in self.claims or number >= self.next_claim, "ClaimNotHeld"
         for claim in changes.claims:

@@ -1,4 +1,4 @@
-"""Each message of a shared subscription has one receipt, whichever member had it."""
+"""Each message ("job") of a shared subscription has one receipt, whichever member received it."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Reports and dropped backlogs are ordinary rows for the commands that work on whole stores."""
+"""Pending events and receipts survive ``forget``, a migration, an upgrade and a repair."""
 
 import asyncio
 import json

@@ -1,4 +1,8 @@
-"""Receipts of reports wait for their readers. What cannot be kept has a ``gap``."""
+"""Receipts for deleted messages are published only as fast as their subscribers read them.
+
+Otherwise the receipts of one large backlog would exceed the backend's own limits. Receipts that the
+broker cannot keep are replaced by a ``gap`` event.
+"""
 
 import json
 
@@ -103,7 +107,8 @@ async def test_a_dropped_backlog_that_waits_keeps_no_later_message(files, waits_
         await broker.restart()
         await settled(broker)
         await compact(broker, 6)
-        assert (await broker.store.log()).messages == 10 + 5  # receipts, and what waits for one
+        # 10 receipts, and 5 commands that await their receipts
+        assert (await broker.store.log()).messages == 10 + 5
         assert await broker.store.check() == []
         events = await read(await broker.connect(b"backend"), 15)
         assert len({event["correlation_data"] for event in events}) == 15

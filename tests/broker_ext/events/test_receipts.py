@@ -1,4 +1,8 @@
-"""Each way that a message can end has one receipt for each subscriber."""
+"""A message gets one receipt per subscriber: ``delivered``, or ``dropped`` with a reason.
+
+A command is a message under cmd/#, which its Correlation Data identifies. ``backend.py`` has the
+helpers that send commands and read receipts.
+"""
 
 import asyncio
 import random
@@ -489,7 +493,7 @@ async def test_max_age_has_receipts_for_what_it_deletes_and_for_the_rest(broker)
     await send(broker, b"cmd/dev", b"old")
     await compact(broker, 60)
     await send(broker, b"cmd/dev", b"young")
-    await heard(broker)  # or the backend is reset, too
+    await heard(broker)  # otherwise max_age would reset the backend too
     await compact(broker, 60)
     assert sorted(
         (e["id"], e["reason"], e["in_flight"]) for e in await heard(broker, "dropped")
@@ -525,7 +529,7 @@ async def test_a_queued_command_that_max_age_has_deleted_is_not_sent(broker, is_
 
 
 async def outlive_max_age(broker):
-    """Have ``max_age`` (100 s) delete what was sent so far, and no event that the backend needs."""
+    """Let ``max_age`` (100 s) delete the commands, while the backend keeps reading its events."""
     for _ in range(2):
         assert await receipts(broker) == []
         await compact(broker, 60)

@@ -1,4 +1,4 @@
-"""Retention under load: it keeps up without its timer, and resets nobody for an old count."""
+"""Compaction keeps up under load, and no session is reset because of an outdated backlog count."""
 
 import asyncio
 

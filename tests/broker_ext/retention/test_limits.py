@@ -1,7 +1,6 @@
-"""How long history is kept: the arithmetic of ``retain_for`` and of the hard caps.
+"""How long messages stay: ``retain_for``, ``max_messages``, ``max_age`` and ``max_bytes``.
 
-The store here has one message in a block, unless a test says otherwise: what is published and
-acknowledged alone is a commit of its own.
+``publish`` waits for each PUBACK, so each message has its own commit and its own block.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 
 
 async def publish(broker: Broker, *sizes: int, topic: bytes = b"a") -> Client:
-    """One commit after the other; a payload's first byte is its number."""
+    """Publish one message of each size in its own commit. The first byte is the message's index."""
     publisher = await broker.connect(b"p", clean=True)
     for number, size in enumerate(sizes):
         await publisher.deliver(topic, b"%c" % number + bytes(size - 1))
@@ -39,7 +38,7 @@ async def kept(broker: Broker) -> list[int]:
 
 
 async def prune(broker: Broker) -> None:
-    """What the timers do, a day's worth of checkpoints included."""
+    """Save all cursors, run retention, and check the store's consistency."""
     broker.core._checkpoint()
     await broker.core.committer.drain()
     await run_retention(broker.core)
@@ -143,7 +142,7 @@ async def test_a_session_that_expires_takes_what_only_it_held(backend: Backend) 
         await prune(broker)
         assert await kept(broker) == []
         publisher = await broker.connect(b"p", clean=True)
-        await publisher.deliver(b"a", b"z")  # nobody wants it any more: not even logged
+        await publisher.deliver(b"a", b"z")  # no subscriber is left, so this is not stored
         assert await kept(broker) == []
 
 
@@ -165,7 +164,7 @@ async def test_max_messages_keeps_the_newest(backend: Backend) -> None:
 
 
 async def test_max_messages_is_exact_within_a_commit(backend: Backend) -> None:
-    """Many messages of one commit are one block; what is above the cap in it is kept."""
+    """The messages of one commit share a block, so only a part of the block may be deleted."""
     async with running(backend, max_messages=3, on_history_pruned="skip") as broker:
         await broker.offline_session(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -195,9 +194,9 @@ async def test_max_age_deletes_by_the_time_of_the_commit(backend: Backend) -> No
     ("sizes", "left"),
     [
         ([10_000] * 10, [6, 7, 8, 9]),
-        ([30_000] * 3 + [1000] * 10, list(range(2, 13))),  # large old ones: no small one goes
+        ([30_000] * 3 + [1000] * 10, list(range(2, 13))),  # all small messages stay
         ([100] * 10 + [20_000] * 2, list(range(12))),
-        ([100] * 10 + [20_000] * 4, [12, 13]),  # small old ones do not help: they all go
+        ([100] * 10 + [20_000] * 4, [12, 13]),  # the oldest go first, however small
         ([60_000], []),  # larger than the cap by itself
         ([60_000, 100, 100], [1, 2]),
     ],
@@ -287,7 +286,7 @@ async def test_floor_and_marks_move_with_what_is_deleted(backend: Backend) -> No
 
 
 async def test_space_comes_back(backend: Backend) -> None:
-    """What was deleted is used again: the history's bytes on disk stand still."""
+    """Fills and prunes the history ten times, and checks its peak size."""
     async with running(backend, max_messages=5) as broker:
         await broker.offline_session(b"c", b"a")
         peak = 0
@@ -299,7 +298,7 @@ async def test_space_comes_back(backend: Backend) -> None:
 
 
 async def test_a_live_session_is_not_hurt_by_a_cap_that_passes_it(backend: Backend) -> None:
-    """It was sent what was pruned and acknowledges it afterwards."""
+    """The client acknowledges the messages after ``max_age`` has deleted them."""
     async with running(backend, max_age_s=1.0) as broker:
         client = await broker.subscriber(b"c", b"a")
         await publish(broker, *[100] * 5)

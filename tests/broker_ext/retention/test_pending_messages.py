@@ -1,4 +1,4 @@
-"""Only what a session is owed can reset it, and only that stays on disk."""
+"""Limits count only the messages that a session still needs, and only those stay on disk."""
 
 import asyncio
 

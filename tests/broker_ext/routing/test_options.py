@@ -128,7 +128,7 @@ async def test_a_retained_message_has_the_identifier_of_its_subscription(
         await client.unsubscribe(b"t")
         await client.cut()
         client = await broker.connect(b"s", version=5)
-        (packet,) = await client.publishes(1)  # its copy is held as it was
+        (packet,) = await client.publishes(1)  # the stored copy keeps the identifier
         assert (identifiers(packet), packet.retain, packet.dup) == ([2], True, True)
 
 
@@ -213,7 +213,7 @@ async def test_no_local_holds_for_the_backlog_and_after_a_restart(
 def test_no_local_holds_for_what_is_read_from_the_store() -> None:
     wanted = (Subscription(b"t/#", 2, 0, NO_LOCAL, 1), Subscription(b"t/1", 1, 0, 0, 2))
     replay = Reader(NO_STORE, wanted, client_id=b"me")
-    for _ in range(2):  # found, and remembered
+    for _ in range(2):  # the second round uses the cache
         granted = [
             replay.granted(Entry(1, topic, b"", 2, 0, origin))
             for topic in (b"t/1", b"t/2")

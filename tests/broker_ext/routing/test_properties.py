@@ -1,5 +1,7 @@
-"""MQTT 5: what a message carries reaches whoever receives it, unaltered and as long as it is valid,
-whatever way it takes: live, backlog, restart, retained, will, held."""
+"""MQTT 5 message properties are forwarded unchanged: live, queued, retained and in wills.
+
+Also covers Message Expiry Interval, Maximum Packet Size and Receive Maximum.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def left_s(packet: Publish) -> int | None:
     )
 
 
-# ------------------------------------------------------------------------- what is carried
+# ----------------------------------------------------------------------- forwarded properties
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
@@ -86,7 +88,7 @@ async def test_a_retained_message_has_its_properties_after_a_restart(
         (packet,) = await client.publishes(1, ack=False)
         assert (packet.retain, packet.properties) == (True, ALL)
     await client.cut()
-    await broker.crash_and_restart()  # its copy is held
+    await broker.crash_and_restart()  # the session has stored its unacknowledged copy
     client = await broker.connect(b"durable", version=5)
     (packet,) = await client.publishes(1)
     assert (packet.dup, packet.properties) == (True, ALL)
@@ -198,7 +200,7 @@ async def test_what_expires_while_it_waits_for_the_window_is_settled_unsent(
 
 
 async def test_what_may_have_been_sent_before_it_expired_is_sent_again(broker: Broker) -> None:
-    """[MQTT5-4.4.0-1]: its packet id is in use at the client's side, who ends the delivery."""
+    """[MQTT5-4.4.0-1]: the client may hold the packet id, so the exchange must be completed."""
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t", 2))
     sender = await publisher(broker)
@@ -314,7 +316,7 @@ async def test_a_message_with_no_time_to_live_is_delivered_to_nobody(broker: Bro
     await client.quiet()
 
 
-# ------------------------------------------------------------------------ what is too large
+# ------------------------------------------------------------------------ maximum packet size
 
 
 @pytest.mark.parametrize("clean", [False, True])

@@ -1,4 +1,4 @@
-"""What the configuration says of topics (``filters``), and of messages that break connections."""
+"""Per-topic rules (``keep: latest`` and ``expire_after``), and ``max_delivery_attempts``."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def told(packets: list[Publish]) -> list[tuple[bytes, bytes]]:
 async def test_an_offline_client_gets_the_last_value_of_each_topic(
     latest: Broker, restarts: str
 ) -> None:
-    """Also when nothing of it is in memory any more."""
+    """The restarts empty the cache, so the last values must be found in the store."""
     await latest.offline_session(b"dash", b"dash/#", b"log")
     await values(latest, b"dash/1", 1, 300)
     await values(latest, b"log", 1, 3)
@@ -137,7 +137,7 @@ async def test_an_offline_client_gets_the_last_value_of_each_topic(
 
 
 async def test_who_reads_slowly_gets_the_last_value_too(latest: Broker) -> None:
-    """What is claimed ahead and not sent is passed over; what was sent stays in flight."""
+    """Unsent values are skipped, but values that were already sent stay in flight."""
     client = await latest.subscriber(
         b"dash", b"dash/#", version=5, properties=Properties(((Property.RECEIVE_MAXIMUM, 2),))
     )
@@ -170,7 +170,7 @@ async def test_what_was_sent_is_sent_again_though_it_is_superseded(latest: Broke
 async def test_others_who_have_the_topic_in_a_wider_filter_get_the_last_value(
     latest: Broker,
 ) -> None:
-    """A rule is of the topic, not of the subscription."""
+    """A rule applies to the message's topic, regardless of the subscription's filter."""
     await latest.offline_session(b"all", b"#")
     await values(latest, b"dash/1", 1, 20)
     client = await latest.connect(b"all")
@@ -178,7 +178,7 @@ async def test_others_who_have_the_topic_in_a_wider_filter_get_the_last_value(
 
 
 async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest: Broker) -> None:
-    """A crash in the middle of catching up loses no last value."""
+    """The cursor may pass only messages that are claimed or superseded."""
     await latest.offline_session(b"dash", b"dash/#")
     for topic in range(30):
         await values(latest, b"dash/%d" % topic, 1, 10)
@@ -269,7 +269,7 @@ async def letters(broker: Broker) -> list[tuple[bytes, Failure, int]]:
 
 
 async def cut_with(client: Client, payload: bytes) -> None:
-    """Take messages until this one comes, and end without acknowledging it."""
+    """Acknowledge messages until ``payload`` arrives, and then drop the connection."""
     while True:
         (packet,) = await client.publishes(1, ack=False)
         if packet.payload == payload:
@@ -281,7 +281,7 @@ async def cut_with(client: Client, payload: bytes) -> None:
 async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
     strict: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What was in flight beside it is not."""
+    """The other messages that were in flight at the same time are still delivered."""
     await strict.offline_session(b"dev", b"t")
     await (await strict.connect()).deliver(b"t", b"a", POISON, b"b")
     for _ in range(3):
@@ -365,7 +365,7 @@ GROUP = b"$share/g/t"
 async def test_attempts_count_whichever_member_had_the_message(
     strict: Broker, clean: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Durable members and transient ones; the group goes on behind it."""
+    """The group then continues with the next message."""
     await strict.offline_session(b"away", (GROUP, 1))
     publisher = await strict.connect()
     await publisher.deliver(b"t", POISON, b"next")
@@ -387,7 +387,7 @@ async def test_attempts_count_whichever_member_had_the_message(
 async def test_attempts_of_a_group_are_counted_over_restarts(
     strict: Broker, qos: int, stop: str
 ) -> None:
-    """Also of a message with QoS 2, which waits for the member that had it."""
+    """This includes QoS 2 messages, which stay assigned to their member."""
     await strict.offline_session(b"dev", (GROUP, qos))
     await (await strict.connect()).deliver(b"t", POISON, b"next", qos=qos)
     for _ in range(3):

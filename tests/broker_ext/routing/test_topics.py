@@ -1,4 +1,4 @@
-"""Topic names and filters [MQTT-4.7]: one table, and look-ups beside a naive model."""
+"""Topic matching [MQTT-4.7], checked against a table of cases and a naive implementation."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ FILTER = st.builds(
 
 
 def naive(topic_filter: bytes, topic: bytes) -> bool:
-    """The rules of [MQTT-4.7], written the other way round."""
+    """An independent, recursive implementation of [MQTT-4.7]."""
     if topic.startswith(b"$") and topic_filter[:1] in (b"+", b"#"):
         return False
 
