@@ -7,13 +7,13 @@ import pytest
 from broker_ext.connections import admission
 from broker_ext.wire import Connack
 
-UNDER_WAY_MAX = 3
+IN_PROGRESS_MAX = 3
 IDS = [b"device-%d" % n for n in range(10)]
 
 
 @pytest.fixture(autouse=True)
 def few_places(monkeypatch):
-    monkeypatch.setattr(admission, "IN_PROGRESS_MAX", UNDER_WAY_MAX)
+    monkeypatch.setattr(admission, "IN_PROGRESS_MAX", IN_PROGRESS_MAX)
     monkeypatch.setattr(admission, "COUNTED_S", 3600)
 
 
@@ -38,16 +38,16 @@ def begun(broker):
 
 async def test_a_commit_has_only_a_few_connects_and_they_keep_their_order(broker):
     clients = await arrive(broker, IDS)
-    assert begun(broker) == UNDER_WAY_MAX
+    assert begun(broker) == IN_PROGRESS_MAX
     batches = broker.core.committer.batches
     broker.authenticating.set()
     for client in clients:
         await client.next(Connack)
     assert list(broker.core.registry.owners) == IDS
-    assert broker.core.committer.batches - batches >= len(IDS) / UNDER_WAY_MAX
+    assert broker.core.committer.batches - batches >= len(IDS) / IN_PROGRESS_MAX
 
 
-async def test_connects_that_hang_hold_nobody_up(broker, monkeypatch):
+async def test_hung_connects_do_not_block_other_clients(broker, monkeypatch):
     monkeypatch.setattr(admission, "COUNTED_S", 0.001)
     await arrive(broker, IDS)
     hanging, broker.authenticating = broker.authenticating, None
@@ -55,7 +55,7 @@ async def test_connects_that_hang_hold_nobody_up(broker, monkeypatch):
     hanging.set()
 
 
-async def test_a_client_that_leaves_while_it_waits_passes_on_its_place(broker):
+async def test_a_client_that_leaves_the_queue_frees_its_slot(broker):
     *gone, last = await arrive(broker, IDS)
     for client in gone:
         await client.cut()
@@ -66,12 +66,12 @@ async def test_a_client_that_leaves_while_it_waits_passes_on_its_place(broker):
 
 async def test_a_long_commit_gathers_few_connects_until_it_counts_as_hanging(broker, monkeypatch):
     monkeypatch.setattr(admission, "COUNTED_S", 0.001)
-    monkeypatch.setattr(admission, "AT_STORE_MAX", UNDER_WAY_MAX)
+    monkeypatch.setattr(admission, "AT_STORE_MAX", IN_PROGRESS_MAX)
     monkeypatch.setattr(admission, "HANGING_S", 3600)
     commit = broker.store.hang_submit()
     clients = await arrive(broker, IDS, hang=False)
     await asyncio.sleep(10 * admission.COUNTED_S)
-    assert begun(broker) == UNDER_WAY_MAX
+    assert begun(broker) == IN_PROGRESS_MAX
     monkeypatch.setattr(admission, "HANGING_S", 0.005)
     await broker.connect(b"transient", clean=True)
     commit.release()

@@ -113,7 +113,7 @@ async def test_a_will_is_published_if_the_token_allows_it(tmp_path, delay_s):
         assert broker.context.get_session("t/own").password is None
 
 
-async def test_such_a_will_outlives_a_restart_and_its_token_is_not_stored(tmp_path):
+async def test_a_will_allowed_by_a_token_survives_a_restart_and_the_token_is_not_stored(tmp_path):
     backend, device = login("backend", "t/#"), login("d", "t/own")
     options = {"will_recovery_delay": 0}
     async with running(tmp_path, plugins=JWT) as broker:
@@ -129,7 +129,7 @@ async def test_such_a_will_outlives_a_restart_and_its_token_is_not_stored(tmp_pa
         assert broker.core.metrics.wills == 1
 
 
-async def test_a_shadow_update_is_answered_by_whether_it_is_applied(tmp_path):
+async def test_the_puback_of_a_shadow_update_says_whether_it_was_applied(tmp_path):
     plugins = {
         **ANONYMOUS,
         "amqtt.contrib.shadows.ShadowPlugin": {"connection": f"sqlite+aiosqlite:///{tmp_path}/s"},

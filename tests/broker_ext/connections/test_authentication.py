@@ -70,7 +70,7 @@ async def refused(client: Client, reason: int) -> None:
     await client.closed()
 
 
-async def test_0x18_a_client_is_asked_back_and_accepted(broker: Broker) -> None:
+async def test_0x18_a_client_is_challenged_and_accepted(broker: Broker) -> None:
     client = await begin(broker)
     challenge = await client.next(Auth)
     assert challenge == Auth(0x18, auth(b"who?"))
@@ -83,7 +83,7 @@ async def test_0x18_a_client_is_asked_back_and_accepted(broker: Broker) -> None:
     assert broker.core.registry.owners[b"dev"].user == b"alice"
 
 
-async def test_0x87_a_client_that_the_method_refuses(broker: Broker) -> None:
+async def test_0x87_a_wrong_response_is_refused(broker: Broker) -> None:
     client = await begin(broker)
     await client.next(Auth)
     client.send(Auth(0x18, auth(b"foe")))
@@ -91,7 +91,7 @@ async def test_0x87_a_client_that_the_method_refuses(broker: Broker) -> None:
     assert b"dev" not in broker.core.registry.owners
 
 
-async def test_0x8c_a_method_that_nobody_provides(broker: Broker) -> None:
+async def test_0x8c_an_unknown_method_is_refused(broker: Broker) -> None:
     await refused(await begin(broker, method=b"unknown"), 0x8C)
 
 
@@ -103,14 +103,16 @@ async def test_0x8c_a_method_that_nobody_provides(broker: Broker) -> None:
         Auth(0, None),
     ],
 )
-async def test_0x82_an_answer_that_breaks_the_rules(broker: Broker, wrong: Auth) -> None:
+async def test_0x82_an_auth_with_the_wrong_method_or_reason_is_refused(
+    broker: Broker, wrong: Auth
+) -> None:
     client = await begin(broker)
     await client.next(Auth)
     client.send(wrong)
     await refused(client, 0x82)
 
 
-async def test_0x82_a_packet_in_the_middle_of_an_exchange(broker: Broker) -> None:
+async def test_0x82_a_publish_during_the_exchange_is_refused(broker: Broker) -> None:
     client = await begin(broker)
     await client.next(Auth)
     client.publish(b"t", b"1")
@@ -118,7 +120,7 @@ async def test_0x82_a_packet_in_the_middle_of_an_exchange(broker: Broker) -> Non
     assert broker.core.metrics.published == 0
 
 
-async def test_a_client_that_leaves_in_the_middle_is_gone(broker: Broker) -> None:
+async def test_a_disconnect_during_the_exchange_leaves_no_session(broker: Broker) -> None:
     client = await begin(broker)
     await client.next(Auth)
     await client.disconnect()
@@ -128,18 +130,18 @@ async def test_a_client_that_leaves_in_the_middle_is_gone(broker: Broker) -> Non
     assert not broker.core.registry.owners
 
 
-async def test_a_client_that_does_not_answer_has_the_time_of_a_connect() -> None:
+async def test_an_unanswered_challenge_is_refused_after_the_connect_timeout() -> None:
     async with running(connect_timeout_s=0.5) as broker:
         client = await begin(broker)
         await client.next(Auth)
         await refused(client, 0x87)
 
 
-async def test_a_method_that_fails_refuses(broker: Broker) -> None:
+async def test_an_exception_in_the_method_refuses_the_connect(broker: Broker) -> None:
     await refused(await begin(broker, b"bug"), 0x88)
 
 
-async def test_a_client_may_authenticate_again_beside_everything_else(broker: Broker) -> None:
+async def test_messages_flow_during_re_authentication(broker: Broker) -> None:
     client = await accepted(broker)
     await client.subscribe(b"t")
     publisher = await broker.connect(b"pub")
@@ -154,9 +156,7 @@ async def test_a_client_may_authenticate_again_beside_everything_else(broker: Br
 
 
 @pytest.mark.parametrize("data", [b"foe", b"other", b"bug"])
-async def test_0x87_who_cannot_authenticate_again_is_disconnected(
-    broker: Broker, data: bytes
-) -> None:
+async def test_0x87_a_failed_re_authentication_disconnects(broker: Broker, data: bytes) -> None:
     client = await accepted(broker)
     client.send(Auth(0x19, auth()))
     await client.next(Auth)
@@ -167,19 +167,19 @@ async def test_0x87_who_cannot_authenticate_again_is_disconnected(
 @pytest.mark.parametrize(
     "wrong", [Auth(0x19, auth(method=b"other")), Auth(0x18, auth(b"friend")), Auth(0x19, None)]
 )
-async def test_0x82_a_re_authentication_that_breaks_the_rules(broker: Broker, wrong: Auth) -> None:
+async def test_0x82_an_invalid_re_authentication_disconnects(broker: Broker, wrong: Auth) -> None:
     client = await accepted(broker)
     client.send(wrong)
     await ended(client, 0x82)
 
 
-async def test_0x82_auth_where_no_method_was_named(broker: Broker) -> None:
+async def test_0x82_auth_without_a_method_in_connect_disconnects(broker: Broker) -> None:
     client = await broker.connect(version=5)
     client.send(Auth(0x19, auth()))
     await ended(client, 0x82)
 
 
-async def test_0x9f_failures_of_every_method_count_until_some_time_has_passed() -> None:
+async def test_0x9f_failed_logins_of_all_methods_share_one_rate_limit() -> None:
     async with running(max_failed_logins=2) as broker:
         client = await begin(broker)
         await client.next(Auth)

@@ -83,7 +83,7 @@ async def test_a_paused_publisher_gets_pingresp_only_in_a_long_wait_for_its_ack(
             assert await client.subscribe(b"other") == b"\x01"
 
 
-def test_small_requests_pass_large_ones_but_not_for_ever():
+def test_the_fair_queue_prefers_small_requests_without_starving_large_ones():
     queue = FairQueue()
     for _ in range(10):
         queue.add("large", 100)

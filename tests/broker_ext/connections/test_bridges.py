@@ -14,7 +14,7 @@ async def bridge_of(broker, version):
 
 
 @pytest.mark.parametrize(("version", "head"), [(3, b"MQIsdp\x83"), (4, b"MQTT\x84")])
-def test_the_level_is_the_version_with_its_highest_bit(version, head):
+def test_the_bridge_protocol_level_is_the_version_with_the_high_bit_set(version, head):
     connect = Connect(version, b"bridge", is_bridge=True)
     assert head in encode(connect)
     assert Decoder().feed(encode(connect)) == [connect]

@@ -9,7 +9,9 @@ from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 @pytest.mark.parametrize("state", ["stopped", "standby"])
 @pytest.mark.parametrize("method", ["broadcast_message", "retain_message"])
-async def test_a_broker_that_does_not_serve_says_so(tmp_path, state, method):
+async def test_a_stopped_or_standby_broker_raises_for_qos_1_and_2_and_drops_qos_0(
+    tmp_path, state, method
+):
     async with running(tmp_path) as broker:
         core, send = broker.core, getattr(broker.context, method)
         if state == "stopped":
@@ -25,7 +27,7 @@ async def test_a_broker_that_does_not_serve_says_so(tmp_path, state, method):
         assert core.metrics.dropped_publish_denied == 2
 
 
-async def test_sessions_that_amqtt_would_not_keep_leave_the_context(tmp_path):
+async def test_expired_and_clean_sessions_are_removed_from_the_context(tmp_path):
     named = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
     async with running(tmp_path, plugins=named, session_expiry_interval=3600) as broker:
         for name in (b"kept", b"expired", b"clean"):

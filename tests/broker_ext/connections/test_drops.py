@@ -11,7 +11,9 @@ from tests.support.mqtt import running
     ("version", "qos", "counted"),
     [(4, 0, 1), (4, 1, 1), (4, 2, 1), (5, 0, 1), (5, 1, 0), (5, 2, 0)],
 )
-async def test_a_refused_publish(topic, version, qos, counted):
+async def test_a_refused_publish_is_counted_unless_its_sender_gets_a_reason_code(
+    topic, version, qos, counted
+):
     async with running() as broker:
         broker.slow = True
         client = await broker.connect(version=version)
@@ -21,7 +23,7 @@ async def test_a_refused_publish(topic, version, qos, counted):
 
 
 @pytest.mark.parametrize(("qos", "answer"), [(1, Puback), (2, Pubrec)])
-async def test_a_delivery_that_the_subscriber_rejects(qos, answer):
+async def test_a_delivery_that_the_subscriber_rejects_is_counted_once(qos, answer):
     async with running() as broker:
         subscriber = await broker.subscriber(b"s", (b"a", 2), version=5)
         await (await broker.connect()).deliver(b"a", b"x", qos=qos)

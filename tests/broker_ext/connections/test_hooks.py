@@ -28,7 +28,7 @@ async def broker() -> AsyncIterator[Broker]:
         yield broker
 
 
-async def test_messages_arrive_in_order_and_without_what_is_not_permitted(
+async def test_permitted_messages_arrive_in_order_and_denied_messages_are_skipped(
     broker: Broker,
 ) -> None:
     subscriber = await broker.subscriber(b"s", (b"#", 2))
@@ -41,7 +41,7 @@ async def test_messages_arrive_in_order_and_without_what_is_not_permitted(
     assert broker.is_idle(b"s")
 
 
-async def test_a_backlog_arrives_in_order_and_without_what_is_not_permitted(
+async def test_a_backlog_arrives_in_order_without_its_denied_messages(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"s", b"#")
@@ -74,7 +74,7 @@ async def test_a_message_that_may_not_be_published_is_acknowledged_and_dropped(
     await publisher.quiet()
 
 
-async def test_packets_are_handled_in_order_while_a_plugin_thinks(broker: Broker) -> None:
+async def test_packets_are_handled_in_order_while_a_plugin_is_slow(broker: Broker) -> None:
     broker.slow_filters[b"slow"] = asyncio.Event()
     client = await broker.connect(b"c")
     client.send_bytes(b"\x82\x09\x00\x01\x00\x04slow\x01")
@@ -86,7 +86,7 @@ async def test_packets_are_handled_in_order_while_a_plugin_thinks(broker: Broker
     assert got == {Puback, Publish}
 
 
-async def test_qos_0_and_transient_sessions_are_asked_for_too(broker: Broker) -> None:
+async def test_the_acl_also_checks_qos_0_and_clean_sessions(broker: Broker) -> None:
     subscriber = await broker.connect(b"s", clean=True)
     await subscriber.subscribe((b"#", 1))
     publisher = await broker.connect(b"p", clean=True)
@@ -105,13 +105,13 @@ async def test_a_client_that_leaves_while_a_plugin_is_asked_loses_nothing(
     session = broker.session(b"s")
     asked, answer = asyncio.Event(), asyncio.Event()
 
-    async def thinks(topic: bytes) -> bool:
+    async def slow_check(topic: bytes) -> bool:
         del topic
         asked.set()
         await answer.wait()
         return True
 
-    session.peer.hooks.may_receive = thinks  # type: ignore[attr-defined]
+    session.peer.hooks.may_receive = slow_check  # type: ignore[attr-defined]
     await publisher.deliver(b"a", b"1", b"2")
     await asked.wait()
     await subscriber.cut()
@@ -125,22 +125,22 @@ async def test_a_client_that_leaves_while_a_plugin_is_asked_loses_nothing(
 
 
 @asynccontextmanager
-async def holding(session: Session) -> AsyncIterator[asyncio.Event]:
+async def blocked_acl(session: Session) -> AsyncIterator[asyncio.Event]:
     """Block a session's delivery checks. Yield an event that is set when a check begins."""
     answer, asked = asyncio.Event(), asyncio.Event()
 
-    async def thinks(topic: bytes) -> bool:
+    async def slow_check(topic: bytes) -> bool:
         asked.set()
         await answer.wait()
         return not topic.startswith(b"secret")
 
-    session.peer.hooks.may_receive = thinks  # type: ignore[attr-defined]
+    session.peer.hooks.may_receive = slow_check  # type: ignore[attr-defined]
     yield asked
     answer.set()
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_what_was_claimed_before_a_crash_is_asked_about_before_it_is_sent(qos: int) -> None:
+async def test_deliveries_claimed_before_a_crash_are_checked_again(qos: int) -> None:
     """Of two messages one was sent and not acknowledged, and one was not sent."""
     async with running(max_inflight=1) as broker:
         client = await broker.subscriber(b"c", (b"#", 2))
@@ -161,7 +161,7 @@ async def test_what_was_claimed_before_a_crash_is_asked_about_before_it_is_sent(
         assert broker.core.metrics.forbidden == 2
 
 
-async def test_a_copy_of_a_retained_message_is_asked_about_before_it_is_sent() -> None:
+async def test_a_retained_message_is_checked_again_before_it_is_resent() -> None:
     async with running() as broker:
         publisher = await broker.connect(b"p", clean=True)
         for topic in (b"open", b"secret"):
@@ -177,7 +177,7 @@ async def test_a_copy_of_a_retained_message_is_asked_about_before_it_is_sent() -
         assert await broker.unsettled(b"c") == []
 
 
-async def test_a_subscription_that_is_not_permitted_any_more_is_not_served(
+async def test_a_revoked_subscription_is_paused_until_it_is_permitted_again(
     broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The pause includes the subscription's unacknowledged messages."""
@@ -208,7 +208,7 @@ async def test_a_subscription_that_is_not_permitted_any_more_is_not_served(
     await client.quiet()
 
 
-async def test_what_was_revoked_can_be_unsubscribed_and_subscribed_again(broker: Broker) -> None:
+async def test_a_revoked_filter_can_be_unsubscribed_and_subscribed_again(broker: Broker) -> None:
     client = await broker.connect(b"c", version=5)
     await client.subscribe(b"a", b"b")
     await client.disconnect()
@@ -223,7 +223,7 @@ async def test_what_was_revoked_can_be_unsubscribed_and_subscribed_again(broker:
     assert len(broker.core.router._places) == 1
 
 
-async def test_what_is_acknowledged_while_it_is_asked_about_again_is_not_sent_again(
+async def test_a_delivery_acknowledged_during_its_acl_check_is_not_resent(
     broker: Broker,
 ) -> None:
     """A client repeats the PUBREC that got lost with its last connection."""
@@ -234,7 +234,7 @@ async def test_what_is_acknowledged_while_it_is_asked_about_again_is_not_sent_ag
     await client.cut()
     gate = broker.store.hang_read()  # before it is sent again
     client = await broker.connect(b"c")
-    async with holding(broker.session(b"c")) as asked:
+    async with blocked_acl(broker.session(b"c")) as asked:
         gate.release()
         await asked.wait()
         client.send(Pubrec(sent.packet_id))
@@ -245,13 +245,13 @@ async def test_what_is_acknowledged_while_it_is_asked_about_again_is_not_sent_ag
     assert await client.payloads(1) == [b"2"]
 
 
-async def test_what_is_still_asked_about_when_the_connection_ends_was_not_sent(
+async def test_a_delivery_whose_acl_check_is_pending_at_disconnect_counts_as_unsent(
     broker: Broker,
 ) -> None:
     """So the message has no DUP flag later, and a group may reassign it even with QoS 2."""
     client = await broker.subscriber(b"c", (b"a", 2), (b"$share/g/s", 2))
     publisher = await broker.connect(b"p", clean=True)
-    async with holding(broker.session(b"c")) as asked:
+    async with blocked_acl(broker.session(b"c")) as asked:
         await publisher.deliver(b"a", b"1", qos=2)
         await publisher.deliver(b"s", b"2", qos=2)
         await asked.wait()
@@ -266,7 +266,7 @@ async def test_what_is_still_asked_about_when_the_connection_ends_was_not_sent(
     await client.quiet()
 
 
-async def test_more_than_may_wait_for_a_plugin_waits_in_the_session() -> None:
+async def test_retained_messages_beyond_the_queue_limit_wait_for_a_slow_plugin() -> None:
     """Retained messages with QoS 0 are not dropped, though they come faster than the answers."""
 
     def prepare(broker: Broker) -> None:

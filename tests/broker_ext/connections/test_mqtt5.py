@@ -30,22 +30,22 @@ def properties(*pairs: tuple[int, int | bytes | tuple[bytes, bytes]]) -> Propert
     return Properties(pairs)
 
 
-def told(client: Client) -> Properties:
+def connack_properties(client: Client) -> Properties:
     """Return the properties of the client's CONNACK."""
     assert client.connack.properties is not None
     return client.connack.properties
 
 
-async def test_connack_says_what_the_broker_limits(broker: Broker) -> None:
+async def test_connack_announces_the_default_limits(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, keep_alive=60)
-    assert dict(told(client).pairs) == {
+    assert dict(connack_properties(client).pairs) == {
         Property.RECEIVE_MAXIMUM: 1000,
         Property.MAXIMUM_PACKET_SIZE: 16 << 20,
         Property.TOPIC_ALIAS_MAXIMUM: 16,
     }
 
 
-async def test_connack_says_everything_that_is_limited() -> None:
+async def test_connack_announces_every_configured_limit() -> None:
     async with running(
         max_qos=1,
         receive_maximum=65_535,
@@ -60,8 +60,8 @@ async def test_connack_says_everything_that_is_limited() -> None:
     ) as broker:
         asked = properties((Property.REQUEST_RESPONSE_INFORMATION, 1))
         client = await broker.connect(b"", version=5, keep_alive=60, properties=asked)
-        assigned = told(client).get(Property.ASSIGNED_CLIENT_IDENTIFIER)
-        assert dict(told(client).pairs) == {
+        assigned = connack_properties(client).get(Property.ASSIGNED_CLIENT_IDENTIFIER)
+        assert dict(connack_properties(client).pairs) == {
             Property.SESSION_EXPIRY_INTERVAL: 100,
             Property.MAXIMUM_QOS: 1,
             Property.RETAIN_AVAILABLE: 0,
@@ -73,15 +73,17 @@ async def test_connack_says_everything_that_is_limited() -> None:
             Property.RESPONSE_INFORMATION: b"answers/" + assigned + b"/",
         }
         client = await broker.connect(b"dev", version=5, keep_alive=20, expiry=50)
-        assert told(client).get(Property.RESPONSE_INFORMATION) is None  # it did not ask
-        assert told(client).get(Property.SERVER_KEEP_ALIVE) is None
-        assert told(client).get(Property.SESSION_EXPIRY_INTERVAL) is None
+        assert (
+            connack_properties(client).get(Property.RESPONSE_INFORMATION) is None
+        )  # it did not ask
+        assert connack_properties(client).get(Property.SERVER_KEEP_ALIVE) is None
+        assert connack_properties(client).get(Property.SESSION_EXPIRY_INTERVAL) is None
 
 
-async def test_the_server_keep_alive_is_the_one_that_counts() -> None:
+async def test_the_server_keep_alive_overrides_that_of_the_client() -> None:
     async with running(max_keep_alive_s=10) as broker:
         client = await broker.connect(b"dev", version=5, keep_alive=0)
-        assert told(client).get(Property.SERVER_KEEP_ALIVE) == 10
+        assert connack_properties(client).get(Property.SERVER_KEEP_ALIVE) == 10
         broker.core._look_for_silence()
         broker.clock.advance(ms=14_900)
         broker.core._look_for_silence()
@@ -92,7 +94,7 @@ async def test_the_server_keep_alive_is_the_one_that_counts() -> None:
         assert (await client.next(Disconnect)).reason == 0x8D
 
 
-async def test_every_qos_goes_from_each_version_to_the_other(broker: Broker) -> None:
+async def test_every_qos_is_delivered_between_mqtt_3_1_1_and_5(broker: Broker) -> None:
     for sender, receiver in ((4, 5), (5, 4), (5, 5)):
         name = b"%d%d" % (sender, receiver)
         subscriber = await broker.connect(b"sub" + name, version=receiver)
@@ -104,7 +106,7 @@ async def test_every_qos_goes_from_each_version_to_the_other(broker: Broker) -> 
             assert (got.qos, got.payload) == (qos, b"%d" % qos)
 
 
-async def test_properties_go_on_with_a_message_in_their_order(broker: Broker) -> None:
+async def test_properties_are_forwarded_in_order(broker: Broker) -> None:
     subscriber = await broker.connect(b"sub", version=5)
     await subscriber.subscribe((b"t", 1))
     publisher = await broker.connect(b"pub", version=5)
@@ -120,16 +122,16 @@ async def test_properties_go_on_with_a_message_in_their_order(broker: Broker) ->
     assert got.properties == properties((Property.MESSAGE_EXPIRY_INTERVAL, 60), *sent)
 
 
-async def test_an_empty_client_id_is_assigned_and_told_whatever_clean_start_is(
+async def test_an_empty_client_id_gets_an_assigned_id_with_or_without_clean_start(
     broker: Broker,
 ) -> None:
     for clean in (True, False):
         client = await broker.connect(b"", version=5, clean=clean)
-        assigned = told(client).get(Property.ASSIGNED_CLIENT_IDENTIFIER)
+        assigned = connack_properties(client).get(Property.ASSIGNED_CLIENT_IDENTIFIER)
         assert assigned in broker.core.registry.owners
 
 
-async def test_clean_start_and_expiry_are_two_things(broker: Broker) -> None:
+async def test_clean_start_and_session_expiry_are_independent(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, clean=True, expiry=100)
     assert not client.connack.session_present
     await client.subscribe((b"t", 1))
@@ -193,14 +195,14 @@ async def test_the_receive_maximum_is_the_window_also_on_resume(broker: Broker) 
     assert [p.packet_id for p in got] == [p.packet_id for p in first]
 
 
-async def test_a_takeover_is_told(broker: Broker) -> None:
+async def test_a_takeover_sends_disconnect_to_the_old_connection(broker: Broker) -> None:
     older = await broker.connect(b"dev", version=5)
     await broker.connect(b"dev", version=5)
     assert (await older.next(Disconnect)).reason == 0x8E
     await older.closed()
 
 
-async def test_0x11_unsuback_says_what_was_there(broker: Broker) -> None:
+async def test_0x11_unsuback_reports_a_subscription_that_did_not_exist(broker: Broker) -> None:
     for clean in (True, False):
         client = await broker.connect(b"dev", version=5, clean=clean)
         await client.subscribe(b"a")
@@ -208,7 +210,7 @@ async def test_0x11_unsuback_says_what_was_there(broker: Broker) -> None:
 
 
 @pytest.mark.parametrize("level", [0, 6, 77])
-async def test_a_version_that_is_not_known_is_answered_as_3_1_1_must_be(
+async def test_an_unknown_protocol_level_is_refused_with_return_code_1(
     broker: Broker, level: int
 ) -> None:
     """[MQTT-3.1.2-2]: return code 1; MQTT 5 leaves it to the server."""
@@ -221,7 +223,7 @@ async def test_a_version_that_is_not_known_is_answered_as_3_1_1_must_be(
 # ----------------------------------------------------------------------- session expiry
 
 
-async def test_a_session_that_ends_with_its_connection_is_not_taken_over(broker: Broker) -> None:
+async def test_a_takeover_does_not_resume_a_session_with_expiry_0(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, clean=False, expiry=0)
     await client.subscribe(b"t")
     newer = await broker.connect(b"dev", version=5, clean=False, expiry=0)
@@ -256,7 +258,7 @@ async def test_expiry_counts_from_the_disconnect_over_restarts_and_clock_jumps(
 async def test_the_configured_maximum_caps_the_expiry_and_disconnect_is_capped_too() -> None:
     async with running(session_expiry_interval_s=60) as broker:
         client = await broker.connect(b"dev", version=5, expiry=FOR_EVER)
-        assert told(client).get(Property.SESSION_EXPIRY_INTERVAL) == 60
+        assert connack_properties(client).get(Property.SESSION_EXPIRY_INTERVAL) == 60
         await client.disconnect(
             properties=properties((Property.SESSION_EXPIRY_INTERVAL, 4_000_000_000))
         )
@@ -265,7 +267,7 @@ async def test_the_configured_maximum_caps_the_expiry_and_disconnect_is_capped_t
         assert snapshot.consumer.expiry_s == 60
 
 
-async def test_an_expiry_is_that_of_the_last_connection(broker: Broker) -> None:
+async def test_the_last_connection_sets_the_session_expiry(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, expiry=10)
     await client.quiet()
     await client.cut()
@@ -292,14 +294,17 @@ async def pruned(broker: Broker) -> None:
     await run_retention(broker.core)
 
 
-async def test_a_reset_is_told_in_a_reason_string_and_again_until_it_was_heard() -> None:
+async def test_the_reason_string_of_a_reset_is_repeated_until_the_client_has_read_it() -> None:
     async with running(max_messages=1) as broker:
         await pruned(broker)
         for _ in range(2):
             client = await broker.connect(b"dev", version=5)
             assert not client.connack.session_present
-            assert told(client).get(Property.REASON_STRING) == b"resume: 410 max_messages"
-            assert told(client).all(Property.USER_PROPERTY) == (
+            assert (
+                connack_properties(client).get(Property.REASON_STRING)
+                == b"resume: 410 max_messages"
+            )
+            assert connack_properties(client).all(Property.USER_PROPERTY) == (
                 (b"resume", b"410 max_messages"),
                 (b"position", b"0"),
                 (b"floor", b"10"),
@@ -311,27 +316,31 @@ async def test_a_reset_is_told_in_a_reason_string_and_again_until_it_was_heard()
         await client.cut()
         client = await broker.connect(b"dev", version=5)
         assert client.connack.session_present
-        assert told(client).get(Property.REASON_STRING) is None
+        assert connack_properties(client).get(Property.REASON_STRING) is None
 
 
-async def test_who_wants_no_problem_information_is_still_told_of_a_reset() -> None:
+async def test_connack_reports_a_reset_even_without_request_problem_information() -> None:
     async with running(max_messages=1) as broker:
         await pruned(broker)
         asked = properties((Property.REQUEST_PROBLEM_INFORMATION, 0))
         client = await broker.connect(b"dev", version=5, properties=asked)
         assert not client.connack.session_present
-        assert (Property.USER_PROPERTY, (b"resume", b"410 max_messages")) in told(client).pairs
+        assert (Property.USER_PROPERTY, (b"resume", b"410 max_messages")) in connack_properties(
+            client
+        ).pairs
 
 
-async def test_another_generation_is_told_in_a_reason_string(broker: Broker) -> None:
+async def test_a_generation_change_is_reported_in_a_reason_string(broker: Broker) -> None:
     await broker.offline_session(b"dev", b"t")
     await broker.stop()
     faults.restore(broker.store.inner, "f" * 32)  # type: ignore[arg-type]
     await broker.start(on_generation_change="reset")
     client = await broker.connect(b"dev", version=5)
     assert not client.connack.session_present
-    assert told(client).get(Property.REASON_STRING) == b"resume: 409 generation-changed"
-    assert told(client).all(Property.USER_PROPERTY) == (
+    assert (
+        connack_properties(client).get(Property.REASON_STRING) == b"resume: 409 generation-changed"
+    )
+    assert connack_properties(client).all(Property.USER_PROPERTY) == (
         (b"resume", b"409 generation-changed"),
         (b"position", b"0"),
         (b"head", b"0"),
@@ -339,7 +348,7 @@ async def test_another_generation_is_told_in_a_reason_string(broker: Broker) -> 
     )
 
 
-async def test_a_refusal_during_the_replay_is_told_in_a_reason_string_with_0x83(
+async def test_a_damaged_backlog_message_disconnects_with_a_reason_string_and_0x83(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"dev", b"t")
@@ -356,13 +365,15 @@ async def test_a_refusal_during_the_replay_is_told_in_a_reason_string_with_0x83(
     await client.closed()
     client = await broker.connect(b"dev", version=5)
     assert not client.connack.session_present
-    assert told(client).get(Property.REASON_STRING) == b"resume: 410 history-unavailable"
+    assert (
+        connack_properties(client).get(Property.REASON_STRING) == b"resume: 410 history-unavailable"
+    )
 
 
 # ----------------------------------------------------------------------------- aliases
 
 
-async def test_a_clients_aliases_are_its_connections_and_change_their_meaning(
+async def test_inbound_topic_aliases_can_be_reassigned_and_end_with_the_connection(
     broker: Broker,
 ) -> None:
     subscriber = await broker.subscriber(b"sub", b"#", version=5)
@@ -408,7 +419,7 @@ async def test_topics_are_sent_under_aliases_where_the_client_permits_it(broker:
 
 
 @pytest.mark.parametrize("clean", [True, False])
-async def test_a_pubrec_that_refuses_ends_the_delivery(broker: Broker, clean: bool) -> None:
+async def test_a_pubrec_with_an_error_code_ends_the_delivery(broker: Broker, clean: bool) -> None:
     asked = properties((Property.RECEIVE_MAXIMUM, 1))
     client = await broker.connect(b"dev", version=5, clean=clean, properties=asked)
     await client.subscribe((b"t", 2))
@@ -425,7 +436,7 @@ async def test_a_pubrec_that_refuses_ends_the_delivery(broker: Broker, clean: bo
     assert await client.payloads(1) == [b"3"]
 
 
-async def test_a_puback_that_refuses_is_a_puback(broker: Broker) -> None:
+async def test_a_puback_with_an_error_code_settles_the_delivery(broker: Broker) -> None:
     client = await broker.subscriber(b"dev", b"t", version=5)
     publisher = await broker.connect(b"pub")
     await publisher.deliver(b"t", b"1")
@@ -436,7 +447,7 @@ async def test_a_puback_that_refuses_is_a_puback(broker: Broker) -> None:
     assert await broker.unsettled(b"dev") == []
 
 
-async def test_everything_the_broker_sends_to_3_1_1_is_3_1_1(broker: Broker) -> None:
+async def test_a_message_with_properties_reaches_a_3_1_1_client_intact(broker: Broker) -> None:
     old = await broker.subscriber(b"old", b"#", version=4)
     new = await broker.connect(b"new", version=5)
     new.publish(
@@ -449,7 +460,7 @@ async def test_everything_the_broker_sends_to_3_1_1_is_3_1_1(broker: Broker) -> 
     assert (packet.topic, packet.payload) == (b"t", b"1")
 
 
-async def test_a_connection_that_is_over_is_freed_at_once(broker: Broker) -> None:
+async def test_a_closed_connection_is_freed_without_the_garbage_collector(broker: Broker) -> None:
     client = await broker.subscriber(b"dev", b"t", version=5, properties=properties((34, 5)))
     (connection,) = broker.core.connection_set.connections
     left = weakref.ref(connection)

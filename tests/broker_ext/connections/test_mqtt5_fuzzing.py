@@ -249,7 +249,7 @@ subscribes = st.builds(
     st.integers(0, 2),
 )
 ACKNOWLEDGE = "acknowledge"
-HEAR = "hear"
+OTHER_PUBLISHES = "hear"
 """The step in which another client publishes."""
 LATER = "later"
 auths = st.tuples(st.sampled_from((0x18, 0x18, 0x19)), st.sampled_from((b"m", b"n"))).flatmap(
@@ -265,12 +265,12 @@ auths = st.tuples(st.sampled_from((0x18, 0x18, 0x19)), st.sampled_from((b"m", b"
         )
     )
 )
-spoken = st.one_of(
+client_steps = st.one_of(
     auths,
     publishes(),
     publishes(),
     subscribes,
-    st.sampled_from((ACKNOWLEDGE, ACKNOWLEDGE, HEAR, HEAR, LATER)),
+    st.sampled_from((ACKNOWLEDGE, ACKNOWLEDGE, OTHER_PUBLISHES, OTHER_PUBLISHES, LATER)),
     st.integers(1, 5).map(Pubrel),
     strategies.from_clients(5),
 )
@@ -280,10 +280,12 @@ noise = st.one_of(
         lambda drawn: flipped(encode(drawn[0], 5), drawn[1], drawn[2])
     ),
 )
-listens = Subscribe(1, (SubscribeFilter(b"#", 2),))
-steps = st.lists(spoken, max_size=12)
+subscribe_all = Subscribe(1, (SubscribeFilter(b"#", 2),))
+steps = st.lists(client_steps, max_size=12)
 scenarios = st.lists(
-    st.tuples(connects(), steps | steps.map(lambda more: [listens, *more]), st.none() | noise),
+    st.tuples(
+        connects(), steps | steps.map(lambda more: [subscribe_all, *more]), st.none() | noise
+    ),
     min_size=1,
     max_size=3,
 )
@@ -308,7 +310,7 @@ async def act(
     if step == LATER:
         clock.advance(ms=1_000)
         return
-    if step == HEAR:
+    if step == OTHER_PUBLISHES:
         for i in range(6):
             connection.registry.router.publish(
                 b"topic/%d" % (i % 4), b"x" * i, i % 3, origin=b"other"
@@ -317,12 +319,12 @@ async def act(
         return
     if step == ACKNOWLEDGE:
         for packet_id, qos in list(client.in_flight.items()):
-            await say(client, connection, {1: Puback, 2: Pubrec, 3: Pubcomp}[qos](packet_id))
+            await send(client, connection, {1: Puback, 2: Pubrec, 3: Pubcomp}[qos](packet_id))
         return
-    await say(client, connection, step)
+    await send(client, connection, step)
 
 
-async def say(client: CheckingTransport, connection: Connection, packet: Packet) -> None:
+async def send(client: CheckingTransport, connection: Connection, packet: Packet) -> None:
     client.says(packet)
     data = encode(packet, 5)
     connection.data_received(data[: len(data) // 2])
@@ -330,7 +332,7 @@ async def say(client: CheckingTransport, connection: Connection, packet: Packet)
     await turns()
 
 
-async def tell(
+async def run_scenario(
     drawn: list[tuple[Connect, list[Any], bytes | None]], bugs: Bugs, *, slow: bool
 ) -> None:
     asyncio.get_running_loop().set_exception_handler(bugs.in_callback)
@@ -342,7 +344,7 @@ async def tell(
     for connect, steps, end in drawn:
         client = CheckingTransport(connect)
         connection = Connection(core.connection_set, client, Hooks(slow=slow), peername="fuzz")
-        await say(client, connection, connect)
+        await send(client, connection, connect)
         for step in steps:
             if client.closed:
                 break
@@ -368,7 +370,7 @@ async def bystanders_notice_nothing(core: Core) -> None:
     connection = Connection(core.connection_set, client, Hooks(slow=False), peername="bystander")
     subscribe = Subscribe(1, (SubscribeFilter(b"quiet", 1),))
     for packet in (connect, subscribe, Publish(2, b"quiet", 1, b"x"), Pingreq()):
-        await say(client, connection, packet)
+        await send(client, connection, packet)
     assert [type(p).__name__ for p in client.packets][:2] == ["Connack", "Suback"]
     assert sorted(type(p).__name__ for p in client.packets[2:]) == ["Pingresp", "Puback", "Publish"]
     connection.connection_lost(None)
@@ -392,14 +394,14 @@ class Bugs(logging.Handler):
 
 @pytest.mark.campaign
 @given(scenarios, st.booleans())
-def test_whatever_a_client_says_it_is_answered_within_its_terms(
+def test_random_input_gets_valid_answers_within_the_clients_limits(
     drawn: list[tuple[Connect, list[Any], bytes | None]], slow: bool
 ) -> None:
     bugs = Bugs()
     log = logging.getLogger("amqtt_durable")
     log.addHandler(bugs)
     try:
-        asyncio.run(tell(drawn, bugs, slow=slow))
+        asyncio.run(run_scenario(drawn, bugs, slow=slow))
     finally:
         log.removeHandler(bugs)
     assert not bugs.found, bugs.found[0]

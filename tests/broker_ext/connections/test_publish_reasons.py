@@ -11,7 +11,7 @@ from tests.support.mqtt import Broker, Client, running
 NO_MATCHING, QUOTA = 0x10, 0x97
 
 
-async def told(client: Client, topic: bytes, qos: int, *, retain: bool = False) -> int:
+async def publish_reason(client: Client, topic: bytes, qos: int, *, retain: bool = False) -> int:
     """Publish a message, and return the reason code of its acknowledgement."""
     number = client.publish(topic, b"m", qos, retain=retain)
     packet = await client.next(Puback if qos == 1 else Pubrec)  # type: ignore[type-var]
@@ -29,20 +29,20 @@ async def test_0x10_a_publisher_is_told_that_there_are_no_matching_subscribers(
     broker: Broker, qos: int, clean: bool
 ) -> None:
     sender = await broker.connect(b"p", clean=clean, version=5)
-    assert await told(sender, b"t", qos) == NO_MATCHING
+    assert await publish_reason(sender, b"t", qos) == NO_MATCHING
     await broker.offline_session(b"s", b"t")
-    assert await told(sender, b"t", qos) == 0
-    assert await told(sender, b"u", qos) == NO_MATCHING
+    assert await publish_reason(sender, b"t", qos) == 0
+    assert await publish_reason(sender, b"u", qos) == NO_MATCHING
     await sender.subscribe((b"own", 1 | 0x04))  # No Local
-    assert await told(sender, b"own", qos) == (NO_MATCHING if clean else 0)
+    assert await publish_reason(sender, b"own", qos) == (NO_MATCHING if clean else 0)
     listener = await broker.connect(b"l", clean=True)
     await listener.subscribe((b"u", 0))
-    assert await told(sender, b"u", qos) == 0
+    assert await publish_reason(sender, b"u", qos) == 0
     await listener.disconnect()
-    assert await told(sender, b"u", qos) == NO_MATCHING
+    assert await publish_reason(sender, b"u", qos) == NO_MATCHING
 
 
-async def test_3_1_1_is_not_told(broker: Broker) -> None:
+async def test_mqtt_3_1_1_gets_a_plain_puback(broker: Broker) -> None:
     sender = await broker.connect(b"p", clean=True)
     sender.publish(b"t", b"m", 1)
     assert await sender.next(Puback) == Puback(1)
@@ -53,19 +53,21 @@ async def test_0x97_a_message_that_cannot_be_retained_is_refused_whole() -> None
         listener = await broker.connect(b"l", clean=True)
         await listener.subscribe((b"#", 0))
         sender = await broker.connect(b"p", clean=True, version=5)
-        assert await told(sender, b"1", 1, retain=True) == 0
+        assert await publish_reason(sender, b"1", 1, retain=True) == 0
         for qos in (1, 2):
-            assert await told(sender, b"2", qos, retain=True) == QUOTA
+            assert await publish_reason(sender, b"2", qos, retain=True) == QUOTA
         sender.publish(b"3", b"m", 0, retain=True)  # QoS 0 is delivered, but not retained
-        assert await told(sender, b"1", 2, retain=True) == 0  # a replacement fits
-        assert await told(sender, b"4", 1) == 0
+        assert await publish_reason(sender, b"1", 2, retain=True) == 0  # a replacement fits
+        assert await publish_reason(sender, b"4", 1) == 0
         got = await listener.publishes(4)
         assert [p.topic for p in got] == [b"1", b"3", b"1", b"4"]
         assert broker.core.metrics.refused_quota == 2
         assert [m.topic for m in await broker.store.inner.retained()] == [b"1"]
 
 
-async def test_0x97_a_full_disk_is_told_where_it_can_be_told_at_once(broker: Broker) -> None:
+async def test_0x97_a_full_disk_refuses_mqtt_5_publishers_with_no_pending_ack(
+    broker: Broker,
+) -> None:
     await broker.offline_session(b"s", (b"t", 2))
     first = await broker.connect(b"p1", clean=True, version=5)
     second = await broker.connect(b"p2", clean=True, version=5)
@@ -74,9 +76,9 @@ async def test_0x97_a_full_disk_is_told_where_it_can_be_told_at_once(broker: Bro
     first.publish(b"t", b"accepted", 1)
     await broker.turns(lambda: broker.core.committer.full)
     for qos in (1, 2):
-        assert await told(second, b"t", qos) == QUOTA
-    assert await told(second, b"u", 1, retain=True) == QUOTA
-    assert await told(second, b"u", 1) == NO_MATCHING  # this one needs no disk
+        assert await publish_reason(second, b"t", qos) == QUOTA
+    assert await publish_reason(second, b"u", 1, retain=True) == QUOTA
+    assert await publish_reason(second, b"u", 1) == NO_MATCHING  # this one needs no disk
     first.publish(b"t", b"waits too", 1)
     old.publish(b"t", b"of 3.1.1", 1)
     await first.quiet()
@@ -84,11 +86,11 @@ async def test_0x97_a_full_disk_is_told_where_it_can_be_told_at_once(broker: Bro
     broker.store.heal()
     assert [(await first.next(Puback)).reason for _ in range(2)] == [0, 0]
     await old.next(Puback)
-    assert await told(second, b"t", 1) == 0
+    assert await publish_reason(second, b"t", 1) == 0
     assert await broker.history() == [b"accepted", b"waits too", b"of 3.1.1", b"m"]
 
 
-async def test_a_disk_that_fails_otherwise_is_waited_for(broker: Broker) -> None:
+async def test_an_io_error_delays_the_puback_instead_of_refusing(broker: Broker) -> None:
     await broker.offline_session(b"s", b"t")
     first = await broker.connect(b"p1", clean=True, version=5)
     second = await broker.connect(b"p2", clean=True, version=5)

@@ -36,7 +36,7 @@ async def test_0x8f_a_filter_that_is_too_long_or_too_deep_is_refused(
 
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("topic", [LONG, DEEP])
-async def test_0x90_a_message_to_a_topic_that_is_too_long_or_too_deep_is_not_taken(
+async def test_0x90_a_publish_to_a_topic_that_is_too_long_or_too_deep_is_dropped(
     strict: Broker, version: int, topic: bytes
 ) -> None:
     """MQTT 3.1.1 has no negative acknowledgement [MQTT-3.3.5-2]."""
@@ -55,7 +55,7 @@ async def test_0x90_a_message_to_a_topic_that_is_too_long_or_too_deep_is_not_tak
     assert await strict.history() == []
 
 
-async def test_an_alias_of_a_topic_that_is_too_long_keeps_little_of_it(strict: Broker) -> None:
+async def test_the_alias_of_an_overlong_topic_stores_only_a_prefix(strict: Broker) -> None:
     publisher = await strict.connect(version=5, clean=True)
     aliased = Properties(((Property.TOPIC_ALIAS, 1),))
     for topic in (b"a" * 60_000, b""):
@@ -88,7 +88,7 @@ async def test_0x97_subscriptions_of_a_client_are_bounded(
         assert await client.subscribe(b"3", b"11") == bytes([code, 1])
 
 
-async def test_what_the_filters_of_one_client_add_to_a_match_is_bounded(broker: Broker) -> None:
+async def test_wildcard_patterns_per_client_are_limited(broker: Broker) -> None:
     """A pattern is the position of a filter's wildcards. Each pattern costs a lookup per topic."""
     client = await broker.connect(clean=True, version=5)
     filters = [b"/".join(levels) + b"/x" for levels in product((b"+", b"a"), repeat=9)]

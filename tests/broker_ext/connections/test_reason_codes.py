@@ -73,7 +73,7 @@ def connect_5(rest: bytes, flags: int = 2) -> bytes:
         connect_5(b"\x07\x26\x00\x01a\x00\x01\xff\x00\x01a"),  # half a pair is not UTF-8
     ],
 )
-async def test_0x81_a_malformed_connect_is_told_so(broker: Broker, data: bytes) -> None:
+async def test_0x81_a_malformed_connect(broker: Broker, data: bytes) -> None:
     assert (await refused_raw(broker, data)).reason == 0x81
 
 
@@ -92,7 +92,7 @@ async def test_0x81_a_malformed_connect_is_told_so(broker: Broker, data: bytes) 
         b"\x00\x00",  # packet type 0
     ],
 )
-async def test_0x81_a_malformed_packet_is_told_so(broker: Broker, data: bytes) -> None:
+async def test_0x81_a_malformed_packet(broker: Broker, data: bytes) -> None:
     client = await broker.connect(version=5)
     client.send_bytes(data)
     assert (await disconnected(client)).reason == 0x81
@@ -108,9 +108,7 @@ async def test_0x81_a_malformed_packet_is_told_so(broker: Broker, data: bytes) -
         connect_5(b"\x04\x16\x00\x01d\x00\x01a"),  # authentication data without a method
     ],
 )
-async def test_0x82_a_connect_that_breaks_the_protocol_is_told_so(
-    broker: Broker, data: bytes
-) -> None:
+async def test_0x82_a_connect_with_a_protocol_error(broker: Broker, data: bytes) -> None:
     assert (await refused_raw(broker, data)).reason == 0x82
 
 
@@ -136,18 +134,16 @@ async def test_0x82_a_connect_that_breaks_the_protocol_is_told_so(
         b"\xf0\x00",  # AUTH, and no method
     ],
 )
-async def test_0x82_a_packet_that_breaks_the_protocol_is_told_so(
-    broker: Broker, data: bytes
-) -> None:
+async def test_0x82_a_packet_with_a_protocol_error(broker: Broker, data: bytes) -> None:
     client = await broker.connect(version=5)
     client.send_bytes(data)
-    told = await disconnected(client)
-    assert told.reason == 0x82
-    assert told.properties is not None
-    assert b"[MQTT" in told.properties.get(Property.REASON_STRING)  # cites the specification
+    disconnect = await disconnected(client)
+    assert disconnect.reason == 0x82
+    assert disconnect.properties is not None
+    assert b"[MQTT" in disconnect.properties.get(Property.REASON_STRING)  # cites the specification
 
 
-async def test_0x8f_an_empty_filter_and_a_filter_that_is_none(broker: Broker) -> None:
+async def test_0x8f_an_empty_or_invalid_filter(broker: Broker) -> None:
     client = await broker.connect(version=5)
     assert await client.subscribe(b"a", b"a/#/b", b"a+") == bytes([1, 0x8F, 0x8F])
     client.send_bytes(b"\x82\x06\x00\x01\x00\x00\x00\x00")
@@ -161,7 +157,7 @@ async def test_0x90_a_topic_with_a_wildcard_ends_the_connection(broker: Broker) 
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-async def test_0x90_a_dollar_topic_is_not_taken(broker: Broker, qos: int) -> None:
+async def test_0x90_a_publish_or_will_to_a_dollar_topic(broker: Broker, qos: int) -> None:
     client = await broker.connect(version=5)
     client.publish(b"$SYS/x", b"1", qos, packet_id=7)
     if qos:
@@ -191,7 +187,7 @@ async def test_0x93_more_in_flight_than_the_receive_maximum() -> None:
         assert (await disconnected(client)).reason == 0x93
 
 
-async def test_0x93_counts_what_waits_for_the_disk_and_forgets_what_was_finished() -> None:
+async def test_0x93_counts_uncommitted_publishes_but_not_completed_exchanges() -> None:
     async with running(receive_maximum=2) as broker:
         await broker.offline_session(b"keeper", b"t")
         client = await broker.connect(version=5)
@@ -205,7 +201,7 @@ async def test_0x93_counts_what_waits_for_the_disk_and_forgets_what_was_finished
         gate.release()
 
 
-async def test_0x93_does_not_count_what_an_earlier_connection_left() -> None:
+async def test_0x93_does_not_count_packet_ids_of_an_earlier_connection() -> None:
     async with running(receive_maximum=2) as broker:
         client = await broker.connect(b"dev", version=5)
         for i in (1, 2):
@@ -234,7 +230,7 @@ async def test_0x95_a_packet_that_is_too_large() -> None:
         assert (await refused(broker, will=will(b"t", b"x" * 1024))).reason == 0x95
 
 
-async def test_0x95_a_client_that_cannot_be_told_what_it_must_know(broker: Broker) -> None:
+async def test_0x95_a_connack_that_exceeds_the_maximum_packet_size(broker: Broker) -> None:
     small = properties((Property.MAXIMUM_PACKET_SIZE, 12))
     assert (await refused(broker, properties=small)).reason == 0x95
     client = await broker.dial()  # this client's limit is too small even for the refusal
@@ -257,7 +253,7 @@ async def test_0x95_a_suback_that_is_too_large_for_its_client(broker: Broker) ->
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_0x99_a_payload_that_is_not_utf_8_as_it_says(broker: Broker, qos: int) -> None:
+async def test_0x99_a_payload_falsely_declared_as_utf_8(broker: Broker, qos: int) -> None:
     client = await broker.connect(version=5)
     wrong = properties((Property.PAYLOAD_FORMAT_INDICATOR, 1))
     client.publish(b"t", b"\xff", qos, properties=wrong)
@@ -306,7 +302,7 @@ async def test_0x85_a_client_id_that_is_too_long() -> None:
         assert (await refused(broker, b"x" * 31)).reason == 0x85
 
 
-async def test_0x86_0x87_who_is_not_let_in(broker: Broker) -> None:
+async def test_0x86_0x87_a_bad_login_and_an_unauthorized_client(broker: Broker) -> None:
     assert (await refused(broker, user=b"nobody", password=b"no")).reason == 0x86
     broker.anonymous = False
     assert (await refused(broker)).reason == 0x87
@@ -316,7 +312,7 @@ async def test_0x86_0x87_who_is_not_let_in(broker: Broker) -> None:
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-async def test_0x87_what_the_topic_plugins_do_not_permit(qos: int) -> None:
+async def test_0x87_a_publish_or_subscribe_that_the_acl_denies(qos: int) -> None:
     async with running(prepare=lambda b: setattr(b, "slow", True)) as broker:
         subscriber = await broker.connect(version=5)
         assert await subscriber.subscribe(b"forbidden/x", b"t") == bytes([0x87, 1])
@@ -357,7 +353,7 @@ async def test_0x80_a_session_whose_store_cannot_be_read(broker: Broker) -> None
     assert await client.payloads(1) == [b"1"]
 
 
-async def test_0x88_0x89_a_store_that_does_not_answer_and_one_that_is_slow() -> None:
+async def test_0x88_0x89_a_failing_store_and_a_slow_store() -> None:
     async with running(takeover_timeout_s=0.2) as broker:
         broker.store.fail_submit(StoreUnavailable("I/O error"))
         assert (await refused(broker)).reason == 0x88
@@ -376,7 +372,7 @@ async def test_0x8b_a_broker_that_stops(broker: Broker) -> None:
     assert (await disconnected(client)).reason == 0x8B
 
 
-async def test_0x8d_a_client_that_is_silent(broker: Broker) -> None:
+async def test_0x8d_a_keep_alive_timeout(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, keep_alive=10, will=will(b"w"))
     broker.core._look_for_silence()
     broker.clock.advance(ms=15_001)
@@ -384,14 +380,14 @@ async def test_0x8d_a_client_that_is_silent(broker: Broker) -> None:
     assert (await disconnected(client)).reason == 0x8D
 
 
-async def test_0x8e_who_is_taken_over(broker: Broker) -> None:
+async def test_0x8e_a_takeover(broker: Broker) -> None:
     for version in (5, 4):
         older = await broker.connect(b"dev", version=5)
         await broker.connect(b"dev", version=version)
         assert (await disconnected(older)).reason == 0x8E
 
 
-async def test_0x98_who_is_kicked(broker: Broker) -> None:
+async def test_0x98_a_kick_by_an_operator(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5)
     await kick(broker.core, client_id="dev")
     assert (await disconnected(client)).reason == 0x98
@@ -406,11 +402,11 @@ async def test_no_reason_string_where_the_client_wants_none_or_it_does_not_fit(
     for asked in ((Property.REQUEST_PROBLEM_INFORMATION, 0), (Property.MAXIMUM_PACKET_SIZE, 30)):
         client = await broker.connect(version=5, properties=properties(asked))
         client.send_bytes(b"\xf0\x00")
-        told = await disconnected(client)
-        assert told == Disconnect(0x82)
+        disconnect = await disconnected(client)
+        assert disconnect == Disconnect(0x82)
 
 
-async def test_0x93_counts_what_waits_for_a_topic_plugin() -> None:
+async def test_0x93_counts_publishes_that_wait_for_a_topic_plugin() -> None:
     async with running(receive_maximum=3, prepare=lambda b: setattr(b, "slow", True)) as broker:
         gate = broker.slow_filters[b"slow"] = asyncio.Event()
         client = await broker.connect(version=5)

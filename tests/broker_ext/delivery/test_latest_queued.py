@@ -16,7 +16,7 @@ ONE_AT_A_TIME = Properties(((Property.RECEIVE_MAXIMUM, 1),))
     ("filler_bytes", "newer", "gets"),
     [(1500, b"v2", b"v2"), (1500, b"v10", b"v10"), (5000, b"v2", b"v2"), (5000, b"v10", b"v1")],
 )
-async def test_the_older_value_goes_only_if_the_newer_takes_its_place(
+async def test_the_older_value_is_dropped_only_if_the_newer_value_fits_the_queue(
     name, filler_bytes, newer, gets
 ):
     async with running(filters=LATEST, max_queued_bytes=1000) as broker:

@@ -110,7 +110,7 @@ def send_all(window: Outbound) -> list[InFlightMessage]:
     return sent
 
 
-def new(changes: Changes) -> list[InFlightMessage]:
+def newly_claimed(changes: Changes) -> list[InFlightMessage]:
     """Return the newly claimed deliveries."""
     return [inflight for row in changes.rows for inflight in row.inflights]
 
@@ -158,7 +158,7 @@ def test_deliveries_leave_in_the_order_they_were_claimed() -> None:
     ]
 
 
-def test_the_window_bounds_what_is_sent_and_ahead_what_is_claimed() -> None:
+def test_size_limits_sent_deliveries_and_ahead_limits_further_claims() -> None:
     window = Outbound(2, 3)
     for offset in range(1, 6):
         assert window.has_quota
@@ -174,7 +174,7 @@ def test_the_window_bounds_what_is_sent_and_ahead_what_is_claimed() -> None:
     assert ids(send_all(window)) == [4, 5]
 
 
-def test_payload_bytes_that_wait_are_bounded() -> None:
+def test_unsent_payload_bytes_are_bounded() -> None:
     window = Outbound(10_000, 0)
     claimed = 0
     while window.has_quota:
@@ -189,7 +189,7 @@ def test_payload_bytes_that_wait_are_bounded() -> None:
     assert window.low
 
 
-def test_a_message_larger_than_all_that_may_wait_still_gets_through() -> None:
+def test_a_message_larger_than_the_byte_limit_is_still_sent() -> None:
     window = Outbound(10, 10)
     window.claim(entry(1, bytes(AHEAD_BYTES_MAX * 2)), 1)
     assert not window.has_quota
@@ -234,7 +234,7 @@ def test_with_every_packet_id_in_use_the_queue_waits() -> None:
     assert window.has_quota
     window.claim(entry(offset + 1), 1)
     assert not window.has_quota
-    assert new(commit(window))[0].packet_id == 777
+    assert newly_claimed(commit(window))[0].packet_id == 777
 
 
 def test_a_packet_id_is_not_given_again_before_its_delivery_is_settled() -> None:
@@ -252,7 +252,7 @@ def test_a_packet_id_is_not_given_again_before_its_delivery_is_settled() -> None
     assert used == [65535, *range(1, 9)]
 
 
-def test_the_delivery_of_a_group_has_an_id_and_a_place_until_it_is_released() -> None:
+def test_a_group_delivery_occupies_a_packet_id_and_a_slot_until_released() -> None:
     window = Outbound(2, 4)
     window.claim(entry(1), 1)
     lent, again = (InFlightMessage(None, 9, None, 1) for _ in range(2))
@@ -322,7 +322,7 @@ def test_an_acknowledgement_of_the_wrong_type_changes_nothing(qos: int, fits: st
     assert getattr(window, fits)(1)
 
 
-def test_an_acknowledgement_of_what_was_not_sent_yet_does_nothing() -> None:
+def test_an_acknowledgement_of_an_unsent_delivery_does_nothing() -> None:
     window = Outbound(1, 10)
     for offset in (1, 2, 3):
         window.claim(entry(offset), 1)
@@ -382,7 +382,7 @@ def test_an_unknown_pubrec_is_answered_so_that_the_client_can_finish() -> None:
 # ------------------------------------------------------------------------------- restore
 
 
-def test_what_an_earlier_connection_left_goes_first_with_its_ids_and_dup() -> None:
+def test_restored_deliveries_are_sent_first_with_their_packet_ids_and_dup() -> None:
     window = Outbound(10, 10)
     due = window.restore(
         snapshot(
@@ -425,7 +425,7 @@ def test_a_retained_copy_is_restored_with_its_message() -> None:
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_an_acknowledgement_of_what_an_earlier_connection_sent_counts_before_it_is_sent_again(
+def test_a_restored_delivery_can_be_acknowledged_before_it_is_resent(
     qos: int,
 ) -> None:
     """A bridge repeats its PUBREC after a reconnect. A PUBLISH after that would be a duplicate."""
@@ -443,7 +443,7 @@ def test_an_acknowledgement_of_what_an_earlier_connection_sent_counts_before_it_
     assert window.sent == 1
 
 
-def test_a_settled_delivery_frees_its_id_even_while_it_stands_in_line() -> None:
+def test_a_delivery_settled_before_it_is_resent_frees_its_packet_id() -> None:
     window = Outbound(10, 0)
     window.restore(snapshot(Claim(1, (Delivery(1, 1, 1),)), next_packet_id=1))
     assert window.puback(1)
@@ -459,7 +459,7 @@ def test_a_settled_delivery_frees_its_id_even_while_it_stands_in_line() -> None:
 
 
 @pytest.mark.case("HK-12")
-def test_what_was_claimed_ahead_and_never_sent_goes_back_to_the_queue() -> None:
+def test_unsent_claims_are_released_and_the_cursor_moves_back() -> None:
     window = Outbound(2, 10)
     for offset in (4, 6, 7, 9):
         window.claim(entry(offset), 1)
@@ -469,10 +469,10 @@ def test_what_was_claimed_ahead_and_never_sent_goes_back_to_the_queue() -> None:
     assert window.release_unsent() == 6
     changes = window.collect()
     assert changes.claims == [Claim(1, (Delivery(4, 1, 1), Delivery(6, 2, 1)))]
-    assert not new(changes)
+    assert not newly_claimed(changes)
 
 
-def test_a_claim_that_is_on_its_way_to_the_disk_is_deleted_behind_itself() -> None:
+def test_a_claim_released_during_its_commit_is_deleted_by_the_next_commit() -> None:
     window = Outbound(10, 10)
     window.claim(entry(4), 1)
     changes = window.collect()
@@ -480,7 +480,7 @@ def test_a_claim_that_is_on_its_way_to_the_disk_is_deleted_behind_itself() -> No
     assert window.collect().settled == [changes.claims[0].number]
 
 
-def test_nothing_is_released_that_an_earlier_connection_left_or_that_is_held() -> None:
+def test_restored_deliveries_and_retained_copies_are_not_released() -> None:
     window = Outbound(1, 10)
     window.restore(snapshot(Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 1)))))
     send_all(window)
@@ -495,7 +495,7 @@ def test_nothing_is_released_that_an_earlier_connection_left_or_that_is_held() -
     assert len(window.inflights) == 4
 
 
-def test_a_retained_copy_that_was_never_sent_is_claimed_again_before_it_is() -> None:
+def test_an_unsent_retained_copy_is_claimed_again_and_has_no_dup_flag() -> None:
     left = Claim(1, (Delivery(1, 1, 1), Delivery(1, 2, 2, RETAINED_COPY | UNSENT)))
     message = Entry(0, b"t", b"retained", 2)
     window = Outbound(10, 10)
@@ -512,7 +512,9 @@ def test_a_retained_copy_that_was_never_sent_is_claimed_again_before_it_is() -> 
     changes = again.collect()
     assert [claim.deliveries for claim in changes.claims] == [(Delivery(1, 2, 2, RETAINED_COPY),)]
     assert (changes.settled, changes.copies) == ([2], ())
-    assert [(inflight.dup, inflight.entry) for inflight in new(changes)] == [(False, message)]
+    assert [(inflight.dup, inflight.entry) for inflight in newly_claimed(changes)] == [
+        (False, message)
+    ]
 
 
 # ------------------------------------------------------------------------ random histories
@@ -585,7 +587,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         for number in changes.dropped_copies:
             del self.copies[number]
         self.cursor = cursor
-        if new(changes):
+        if newly_claimed(changes):
             self.next_packet_id = next_packet_id
 
     # -------------------------------------------------------------------------- the broker
@@ -711,7 +713,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.head = 3
 
 
-def test_random_histories_of_deliveries(long: bool) -> None:
+def test_random_operations_lose_no_delivery_and_keep_packet_ids_unique(long: bool) -> None:
     run_state_machine_as_test(
         DeliveryMachine,
         settings=settings(max_examples=5000 if long else 80, stateful_step_count=60, deadline=None),

@@ -60,7 +60,7 @@ async def test_a_bridge_that_forwards_events_lets_no_client_forge_one(files, rem
         assert (await end.next(Publish)).topic == b"$events/connected/dev"
 
 
-async def test_a_webhook_hears_of_a_crash_and_is_no_subscriber(files):
+async def test_a_webhook_receives_crash_events_and_does_not_count_as_a_subscriber(files):
     async with answering() as receiver:
         sinks = hook(receiver, filters=("$events/+/dev", "$events/dropped/+", "cmd/#"), workers=1)
         async with running(files, **OPTIONS, sinks=sinks) as broker:
@@ -73,7 +73,7 @@ async def test_a_webhook_hears_of_a_crash_and_is_no_subscriber(files):
             assert reasons == [None, "crash", "no_subscriber", None]
 
 
-async def test_a_removed_webhook_is_no_subscriber_and_hides_none(files):
+async def test_a_removed_webhook_does_not_affect_no_subscriber_receipts(files):
     async with answering() as receiver, running(files, **OPTIONS) as broker:
         await listen(broker)
         await broker.restart(**OPTIONS, sinks=hook(receiver, filters=("cmd/#",)))
@@ -87,7 +87,7 @@ async def test_a_removed_webhook_is_no_subscriber_and_hides_none(files):
         assert await receipts(broker) == []
 
 
-async def test_what_the_acl_denies_has_a_receipt(files, monkeypatch):
+async def test_a_message_that_the_acl_denies_has_a_forbidden_receipt(files, monkeypatch):
     monkeypatch.setattr(Variant, "has_plugin", True)
     async with running(files, receipts=("#",), denial_grace_s=10) as broker:
         await listen(broker)

@@ -39,7 +39,7 @@ async def test_jobs_from_memory_have_receipts_from_a_persistent_member(broker, t
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-async def test_a_job_for_a_member_with_qos0(broker, is_stored):
+async def test_a_job_sent_with_qos0_has_a_no_subscriber_receipt(broker, is_stored):
     if is_stored:
         await broker.offline_session(b"offline", GROUP)
     worker = await broker.subscriber(b"worker", (GROUP, 0), clean=True)
@@ -48,7 +48,7 @@ async def test_a_job_for_a_member_with_qos0(broker, is_stored):
     assert await drops(broker) == [("worker" if is_stored else None, b"1", "no_subscriber", True)]
 
 
-async def test_a_group_has_qos0_while_all_its_members_have(broker):
+async def test_the_receipt_names_no_client_once_all_members_have_qos0(broker):
     other = await broker.subscriber(b"other", GROUP, clean=True)
     await broker.subscriber(b"worker", (GROUP, 0), clean=True)
     await send(broker, b"cmd/jobs", b"1")
@@ -59,7 +59,7 @@ async def test_a_group_has_qos0_while_all_its_members_have(broker):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("end", ["expired", "session_ended"])
-async def test_a_job_that_a_worker_has_had_was_in_flight(broker, end, restarts):
+async def test_the_receipt_of_a_job_that_was_sent_to_a_worker_says_in_flight(broker, end, restarts):
     await broker.offline_session(b"offline", GROUP)
     worker = await broker.subscriber(b"worker", GROUP, clean=True)
     await send(broker, b"cmd/jobs", b"1", expiry=5)
@@ -75,7 +75,7 @@ async def test_a_job_that_a_worker_has_had_was_in_flight(broker, end, restarts):
     assert await drops(broker) == [(GROUP.decode(), b"1", end, True)]
 
 
-async def test_a_job_in_memory_ends_with_the_broker_although_its_group_stays(broker):
+async def test_a_restart_drops_an_unstored_job_with_a_session_ended_receipt(broker):
     worker = await broker.subscriber(b"worker", GROUP, clean=True)
     await send(broker, b"cmd/jobs", b"1")
     await worker.next(Publish)

@@ -9,7 +9,9 @@ from tests.support.mqtt import running
 LATEST = (FilterRule(b"cmd/#", keep_latest=True),)
 
 
-async def test_command_that_is_deleted_with_its_successor_while_it_is_read(files, monkeypatch):
+async def test_a_superseded_command_is_not_sent_if_compaction_deletes_both_values_mid_read(
+    files, monkeypatch
+):
     async with running(files, **OPTIONS, filters=LATEST) as broker:
         await listen(broker)
         await broker.offline_session(b"dev", b"cmd/+")
@@ -43,7 +45,7 @@ async def test_command_stays_superseded_when_a_later_rule_is_removed_again(files
         assert ("dev", b"old", "superseded") in await receipts(broker)
 
 
-async def test_removed_rule_holds_for_what_compaction_may_still_end(files):
+async def test_a_command_superseded_before_the_rule_was_removed_is_not_sent(files):
     async with running(files, **OPTIONS, filters=LATEST) as broker:
         await listen(broker)
         await broker.offline_session(b"dev", b"cmd/+")

@@ -30,7 +30,7 @@ async def command(*arguments):
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "lmdb"])
-async def test_what_is_still_to_be_published_survives_a_migration(tmp_path, kind):
+async def test_unpublished_events_and_receipts_survive_a_migration(tmp_path, kind):
     old, new = tmp_path / "old", tmp_path / "new"
     async with running(Files(kind, old), **OPTIONS) as broker:
         await listen(broker)

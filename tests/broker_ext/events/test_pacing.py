@@ -31,7 +31,7 @@ async def read(client, count):
 
 
 @pytest.mark.parametrize("end", ["reset", "in flight", "expired"])
-async def test_receipts_do_not_reset_the_backend_that_is_to_hear_of_them(files, end):
+async def test_a_burst_of_receipts_does_not_reset_the_backend(files, end):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
         await listen(broker)
         device = await broker.subscriber(b"dev", b"cmd/dev")
@@ -56,7 +56,9 @@ async def test_receipts_do_not_reset_the_backend_that_is_to_hear_of_them(files, 
 
 
 @pytest.mark.parametrize("has_memory", [True, False])
-async def test_receipts_of_expired_messages_wait_for_no_read(files, monkeypatch, has_memory):
+async def test_expiry_reports_are_read_from_the_store_only_if_not_cached(
+    files, monkeypatch, has_memory
+):
     monkeypatch.setattr(receipt_pages, "PAGE", 2)
     monkeypatch.setattr(
         report_cache, "BYTES_MAX", 2000 * has_memory
@@ -92,7 +94,7 @@ async def test_a_message_expires_behind_the_backlog_of_a_returning_fleet(files, 
 
 
 @pytest.mark.parametrize("waits_s", [0, 6])
-async def test_a_dropped_backlog_that_waits_keeps_no_later_message(files, waits_s):
+async def test_a_deleted_backlog_that_awaits_receipts_keeps_no_later_message(files, waits_s):
     async with running(files, **RECEIPTS, max_held_messages=20) as broker:
         await listen(broker)
         await broker.offline_session(b"dev", b"cmd/all", b"+/all")
@@ -216,7 +218,7 @@ async def test_too_many_reports_that_wait_have_one_gap(files, monkeypatch):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_after_the_gap_of_a_full_disk_presence_is_true_again(files, monkeypatch, restarts):
+async def test_connection_events_catch_up_after_a_disk_full_gap(files, monkeypatch, restarts):
     monkeypatch.setattr(publisher, "NEARLY_FULL_BYTES_MAX", 100)
     async with running(files, **OPTIONS) as broker:
         await listen(broker)

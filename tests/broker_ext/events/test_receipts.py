@@ -100,7 +100,7 @@ async def test_a_command_without_a_subscriber_has_its_receipt_before_its_puback(
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_a_command_that_is_too_large(broker, clean):
+async def test_an_oversized_command_has_a_too_large_receipt(broker, clean):
     small = Properties(((Property.MAXIMUM_PACKET_SIZE, 100),))
     await broker.subscriber(b"dev", b"cmd/dev", version=5, clean=clean, properties=small)
     await send(broker, b"cmd/dev", b"1", payload=bytes(200))
@@ -108,7 +108,7 @@ async def test_a_command_that_is_too_large(broker, clean):
 
 
 @with_options(max_delivery_attempts=1)
-async def test_a_command_that_is_never_acknowledged(broker):
+async def test_max_delivery_attempts_gives_a_never_acknowledged_receipt(broker):
     device = await broker.subscriber(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await device.next(Publish)
@@ -119,7 +119,7 @@ async def test_a_command_that_is_never_acknowledged(broker):
 
 
 @with_options(max_queued_messages=1)
-async def test_a_clean_session_with_a_full_queue_ends(broker):
+async def test_a_clean_session_has_queue_full_and_session_ended_receipts(broker):
     options = {"clean": True, "version": 5, "properties": ONE_AT_A_TIME}
     device = await broker.subscriber(b"dev", b"cmd/dev", **options)
     await send(broker, b"cmd/dev", b"1", b"2", b"3")
@@ -196,7 +196,7 @@ async def test_a_crash_at_any_commit_of_a_deletion_loses_and_repeats_nothing(bro
 
 
 @pytest.mark.parametrize("waits", [True, False])
-async def test_an_unsubscribe_drops_what_no_other_subscription_gets(broker, waits):
+async def test_an_unsubscribe_drops_the_commands_that_match_no_remaining_filter(broker, waits):
     options = {"version": 5, "properties": ONE_AT_A_TIME}
     device = await broker.subscriber(b"dev", b"cmd/#", b"cmd/kept", **options)
     broker.session(b"dev").subscriber.window.ahead = 4  # some are claimed, and some are not
@@ -242,7 +242,7 @@ async def test_a_command_during_a_subscribe_that_fails_has_its_receipt(broker, c
     assert [event["reason"] for event in await heard(broker, "dropped")] == ["no_subscriber"]
 
 
-async def test_a_session_that_is_deleted_behind_its_last_subscribe_takes_no_command(broker):
+async def test_a_session_deleted_during_its_subscribe_is_not_a_subscriber(broker):
     device = await broker.connect(b"dev")
     await settled(broker)
     gate = broker.store.hang_submit()
@@ -258,7 +258,7 @@ async def test_a_session_that_is_deleted_behind_its_last_subscribe_takes_no_comm
     assert await receipts(broker) == [(None, b"1", "no_subscriber")]
 
 
-async def test_a_command_that_is_sent_with_qos0_after_all(broker):
+async def test_a_command_sent_with_qos0_after_a_downgrade_has_a_no_subscriber_receipt(broker):
     device = await broker.subscriber(b"dev", b"cmd/dev", version=5, properties=ONE_AT_A_TIME)
     await send(broker, b"cmd/dev", b"1", b"2")
     first = await device.next(Publish)
@@ -290,7 +290,7 @@ async def test_a_command_expires_behind_one_that_is_not_acknowledged(broker, cle
 
 
 @pytest.mark.parametrize("first", ["compaction", "session"])
-async def test_an_expired_command_has_one_receipt_for_each_who_waited(broker, first):
+async def test_an_expired_command_has_one_receipt_per_waiting_subscriber(broker, first):
     online = await broker.subscriber(b"online", b"cmd/all")
     await broker.offline_session(b"gone", b"cmd/all")
     await broker.offline_session(b"late", b"cmd/+", b"cmd/all")
@@ -312,7 +312,9 @@ async def test_an_expired_command_has_one_receipt_for_each_who_waited(broker, fi
     ]
 
 
-async def test_a_command_that_expires_while_its_backlog_is_reported(broker, monkeypatch):
+async def test_a_command_that_expires_while_its_deletion_is_reported_has_one_receipt(
+    broker, monkeypatch
+):
     await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     await send(broker, b"cmd/dev", b"2", expiry=5)
@@ -351,7 +353,7 @@ async def test_a_crash_repeats_no_receipt_of_an_expired_broadcast(broker, commit
 
 @with_options(filters=(FilterRule(b"cmd/#", keep_latest=True),))
 @pytest.mark.parametrize("compacts", [False, True])
-async def test_a_superseded_command(broker, compacts):
+async def test_a_replaced_command_has_a_superseded_receipt(broker, compacts):
     await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1", b"2")
     if compacts:
@@ -400,7 +402,7 @@ async def test_paused_publishers_do_not_wait_for_receipts_that_free_no_space(bro
 
 @with_options(retain_for_s=3600)
 @pytest.mark.parametrize("then", ["returns", "restart", "forget"])
-async def test_expiry_bounds_the_wait_although_the_message_stays(broker, then):
+async def test_the_expired_receipt_does_not_wait_for_retain_for(broker, then):
     await broker.offline_session(b"offline", b"cmd/all")
     slow = await broker.subscriber(b"slow", b"cmd/all")
     await send(broker, b"cmd/all", b"1", expiry=5)
@@ -440,7 +442,7 @@ async def test_a_cursor_that_goes_back_repeats_no_receipt(broker, then):
     assert sorted(one for _, one, _ in await receipts(broker)) == [b"0", b"1", b"3"]
 
 
-async def test_subscribers_that_change_while_a_broadcast_is_ended_have_one_receipt(
+async def test_subscribers_that_change_while_an_expiry_is_reported_have_one_receipt(
     broker, monkeypatch
 ):
     monkeypatch.setattr(stale, "SUBSCRIBERS_MAX", 1)
@@ -459,7 +461,7 @@ async def test_subscribers_that_change_while_a_broadcast_is_ended_have_one_recei
     assert sorted(await receipts(broker)) == [(name, b"1", "expired") for name in "1234"]
 
 
-async def test_online_subscribers_that_move_on_while_a_broadcast_is_ended_have_one_receipt(
+async def test_subscribers_that_advance_while_an_expiry_is_reported_have_one_receipt(
     broker, monkeypatch
 ):
     monkeypatch.setattr(stale, "SUBSCRIBERS_MAX", 1)
@@ -486,7 +488,7 @@ async def test_online_subscribers_that_move_on_while_a_broadcast_is_ended_have_o
 
 
 @with_options(max_age_s=100)
-async def test_max_age_has_receipts_for_what_it_deletes_and_for_the_rest(broker):
+async def test_max_age_has_receipts_for_deleted_commands_and_for_the_reset_backlog(broker):
     device = await broker.subscriber(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"sent", expiry=5)
     await device.cut()
@@ -537,7 +539,7 @@ async def outlive_max_age(broker):
 
 @with_options(max_age_s=100)
 @pytest.mark.parametrize("then", ["acknowledges", "leaves", "unsubscribes", "is deleted", "crash"])
-async def test_a_command_in_flight_that_a_limit_deletes_has_one_end(broker, then):
+async def test_an_in_flight_command_that_a_limit_deletes_has_one_receipt(broker, then):
     device = await broker.subscriber(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     packet = await device.next(Publish)
@@ -560,7 +562,7 @@ async def test_a_command_in_flight_that_a_limit_deletes_has_one_end(broker, then
 
 @with_options(max_age_s=100, on_history_pruned="skip")
 @pytest.mark.parametrize("ahead", [0, 10])
-async def test_a_command_that_was_read_and_then_deleted_has_one_end(broker, ahead):
+async def test_a_command_that_was_read_and_then_deleted_has_one_receipt(broker, ahead):
     await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1", b"2")
     device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
@@ -581,7 +583,7 @@ async def test_a_command_that_was_read_and_then_deleted_has_one_end(broker, ahea
 
 
 @with_options(max_age_s=100, on_history_pruned="skip")
-async def test_a_claim_that_a_limit_overtakes_on_a_full_disk_is_not_sent(broker):
+async def test_a_command_deleted_while_its_claim_waits_for_a_full_disk_is_not_sent(broker):
     await broker.offline_session(b"dev", b"cmd/dev", b"other")
     device = await broker.connect(b"dev", version=5, properties=ONE_AT_A_TIME)
     await send(broker, b"other", b"blocks")
@@ -656,7 +658,9 @@ async def test_a_superseded_command_is_not_sent_when_its_successor_is_gone(broke
 @with_options(max_age_s=100)
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("is_noticed", [False, True])
-async def test_a_job_that_a_limit_deletes_while_its_member_is_offline(broker, qos, is_noticed):
+async def test_a_job_deleted_while_its_member_is_offline_has_a_retention_receipt(
+    broker, qos, is_noticed
+):
     worker = await broker.subscriber(b"worker", (b"$share/g/cmd/jobs", qos))
     sender = await broker.connect(b"sender", clean=True, version=5)
     sender.publish(b"cmd/jobs", qos=2, properties=Properties(((Property.CORRELATION_DATA, b"1"),)))
@@ -760,7 +764,7 @@ async def test_a_dropped_backlog_costs_no_bystander_its_session(broker):
     assert len(await (await broker.connect(b"bystander")).payloads(4)) == 4
 
 
-async def test_on_a_full_disk_a_deletion_makes_room_and_says_that_receipts_are_missing(broker):
+async def test_a_deletion_on_a_full_disk_publishes_a_gap_instead_of_receipts(broker):
     await broker.offline_session(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
     sender = await broker.connect(b"sender", clean=True)
@@ -834,7 +838,9 @@ async def wake(broker, name, chance, seen):
 
 
 @pytest.mark.parametrize(("seed", "retain_for_s"), [(seed, 3600 * (seed % 2)) for seed in range(3)])
-async def test_whatever_happens_each_command_has_one_receipt(files, seed, retain_for_s):
+async def test_each_command_has_one_receipt_under_random_actions_and_crashes(
+    files, seed, retain_for_s
+):
     chance = random.Random(seed)  # noqa: S311 - a seeded test
     names, commands, seen = [b"a", b"b", b"g"], [], {}
     rules = (FilterRule(b"cmd/+/state", keep_latest=True),)

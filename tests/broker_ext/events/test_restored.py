@@ -9,7 +9,7 @@ from tests.support.mqtt import running
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("at_backup", [OPTIONS, {}])
-async def test_a_message_from_a_backup_may_have_been_sent(tmp_path, restarts, at_backup):
+async def test_the_receipt_of_a_message_from_a_backup_says_in_flight(tmp_path, restarts, at_backup):
     async with running(BACKENDS["sqlite"](tmp_path), **at_backup) as broker:
         await listen(broker)
         await broker.offline_session(b"dev", b"cmd/dev")

@@ -92,13 +92,13 @@ async def test_the_journal_of_connections_stays_short_and_complete(broker, monke
     assert [e["client_id"] for e in ends if e["reason"] == "crash"] == ["0", "3", "6", "9"]
 
 
-async def test_a_stop_is_no_crash(broker):
+async def test_a_normal_stop_is_reported_as_shutdown(broker):
     await broker.connect(b"dev")
     await broker.restart()
     assert kinds(await heard(broker)) == [("connected", "new"), ("disconnected", "shutdown")]
 
 
-async def test_a_stop_during_a_connect_is_no_crash(broker):
+async def test_a_stop_during_a_connect_is_reported_as_no_connack(broker):
     presence_of = broker.core.event_service.presence
     connected, has_event = presence_of.connected, asyncio.Event()
 
@@ -173,7 +173,7 @@ async def test_a_connect_that_is_abandoned_ends_no_session(broker):
     assert kinds(await heard(broker)) == [("connected", "new"), ("disconnected", "no connack")]
 
 
-async def test_attempts_do_not_pile_up_while_the_store_cannot_write(broker):
+async def test_refused_connects_do_not_pile_up_events_while_the_store_fails(broker):
     await settled(broker)
     broker.store.fail_submit(StoreUnavailable("test"), times=10_000)
     for _ in range(5):
@@ -186,7 +186,7 @@ async def test_attempts_do_not_pile_up_while_the_store_cannot_write(broker):
     ]
 
 
-async def test_a_reset_says_why_and_how_many_messages_before_the_next_connected(files):
+async def test_the_reset_event_has_reason_and_count_and_precedes_connected(files):
     async with running(files, **OPTIONS, max_held_messages=20) as broker:
         await listen(broker, b"$events/+/dev")
         await broker.offline_session(b"dev", b"other")
@@ -245,7 +245,7 @@ async def test_a_session_that_is_deleted_while_the_broker_is_down_is_published_a
         assert kinds(events) == [*[("reset", "deleted")] * 21, ("dropped", "session_reset")]
 
 
-async def test_any_client_id_is_one_level_whatever_the_limits_of_topics(files):
+async def test_a_client_id_is_escaped_to_one_topic_level_and_ignores_max_topic_bytes(files):
     async with running(files, **OPTIONS, max_topic_bytes=64) as broker:
         await listen(broker, b"$events/connected/+")
         await broker.connect("a/b+#%ü\u2028".encode() + b"x" * 100)
@@ -277,7 +277,7 @@ async def test_a_client_cannot_publish_an_event(broker):
     assert await heard(broker) == []
 
 
-async def test_switched_off_nothing_is_published_or_stored(broker):
+async def test_nothing_is_published_or_stored_with_events_disabled(broker):
     await broker.restart(events=False)
     await heard(broker)
     await broker.offline_session(b"dev", b"cmd/dev")
@@ -298,6 +298,6 @@ async def test_receipts_need_no_events(files):
 
 
 @pytest.mark.parametrize("name", ["$events/#", "$share/g/a", "a/#/b", ""])
-def test_a_wrong_filter_for_receipts_is_named(name):
+def test_an_invalid_receipts_filter_is_refused(name):
     with pytest.raises(ValueError, match="receipts has"):
         read_settings({"receipts": [name]})

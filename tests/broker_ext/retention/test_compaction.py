@@ -118,7 +118,9 @@ async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypat
         assert (await broker.store.log()).messages == (0 if ending == "caught up" else 10)
 
 
-async def test_readers_hear_of_a_deletion_although_its_run_is_cancelled(backend, monkeypatch):
+async def test_a_deletion_is_recorded_although_its_compaction_run_is_cancelled(
+    backend, monkeypatch
+):
     options = {"max_age_s": 100, "receipts": ("a",), "prune_interval_s": 3600}
     async with running(backend, on_history_pruned="skip", **options) as broker:
         await broker.offline_session(b"device", b"a")

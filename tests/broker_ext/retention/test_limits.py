@@ -48,7 +48,9 @@ async def prune(broker: Broker) -> None:
 # ------------------------------------------------------------------------------- retain_for
 
 
-async def test_what_every_session_has_goes_at_once(backend: Backend) -> None:
+async def test_a_message_is_deleted_once_every_session_has_acknowledged_it(
+    backend: Backend,
+) -> None:
     async with running(backend) as broker:
         client = await broker.subscriber(b"c", b"a")
         await publish(broker, 100, 100)
@@ -64,7 +66,7 @@ async def test_what_every_session_has_goes_at_once(backend: Backend) -> None:
         assert await kept(broker) == []
 
 
-async def test_retain_for_keeps_what_every_session_has(backend: Backend) -> None:
+async def test_retain_for_keeps_acknowledged_messages(backend: Backend) -> None:
     async with running(backend, retain_for_s=60.0) as broker:
         client = await broker.subscriber(b"c", b"a")
         await publish(broker, 100)
@@ -97,7 +99,9 @@ async def test_retain_for_deletes_nothing_that_a_session_needs(backend: Backend)
         assert await kept(broker) == []
 
 
-async def test_a_session_without_durable_filters_holds_nothing(backend: Backend) -> None:
+async def test_a_session_without_qos_1_or_2_subscriptions_keeps_no_messages(
+    backend: Backend,
+) -> None:
     async with running(backend) as broker:
         await (await broker.connect(b"empty")).disconnect()
         await broker.offline_session(b"qos0", (b"#", 0))
@@ -110,7 +114,7 @@ async def test_a_session_without_durable_filters_holds_nothing(backend: Backend)
         assert await kept(broker) == []
 
 
-async def test_a_session_holds_nothing_that_is_older_than_its_subscriptions(
+async def test_a_session_keeps_no_messages_from_before_its_subscriptions(
     backend: Backend,
 ) -> None:
     async with running(backend) as broker:
@@ -131,7 +135,7 @@ async def test_a_session_holds_nothing_that_is_older_than_its_subscriptions(
 
 
 @pytest.mark.case("HK-17")
-async def test_a_session_that_expires_takes_what_only_it_held(backend: Backend) -> None:
+async def test_the_backlog_of_an_expired_session_is_deleted(backend: Backend) -> None:
     async with running(backend, session_expiry_interval_s=60) as broker:
         await broker.offline_session(b"c", b"a")
         await publish(broker, 100, 100)
@@ -214,7 +218,7 @@ async def test_max_bytes_deletes_the_oldest_and_no_more_than_it_must(
         assert await kept(broker) == left
 
 
-async def test_a_cap_that_is_not_reached_deletes_nothing(backend: Backend) -> None:
+async def test_a_limit_that_is_not_reached_deletes_nothing(backend: Backend) -> None:
     async with running(
         backend, max_messages=10, max_bytes=100_000, max_age_s=60.0, retain_for_s=1.0
     ) as broker:
@@ -225,7 +229,7 @@ async def test_a_cap_that_is_not_reached_deletes_nothing(backend: Backend) -> No
         assert len(await kept(broker)) == 10
 
 
-async def test_caps_pass_retain_for(backend: Backend) -> None:
+async def test_max_messages_overrides_retain_for(backend: Backend) -> None:
     async with running(
         backend, max_messages=2, retain_for_s=1e6, on_history_pruned="skip"
     ) as broker:
@@ -238,7 +242,7 @@ async def test_caps_pass_retain_for(backend: Backend) -> None:
 # -------------------------------------------------------------------------- beside traffic
 
 
-async def test_pruning_goes_by_small_commits_beside_traffic(
+async def test_pruning_uses_small_commits_and_does_not_block_publishers(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "PRUNE_BLOCKS_MAX", 4)
@@ -263,7 +267,7 @@ async def test_pruning_goes_by_small_commits_beside_traffic(
         assert len(await kept(broker)) == 1
 
 
-async def test_floor_and_marks_move_with_what_is_deleted(backend: Backend) -> None:
+async def test_each_prune_commit_records_the_floor_and_the_loss(backend: Backend) -> None:
     """A crash after any of the commits of a prune leaves a store that knows what it lost."""
     async with running(backend, max_messages=1) as broker:
         await broker.offline_session(b"c", b"a")
@@ -285,7 +289,7 @@ async def test_floor_and_marks_move_with_what_is_deleted(backend: Backend) -> No
             assert spared.loss is None
 
 
-async def test_space_comes_back(backend: Backend) -> None:
+async def test_the_size_of_the_history_stays_bounded(backend: Backend) -> None:
     """Fills and prunes the history ten times, and checks its peak size."""
     async with running(backend, max_messages=5) as broker:
         await broker.offline_session(b"c", b"a")
@@ -297,7 +301,9 @@ async def test_space_comes_back(backend: Backend) -> None:
         assert peak <= 6 * 10_100
 
 
-async def test_a_live_session_is_not_hurt_by_a_cap_that_passes_it(backend: Backend) -> None:
+async def test_pruning_in_flight_messages_does_not_reset_an_online_session(
+    backend: Backend,
+) -> None:
     """The client acknowledges the messages after ``max_age`` has deleted them."""
     async with running(backend, max_age_s=1.0) as broker:
         client = await broker.subscriber(b"c", b"a")

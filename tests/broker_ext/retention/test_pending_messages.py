@@ -23,7 +23,7 @@ def numbers(count):
 
 @pytest.mark.parametrize("option", ["max_held_messages", "max_messages"])
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_qos0_yields_before_a_session_is_reset(backend, option, restarts):
+async def test_queued_qos0_is_dropped_before_a_session_is_reset(backend, option, restarts):
     async with running(backend, **{option: 100}) as broker:
         await broker.offline_session(b"device", b"t/#")
         publisher = await broker.connect(b"publisher", clean=True)
@@ -56,7 +56,7 @@ async def test_superseded_messages_reset_no_session(backend, option, retain_for_
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_keep_latest_holds_for_qos0(backend, restarts):
+async def test_keep_latest_applies_to_qos0(backend, restarts):
     async with running(backend, **LATEST, retain_for_s=3600.0) as broker:
         await broker.offline_session(b"screen", b"dash/#")
         publisher = await broker.connect(b"publisher", clean=True)
@@ -195,7 +195,7 @@ async def test_a_group_with_a_stalled_member_skips_only_what_the_limit_needs(bac
         assert await device.payloads(1) == [b"open"]
 
 
-async def test_the_limit_of_a_session_takes_no_qos0_from_other_filters(backend):
+async def test_max_held_messages_drops_no_qos0_of_other_sessions(backend):
     async with running(backend, max_held_messages=20) as broker:
         await broker.offline_session(b"abandoned", b"#")
         await broker.offline_session(b"device", b"dev/1")

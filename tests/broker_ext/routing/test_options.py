@@ -73,7 +73,7 @@ async def test_identifiers_are_stored_with_the_session(durable_broker: Broker) -
     assert identifiers(queued) == identifiers(live) == [1, 2, 3]
 
 
-def test_a_message_that_is_older_than_a_subscription_has_not_its_identifier() -> None:
+def test_a_subscription_adds_its_options_only_to_later_messages() -> None:
     wanted = (
         Subscription(b"a/b", 1, 3, 0, 1),
         Subscription(b"a/#", 2, 5, AS_PUBLISHED, 2),
@@ -91,7 +91,7 @@ def test_a_message_that_is_older_than_a_subscription_has_not_its_identifier() ->
     ]
 
 
-async def test_what_an_earlier_connection_left_has_the_identifiers_of_now(
+async def test_a_resent_message_has_the_current_subscription_identifiers(
     broker: Broker,
 ) -> None:
     client = await broker.connect(b"s", version=5)
@@ -145,7 +145,7 @@ async def test_subscribing_again_replaces_options_and_identifier(broker: Broker)
         await client.publishes(1)
 
 
-async def test_a_session_that_3_1_1_takes_on_keeps_its_identifiers(broker: Broker) -> None:
+async def test_identifiers_survive_a_connection_with_mqtt_3_1_1(broker: Broker) -> None:
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t", 1), properties=identifier(1))
     await client.disconnect()
@@ -164,9 +164,7 @@ async def test_a_session_that_3_1_1_takes_on_keeps_its_identifiers(broker: Broke
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_no_local_keeps_away_what_the_client_publishes_itself(
-    broker: Broker, clean: bool
-) -> None:
+async def test_no_local_suppresses_the_clients_own_messages(broker: Broker, clean: bool) -> None:
     client = await broker.connect(b"s", clean=clean, version=5)
     await client.subscribe((b"t", 1 | NO_LOCAL))
     other = await broker.connect(b"o", version=5)
@@ -179,7 +177,7 @@ async def test_no_local_keeps_away_what_the_client_publishes_itself(
     await other.quiet()
 
 
-async def test_no_local_counts_for_its_filter_alone(broker: Broker) -> None:
+async def test_no_local_applies_only_to_its_own_filter(broker: Broker) -> None:
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t/#", 2 | NO_LOCAL), properties=identifier(1))
     await client.subscribe((b"t/1", 1), properties=identifier(2))
@@ -210,7 +208,7 @@ async def test_no_local_holds_for_the_backlog_and_after_a_restart(
     await client.quiet()
 
 
-def test_no_local_holds_for_what_is_read_from_the_store() -> None:
+def test_no_local_applies_to_messages_read_from_the_store() -> None:
     wanted = (Subscription(b"t/#", 2, 0, NO_LOCAL, 1), Subscription(b"t/1", 1, 0, 0, 2))
     replay = Reader(NO_STORE, wanted, client_id=b"me")
     for _ in range(2):  # the second round uses the cache
@@ -222,7 +220,7 @@ def test_no_local_holds_for_what_is_read_from_the_store() -> None:
         assert granted == [1, 2, 2, -1, 2, 2]
 
 
-async def test_no_local_keeps_own_retained_messages_away(broker: Broker) -> None:
+async def test_no_local_suppresses_own_retained_messages(broker: Broker) -> None:
     client = await broker.connect(b"s", clean=True, version=5)
     client.publish(b"t/own", b"m", retain=True)
     await client.next(Puback)
@@ -238,7 +236,7 @@ async def test_no_local_keeps_own_retained_messages_away(broker: Broker) -> None
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_retain_stays_as_published_where_so_asked(broker: Broker, clean: bool) -> None:
+async def test_retain_as_published_keeps_the_retain_flag(broker: Broker, clean: bool) -> None:
     client = await broker.connect(b"s", clean=clean, version=5)
     await client.subscribe((b"kept/#", 2 | AS_PUBLISHED), (b"#", 1))
     sender = await publisher(broker)
@@ -260,7 +258,7 @@ async def test_retain_stays_as_published_where_so_asked(broker: Broker, clean: b
     ]
 
 
-async def test_retain_stays_as_published_in_the_backlog_and_when_it_comes_again(
+async def test_retain_as_published_applies_to_queued_and_resent_messages(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -323,7 +321,7 @@ async def test_retain_handling_says_when_retained_messages_come(
         ((NEVER, 0), 1),
     ],
 )
-async def test_a_filter_is_not_new_behind_itself_in_one_subscribe(
+async def test_a_filter_repeated_in_one_subscribe_is_new_only_the_first_time(
     broker: Broker, clean: bool, handling: tuple[int, int], number: int
 ) -> None:
     """As if each came in a packet of its own [MQTT-3.8.4-5]."""
@@ -352,7 +350,7 @@ async def test_a_resumed_subscription_is_not_new(durable_broker: Broker) -> None
     await client.quiet()
 
 
-async def test_overlapping_options_come_to_one_delivery_that_keeps_all_of_them() -> None:
+async def test_overlapping_subscriptions_combine_their_options_in_one_delivery() -> None:
     async with running(max_inflight=2, receive_maximum=2_000) as broker:
         client = await broker.connect(b"s", version=5)
         await client.subscribe((b"a/#", 2 | NO_LOCAL), properties=identifier(1))

@@ -117,7 +117,7 @@ async def test_readers_of_the_history_are_given_properties(broker: Broker) -> No
         assert read_forwarded(message.properties) == ALL
 
 
-async def test_older_clients_are_sent_no_properties(broker: Broker) -> None:
+async def test_mqtt_3_clients_receive_no_properties(broker: Broker) -> None:
     for client_id, clean in ((b"s", False), (b"t", True)):
         client = await broker.connect(client_id, clean=clean)
         await client.subscribe((b"t", 2))
@@ -131,7 +131,9 @@ async def test_older_clients_are_sent_no_properties(broker: Broker) -> None:
 # --------------------------------------------------------------------------- message expiry
 
 
-async def test_a_message_comes_with_the_time_that_is_left(durable_broker: Broker) -> None:
+async def test_the_expiry_interval_is_reduced_by_the_time_in_the_queue(
+    durable_broker: Broker,
+) -> None:
     broker = durable_broker
     client = await broker.connect(b"s", version=5)
     await client.subscribe(b"t")
@@ -172,7 +174,7 @@ async def test_an_expired_message_of_the_backlog_is_not_delivered(
     assert broker.core.metrics.expired_messages == 2
 
 
-async def test_what_expires_while_it_waits_for_the_window_is_settled_unsent(
+async def test_a_message_that_expires_behind_a_full_window_is_not_sent(
     broker: Broker,
 ) -> None:
     for client_id, clean in ((b"durable", False), (b"transient", True)):
@@ -199,7 +201,7 @@ async def test_what_expires_while_it_waits_for_the_window_is_settled_unsent(
     assert broker.core.metrics.expired_messages == 12
 
 
-async def test_what_may_have_been_sent_before_it_expired_is_sent_again(broker: Broker) -> None:
+async def test_an_in_flight_message_is_resent_even_after_it_expired(broker: Broker) -> None:
     """[MQTT5-4.4.0-1]: the client may hold the packet id, so the exchange must be completed."""
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t", 2))
@@ -215,7 +217,7 @@ async def test_what_may_have_been_sent_before_it_expired_is_sent_again(broker: B
     assert await broker.unsettled(b"s") == []
 
 
-async def test_a_session_is_not_reset_for_what_had_expired_when_it_was_pruned() -> None:
+async def test_pruning_expired_messages_does_not_reset_a_session() -> None:
     for seconds, present in ((1, True), (100, False)):
         async with running(max_messages=2, prune_interval_s=1.0) as broker:
             await broker.offline_session(b"s", b"t/#")
@@ -251,7 +253,7 @@ async def test_an_expired_message_is_not_delivered_though_the_clock_was_set_back
     await client.quiet()
 
 
-async def test_a_retained_message_is_not_given_when_its_time_is_over(
+async def test_an_expired_retained_message_is_not_delivered_and_is_deleted(
     durable_broker: Broker,
 ) -> None:
     broker = durable_broker
@@ -278,7 +280,7 @@ async def test_a_retained_message_is_not_given_when_its_time_is_over(
     assert [m.payload for m in await broker.store.inner.retained()] == [b"for ever"]
 
 
-async def test_replacing_a_retained_message_for_ever_keeps_no_deadlines(broker: Broker) -> None:
+async def test_replacing_a_retained_message_does_not_accumulate_deadlines(broker: Broker) -> None:
     sender = await publisher(broker)
     for number in range(5_000):
         sender.publish(b"t", b"%d" % number, 0, retain=True, properties=expiring(10_000))
@@ -286,7 +288,7 @@ async def test_replacing_a_retained_message_for_ever_keeps_no_deadlines(broker: 
     assert len(broker.core.retained._deadlines) < 2_000
 
 
-async def test_the_time_of_a_will_runs_from_its_publication(broker: Broker) -> None:
+async def test_the_expiry_interval_of_a_will_starts_at_its_publication(broker: Broker) -> None:
     await broker.offline_session(b"l", b"w")
     message = will(b"w")._replace(properties=expiring(10))
     client = await broker.connect(b"c", version=5, will=message)
@@ -320,7 +322,7 @@ async def test_a_message_with_no_time_to_live_is_delivered_to_nobody(broker: Bro
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_what_is_too_large_for_the_client_is_settled_unsent(
+async def test_a_message_over_the_clients_maximum_packet_size_is_not_sent(
     durable_broker: Broker, clean: bool
 ) -> None:
     broker = durable_broker
@@ -371,7 +373,9 @@ async def _history_of(broker: Broker) -> list[Entry]:
 
 
 @pytest.mark.parametrize("aliases", [0, 64])
-async def test_the_largest_packet_that_a_client_takes_is_sent(broker: Broker, aliases: int) -> None:
+async def test_a_packet_of_exactly_the_maximum_packet_size_is_sent(
+    broker: Broker, aliases: int
+) -> None:
     for total in (120, 127, 128, 129, 130, 131, 140):
         for payload in range(total - 30, total):
             entry = Entry(0, b"t", bytes(payload), 1, properties=ALL.forwarded()[:2])
@@ -399,7 +403,7 @@ async def test_the_largest_packet_that_a_client_takes_is_sent(broker: Broker, al
 # ------------------------------------------------------------------------- receive maximum
 
 
-async def test_more_in_flight_than_the_new_window_allows_comes_bit_by_bit() -> None:
+async def test_retransmissions_respect_a_smaller_receive_maximum() -> None:
     async with running(max_inflight=20) as broker:
         client = await broker.connect(b"s", version=5)
         await client.subscribe((b"t", 2))

@@ -49,12 +49,12 @@ def test_rules_are_read_from_the_configuration() -> None:
         ({"a": {"expire_after": 1e12}}, "above 0"),
     ],
 )
-def test_a_rule_that_cannot_be_is_refused(filters: dict[str, Any], why: str) -> None:
+def test_an_invalid_rule_is_refused(filters: dict[str, Any], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         filter_rules(filters)
 
 
-def test_of_several_rules_the_shortest_time_counts() -> None:
+def test_the_shortest_expiry_of_all_matching_rules_applies() -> None:
     rules = Rules(
         (
             FilterRule(b"a/#", 5000),
@@ -73,7 +73,9 @@ def test_of_several_rules_the_shortest_time_counts() -> None:
     assert Rules().newest is None
 
 
-def test_what_is_not_known_is_not_superseded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_topic_evicted_from_the_cache_is_not_treated_as_superseded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("broker_ext.routing.rules.NEWEST_MAX", 3)
     newest = Newest([b"#"])
     for offset, topic in enumerate((b"a", b"b", b"c", b"a", b"d"), 1):
@@ -93,13 +95,13 @@ async def latest(disk: Backend) -> AsyncIterator[Broker]:
         yield broker
 
 
-async def values(broker: Broker, topic: bytes, first: int, last: int) -> None:
+async def publish_values(broker: Broker, topic: bytes, first: int, last: int) -> None:
     publisher = await broker.connect()
     await publisher.deliver(topic, *[b"%d" % n for n in range(first, last + 1)])
     await publisher.disconnect()
 
 
-def told(packets: list[Publish]) -> list[tuple[bytes, bytes]]:
+def topics_and_payloads(packets: list[Publish]) -> list[tuple[bytes, bytes]]:
     return [(packet.topic, packet.payload) for packet in packets]
 
 
@@ -109,17 +111,17 @@ async def test_an_offline_client_gets_the_last_value_of_each_topic(
 ) -> None:
     """The restarts empty the cache, so the last values must be found in the store."""
     await latest.offline_session(b"dash", b"dash/#", b"log")
-    await values(latest, b"dash/1", 1, 300)
-    await values(latest, b"log", 1, 3)
-    await values(latest, b"dash/2", 1, 200)
-    await values(latest, b"dash/1", 301, 310)
+    await publish_values(latest, b"dash/1", 1, 300)
+    await publish_values(latest, b"log", 1, 3)
+    await publish_values(latest, b"dash/2", 1, 200)
+    await publish_values(latest, b"dash/1", 301, 310)
     if restarts == "restart":
         await latest.restart()
     if restarts == "crash":
         await latest.crash_and_restart()
     client = await latest.connect(b"dash")
     assert client.connack.session_present
-    assert told(await client.publishes(5)) == [
+    assert topics_and_payloads(await client.publishes(5)) == [
         (b"log", b"1"),
         (b"log", b"2"),
         (b"log", b"3"),
@@ -132,16 +134,16 @@ async def test_an_offline_client_gets_the_last_value_of_each_topic(
     snapshot = await latest.snapshot(b"dash")
     assert snapshot is not None
     assert snapshot.claims == ()
-    await values(latest, b"dash/1", 311, 313)
+    await publish_values(latest, b"dash/1", 311, 313)
     assert await client.payloads(3) == [b"311", b"312", b"313"], "who is there gets each of them"
 
 
-async def test_who_reads_slowly_gets_the_last_value_too(latest: Broker) -> None:
+async def test_a_slow_subscriber_skips_to_the_last_value(latest: Broker) -> None:
     """Unsent values are skipped, but values that were already sent stay in flight."""
     client = await latest.subscriber(
         b"dash", b"dash/#", version=5, properties=Properties(((Property.RECEIVE_MAXIMUM, 2),))
     )
-    await values(latest, b"dash/1", 1, 50)
+    await publish_values(latest, b"dash/1", 1, 50)
     first = await client.publishes(2, ack=False)
     await client.quiet()
     assert [packet.payload for packet in first] == [b"1", b"2"]
@@ -153,7 +155,7 @@ async def test_who_reads_slowly_gets_the_last_value_too(latest: Broker) -> None:
     await latest.turns(lambda: latest.is_idle(b"dash"))
 
 
-async def test_what_was_sent_is_sent_again_though_it_is_superseded(latest: Broker) -> None:
+async def test_an_in_flight_message_is_resent_although_it_is_superseded(latest: Broker) -> None:
     client = await latest.subscriber(b"dash", (b"dash/#", 2), version=5)
     publisher = await latest.connect()
     await publisher.deliver(b"dash/1", b"1", b"2", qos=2)
@@ -167,25 +169,25 @@ async def test_what_was_sent_is_sent_again_though_it_is_superseded(latest: Broke
     assert [p.packet_id for p in again[:2]] == [p.packet_id for p in first]
 
 
-async def test_others_who_have_the_topic_in_a_wider_filter_get_the_last_value(
+async def test_keep_latest_also_applies_to_wider_subscriptions(
     latest: Broker,
 ) -> None:
     """A rule applies to the message's topic, regardless of the subscription's filter."""
     await latest.offline_session(b"all", b"#")
-    await values(latest, b"dash/1", 1, 20)
+    await publish_values(latest, b"dash/1", 1, 20)
     client = await latest.connect(b"all")
     assert await client.payloads(1) == [b"20"]
 
 
-async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest: Broker) -> None:
+async def test_a_crash_during_catch_up_loses_no_last_value(latest: Broker) -> None:
     """The cursor may pass only messages that are claimed or superseded."""
     await latest.offline_session(b"dash", b"dash/#")
     for topic in range(30):
-        await values(latest, b"dash/%d" % topic, 1, 10)
+        await publish_values(latest, b"dash/%d" % topic, 1, 10)
     client = await latest.connect(b"dash")
     await client.publishes(7, ack=False)
     await latest.crash_and_restart()
-    await values(latest, b"dash/3", 11, 12)
+    await publish_values(latest, b"dash/3", 11, 12)
     client = await latest.connect(b"dash")
     got: dict[bytes, bytes] = {}
     while len(got) < 30 or got[b"dash/3"] != b"12":
@@ -195,10 +197,10 @@ async def test_the_cursor_never_passes_what_is_not_claimed_or_superseded(latest:
     await client.quiet()
 
 
-async def test_a_last_value_that_was_pruned_is_told(disk: Backend) -> None:
+async def test_pruning_a_last_value_resets_the_session(disk: Backend) -> None:
     async with running(disk, filters=LATEST, max_age_s=60.0) as broker:
         await broker.offline_session(b"dash", b"dash/#")
-        await values(broker, b"dash/1", 1, 20)
+        await publish_values(broker, b"dash/1", 1, 20)
         await broker.core.committer.drain()
         broker.clock.advance(ms=61_000)
         await run_retention(broker.core)
@@ -210,15 +212,17 @@ async def test_a_last_value_that_was_pruned_is_told(disk: Backend) -> None:
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_what_waited_too_long_is_not_delivered(disk: Backend, version: int) -> None:
+async def test_a_message_older_than_expire_after_is_not_delivered(
+    disk: Backend, version: int
+) -> None:
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
         client = await broker.subscriber(b"dash", b"#", version=version)
         await client.disconnect()
-        await values(broker, b"dash/1", 1, 3)
-        await values(broker, b"log", 1, 1)
+        await publish_values(broker, b"dash/1", 1, 3)
+        await publish_values(broker, b"log", 1, 1)
         broker.clock.advance(ms=1000 * 40)
-        await values(broker, b"dash/1", 4, 5)
+        await publish_values(broker, b"dash/1", 4, 5)
         broker.clock.advance(ms=1000 * 21)
         client = await broker.connect(b"dash", version=version)
         assert await client.payloads(3) == [b"1", b"4", b"5"]
@@ -226,7 +230,7 @@ async def test_what_waited_too_long_is_not_delivered(disk: Backend, version: int
         assert broker.core.metrics.expired_messages == 3
 
 
-async def test_a_deadline_of_the_publisher_that_is_sooner_stays(disk: Backend) -> None:
+async def test_the_earlier_of_message_expiry_and_expire_after_applies(disk: Backend) -> None:
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
         await broker.offline_session(b"dash", b"#")
@@ -239,7 +243,7 @@ async def test_a_deadline_of_the_publisher_that_is_sooner_stays(disk: Backend) -
         assert [entry.expires_ms - now_ms for entry in found] == [10_000, 60_000]
 
 
-async def test_a_retained_message_is_kept_whatever_the_rule_says(disk: Backend) -> None:
+async def test_expire_after_does_not_delete_a_retained_message(disk: Backend) -> None:
     rules = (FilterRule(b"dash/#", 60_000),)
     async with running(disk, filters=rules) as broker:
         await broker.offline_session(b"dash", b"#")
@@ -254,7 +258,7 @@ async def test_a_retained_message_is_kept_whatever_the_rule_says(disk: Backend) 
 
 
 @pytest.fixture
-async def strict(disk: Backend) -> AsyncIterator[Broker]:
+async def limited_broker(disk: Backend) -> AsyncIterator[Broker]:
     async with running(disk, max_delivery_attempts=3) as broker:
         yield broker
 
@@ -262,7 +266,7 @@ async def strict(disk: Backend) -> AsyncIterator[Broker]:
 POISON = b"poison"
 
 
-async def letters(broker: Broker) -> list[tuple[bytes, Failure, int]]:
+async def dead_letters(broker: Broker) -> list[tuple[bytes, Failure, int]]:
     await broker.core.committer.drain()
     found = await broker.store.inner.outbox.dead_letters(SESSIONS)
     return [(m.message.payload, m.failure, m.attempts) for m in found if m.message is not None]
@@ -279,81 +283,85 @@ async def cut_with(client: Client, payload: bytes) -> None:
 
 
 async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
-    strict: Broker, caplog: pytest.LogCaptureFixture
+    limited_broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The other messages that were in flight at the same time are still delivered."""
-    await strict.offline_session(b"dev", b"t")
-    await (await strict.connect()).deliver(b"t", b"a", POISON, b"b")
+    await limited_broker.offline_session(b"dev", b"t")
+    await (await limited_broker.connect()).deliver(b"t", b"a", POISON, b"b")
     for _ in range(3):
-        await cut_with(await strict.connect(b"dev"), POISON)
-    client = await strict.connect(b"dev")
+        await cut_with(await limited_broker.connect(b"dev"), POISON)
+    client = await limited_broker.connect(b"dev")
     assert await client.payloads(1) == [b"b"]
     await client.quiet()
-    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
-    assert strict.core.metrics.undeliverable == 1
+    assert await dead_letters(limited_broker) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    assert limited_broker.core.metrics.undeliverable == 1
     assert "entry 2 was not acknowledged in 3 attempts" in caplog.text
     assert "poison" not in caplog.text
-    assert await strict.unsettled(b"dev") == []
+    assert await limited_broker.unsettled(b"dev") == []
 
 
-async def test_what_was_not_sent_has_no_attempt(disk: Backend) -> None:
+async def test_an_unsent_message_uses_up_no_attempts(disk: Backend) -> None:
     async with running(disk, max_delivery_attempts=2, max_inflight=1) as broker:
         await broker.offline_session(b"dev", b"t")
         await (await broker.connect()).deliver(b"t", POISON, b"next")
         for _ in range(2):
             await cut_with(await broker.connect(b"dev"), POISON)
         assert await (await broker.connect(b"dev")).payloads(1) == [b"next"]
-        assert await letters(broker) == [(POISON, Failure.UNDELIVERABLE, 2)]
+        assert await dead_letters(broker) == [(POISON, Failure.UNDELIVERABLE, 2)]
 
 
 @pytest.mark.parametrize("stop", ["restart", "crash_and_restart"])
-async def test_attempts_are_counted_over_restarts_and_crashes(strict: Broker, stop: str) -> None:
-    await strict.offline_session(b"dev", b"t")
-    await (await strict.connect()).deliver(b"t", POISON, b"b")
+async def test_attempts_are_counted_over_restarts_and_crashes(
+    limited_broker: Broker, stop: str
+) -> None:
+    await limited_broker.offline_session(b"dev", b"t")
+    await (await limited_broker.connect()).deliver(b"t", POISON, b"b")
     for _ in range(3):
-        await cut_with(await strict.connect(b"dev"), POISON)
-        await strict.core.committer.drain()
-        await getattr(strict, stop)()
-    assert await (await strict.connect(b"dev")).payloads(1) == [b"b"]
-    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+        await cut_with(await limited_broker.connect(b"dev"), POISON)
+        await limited_broker.core.committer.drain()
+        await getattr(limited_broker, stop)()
+    assert await (await limited_broker.connect(b"dev")).payloads(1) == [b"b"]
+    assert await dead_letters(limited_broker) == [(POISON, Failure.UNDELIVERABLE, 3)]
 
 
-async def test_without_the_option_it_is_delivered_for_ever(broker: Broker) -> None:
+async def test_delivery_attempts_are_unlimited_by_default(broker: Broker) -> None:
     await broker.offline_session(b"dev", b"t")
     await (await broker.connect()).deliver(b"t", POISON)
     for _ in range(6):
         client = await broker.connect(b"dev")
         await client.publishes(1, ack=False)
         await client.cut()
-    assert await letters(broker) == []
+    assert await dead_letters(broker) == []
 
 
-async def test_a_qos_2_message_that_was_received_is_not_given_up(strict: Broker) -> None:
-    client = await strict.subscriber(b"dev", (b"t", 2))
-    await (await strict.connect()).deliver(b"t", b"x", qos=2)
+async def test_a_qos_2_message_never_becomes_a_dead_letter_after_its_pubrec(
+    limited_broker: Broker,
+) -> None:
+    client = await limited_broker.subscriber(b"dev", (b"t", 2))
+    await (await limited_broker.connect()).deliver(b"t", b"x", qos=2)
     (packet,) = await client.publishes(1, ack=False)
     client.send(Pubrec(packet.packet_id))
     await client.next(Pubrel)
     for _ in range(5):
         await client.cut()
-        client = await strict.connect(b"dev")
+        client = await limited_broker.connect(b"dev")
         await client.next(Pubrel)
-    assert await letters(strict) == []
+    assert await dead_letters(limited_broker) == []
 
 
-async def test_a_retained_copy_may_be_a_dead_letter(strict: Broker) -> None:
-    publisher = await strict.connect()
+async def test_a_retained_copy_may_be_a_dead_letter(limited_broker: Broker) -> None:
+    publisher = await limited_broker.connect()
     publisher.publish(b"t", POISON, 1, retain=True)
     await publisher.next(Puback)
-    client = await strict.subscriber(b"dev", b"t")
+    client = await limited_broker.subscriber(b"dev", b"t")
     for _ in range(3):
         await client.publishes(1, ack=False)
         await client.cut()
-        client = await strict.connect(b"dev")
-    await strict.turns(lambda: strict.is_idle(b"dev"))
+        client = await limited_broker.connect(b"dev")
+    await limited_broker.turns(lambda: limited_broker.is_idle(b"dev"))
     await client.quiet()
-    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
-    snapshot = await strict.snapshot(b"dev")
+    assert await dead_letters(limited_broker) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    snapshot = await limited_broker.snapshot(b"dev")
     assert snapshot is not None
     assert snapshot.copies == {}
 
@@ -363,37 +371,37 @@ GROUP = b"$share/g/t"
 
 @pytest.mark.parametrize("clean", [False, True])
 async def test_attempts_count_whichever_member_had_the_message(
-    strict: Broker, clean: bool, caplog: pytest.LogCaptureFixture
+    limited_broker: Broker, clean: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The group then continues with the next message."""
-    await strict.offline_session(b"away", (GROUP, 1))
-    publisher = await strict.connect()
+    await limited_broker.offline_session(b"away", (GROUP, 1))
+    publisher = await limited_broker.connect()
     await publisher.deliver(b"t", POISON, b"next")
     for name in (b"one", b"two", b"three"):
-        client = await strict.connect(name, clean=clean)
+        client = await limited_broker.connect(name, clean=clean)
         await client.subscribe((GROUP, 1))
         await cut_with(client, POISON)
-        await strict.core.committer.drain()
-    client = await strict.connect(b"four")
+        await limited_broker.core.committer.drain()
+    client = await limited_broker.connect(b"four")
     await client.subscribe((GROUP, 1))
     assert await client.payloads(1) == [b"next"]
     await client.quiet()
-    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    assert await dead_letters(limited_broker) == [(POISON, Failure.UNDELIVERABLE, 3)]
     assert "entry 1 was not acknowledged in 3 attempts" in caplog.text
 
 
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("stop", ["restart", "crash_and_restart"])
 async def test_attempts_of_a_group_are_counted_over_restarts(
-    strict: Broker, qos: int, stop: str
+    limited_broker: Broker, qos: int, stop: str
 ) -> None:
     """This includes QoS 2 messages, which stay assigned to their member."""
-    await strict.offline_session(b"dev", (GROUP, qos))
-    await (await strict.connect()).deliver(b"t", POISON, b"next", qos=qos)
+    await limited_broker.offline_session(b"dev", (GROUP, qos))
+    await (await limited_broker.connect()).deliver(b"t", POISON, b"next", qos=qos)
     for _ in range(3):
-        await cut_with(await strict.connect(b"dev"), POISON)
-        await strict.core.committer.drain()
-        await getattr(strict, stop)()
-    (packet,) = await (await strict.connect(b"dev")).publishes(1)
+        await cut_with(await limited_broker.connect(b"dev"), POISON)
+        await limited_broker.core.committer.drain()
+        await getattr(limited_broker, stop)()
+    (packet,) = await (await limited_broker.connect(b"dev")).publishes(1)
     assert packet.payload == b"next"
-    assert await letters(strict) == [(POISON, Failure.UNDELIVERABLE, 3)]
+    assert await dead_letters(limited_broker) == [(POISON, Failure.UNDELIVERABLE, 3)]

@@ -165,7 +165,7 @@ def test_filters_keep_nothing_of_what_was_removed(names: set[bytes]) -> None:
     assert not filters._looks
 
 
-def test_a_match_costs_a_look_for_each_pattern_however_many_filters_there_are() -> None:
+def test_a_match_needs_one_lookup_per_wildcard_pattern() -> None:
     filters: Filters[int] = Filters()
     for number in range(1000):
         filters[b"dev/%d/#" % number] = 1
@@ -175,7 +175,7 @@ def test_a_match_costs_a_look_for_each_pattern_however_many_filters_there_are() 
     assert len(filters._looks[4, False]) == 2
 
 
-def test_where_wildcards_stand_is_a_pattern() -> None:
+def test_filters_with_the_same_wildcard_positions_share_a_pattern() -> None:
     assert pattern_of(b"a/+/c/#") == pattern_of(b"b/+//#") == b"/+//#"
     assert pattern_of(b"a") == pattern_of(b"") == b""
 
@@ -222,7 +222,7 @@ def test_a_match_looks_at_few_topics_that_do_not_match(
     assert len(looked_at) <= len(found) + levels
 
 
-def test_the_next_topics_cost_the_same_wherever_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_resumed_search_does_not_rescan_earlier_topics(monkeypatch: pytest.MonkeyPatch) -> None:
     tree: TopicTree[int] = TopicTree()
     for number in range(10_000):
         tree.put(b"a/%04d" % number, 0)
@@ -242,7 +242,9 @@ def test_the_next_topics_cost_the_same_wherever_they_are(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(("topic_filter", "found"), [(b"+/9", 1), (b"+/none", 0), (b"#", 100)])
-def test_a_search_can_go_on_behind_what_it_looked_at(topic_filter: bytes, found: int) -> None:
+def test_a_search_paused_by_looks_max_resumes_and_finds_all_matches(
+    topic_filter: bytes, found: int
+) -> None:
     tree: TopicTree[int] = TopicTree()
     for number in range(100):
         tree.put(b"%d/%d" % (number, number), 0)
@@ -283,7 +285,7 @@ def test_a_reader_accepts_with_the_highest_qos_of_overlapping_filters(
 
 
 @pytest.mark.parametrize("topic_bytes", [5, 1000])
-def test_what_was_found_for_topics_is_bounded_in_number_and_bytes(topic_bytes: int) -> None:
+def test_the_topic_cache_is_bounded_in_entries_and_bytes(topic_bytes: int) -> None:
     length = remembered(len)
     for number in range(FOUND_MAX * 2 + 10):
         assert length(b"%0*d" % (topic_bytes, number)) == topic_bytes
