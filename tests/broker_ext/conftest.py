@@ -31,7 +31,7 @@ IN_ONE_TURN = {
     "test_a_message_published_while_a_subscribe_is_saved_comes_once",
     "test_retained_messages_come_after_what_was_published_before_the_subscribe",
 }
-"""These rely on what happens within one turn of the loop, which a plugin that waits spreads out."""
+"""These need steps to share one loop iteration, so they do not run with the slow plugin."""
 
 SESSIONS = Path(__file__).with_name("sessions")
 """Campaigns run these again on SQLite with tiny limits, and with a compaction in each commit."""

@@ -1,6 +1,6 @@
-"""Idle clients cost a publisher nothing, and no request holds the event loop for long.
+"""Idle clients cost a publisher nothing, and no request blocks the event loop for long.
 
-The measure is *steps*, as in ``test_costs.py``.
+The measure is *steps*: executed lines of the broker's code. A *turn* is one loop iteration.
 """
 
 import asyncio

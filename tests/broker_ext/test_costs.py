@@ -1,7 +1,7 @@
-"""Work costs what it changes, however many filters, topics and other clients there are.
+"""The cost of an operation grows at most linearly with its size, and not with unrelated load.
 
 The measure is *steps*: lines of the product that the event loop and the store's threads run. Unlike
-time, they do not depend on the machine's load. They miss a loop inside one builtin call.
+time, steps do not depend on the machine's load. Steps miss a loop inside one builtin call.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ pytestmark = pytest.mark.campaign
 
 FILTERS: Final = 100
 GROWTH_MAX: Final = 4.6
-"""Of the steps, for four times the work."""
+"""The allowed ratio of steps for four times the work: linear, with a margin."""
 
 OWN: Final = b"dev/%d/#"
 SHARED: Final = b"$share/g/dev/%d/#"
 
 
 async def growth(work: Callable[[int], Awaitable[int]], few: int = FILTERS) -> float:
-    """How many times the steps four times the number costs."""
+    """Return the steps of ``work(4 * few)`` divided by the steps of ``work(few)``."""
     steps = await work(few)
     return await work(4 * few) / steps
 
@@ -156,7 +156,7 @@ async def test_filters_that_come_one_by_one_beside_traffic_cost_the_same_each(
 async def test_others_have_their_turn_while_retained_messages_are_searched_for(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, clean: bool
 ) -> None:
-    """Filters that match next to none of many topics."""
+    """The filters match only one of 5,000 retained topics."""
     publisher = await broker.connect(clean=True)
     for number in range(5000):
         publisher.publish(b"%d/state" % number, b"on", 0, retain=True)

@@ -1,4 +1,4 @@
-"""P11: a store that fails, hangs, or has lost something. HK-21, HK-24."""
+"""The broker's behaviour while the store is full, hangs, cannot be read or is damaged (P11)."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ async def test_while_the_disk_is_full_nothing_is_acknowledged_and_the_rest_goes_
     assert await durable.subscribe(b"more") == b"\x80"
     refused = await broker.dial()
     assert (await refused.connect(b"late")).reason == 3
-    # it continues by itself
+    # The broker recovers without intervention.
     assert [(await publisher.next(Puback)).packet_id for _ in range(50)] == list(range(1, 51))
     assert await durable.payloads(50) == [b"%d" % n for n in range(50)]
     assert await broker.history() == [b"%d" % n for n in range(50)]
     ours = [r for r in caplog.records if r.name.startswith("amqtt_durable")]
     said = [r.getMessage() for r in ours if r.levelno >= logging.WARNING]
-    assert len(said) == 2  # and nothing of each client that is refused
+    assert len(said) == 2  # no warning per refused client
     assert "cannot write" in said[0]
     assert "writes again" in said[1]
 
@@ -218,7 +218,7 @@ async def test_pings_are_answered_while_a_commit_hangs_and_a_big_backlog_is_queu
         await gate.reached.wait()
         await broker.turns(lambda: broker.core.committer.is_crowded)
         for client in (subscriber, bystander):
-            for _ in range(3):  # each time: one that is not a feeder must not be paused either
+            for _ in range(3):  # a client that stores nothing must never be paused
                 client.send(Pingreq())
                 await client.next(Pingresp)
         bystander.publish(b"live", b"x", 0)
@@ -373,7 +373,7 @@ async def test_a_damaged_entry_resets_the_session_that_needs_it_and_others_go_on
 
 
 async def _in_flight(broker: Broker) -> None:
-    """As ``backlog``, but "s" had got everything before, and not acknowledged it."""
+    """Like ``backlog``, but "s" has received all messages without acknowledging them."""
     await broker.offline_session(b"other", b"a")
     subscriber = await broker.subscriber(b"s", b"a")
     publisher = await broker.connect(b"p", clean=True)

@@ -1,4 +1,4 @@
-"""A broker without traffic leaves its disk alone."""
+"""A broker without traffic writes nothing to its disk."""
 
 import pytest
 
@@ -20,7 +20,7 @@ class Synced:
 
 
 def files_in(data):
-    """Without the files that only coordinate readers, as shared memory."""
+    """Return each file's inode, time and content, except for shared memory and lock files."""
     return {
         file.name: (file.stat().st_ino, file.stat().st_mtime_ns, file.read_bytes())
         for file in data.iterdir()
@@ -29,7 +29,7 @@ def files_in(data):
 
 
 async def let_time_pass(broker, seconds):
-    """Do all the work that the broker does by the clock."""
+    """Advance the clock, and run all of the broker's periodic tasks."""
     core = broker.core
     broker.clock.advance(ms=seconds * 1000)
     core._follow_wall_clock()

@@ -1,4 +1,7 @@
-"""P12: everything has a bound. And what is driven by the clock: keep alive, expiry, retention."""
+"""Memory stays bounded with slow and fast clients (P12).
+
+Also covers the timers: keep alive, session expiry and retention.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The broker starts on whatever clients got stored, and on a store with one bad record."""
+"""The broker restarts with any data that clients can store, and with one damaged record."""
 
 import asyncio
 import random
@@ -36,7 +36,7 @@ async def test_a_nested_shared_subscription_is_refused(broker, version, refusal)
 
 
 async def store_as_0_2_0(broker, name, qos):
-    """Write the rows of a SUBSCRIBE of the offline client "dev": its own, and its group's."""
+    """Store a shared subscription of "dev" without validating it, as release 0.2.0 did."""
     committer = broker.core.committer
     member = (await broker.snapshot(b"dev")).consumer
     await committer.apply(Subscribe(member.id, member.incarnation, (Subscription(name, qos, 0),)))
@@ -87,7 +87,7 @@ async def test_a_repair_names_and_removes_a_nested_subscription(tmp_path):
         assert await (await broker.connect(b"dev")).payloads(1) == [b"1"]
 
 
-# ------------------------------------------------------------------- whatever can be stored
+# ------------------------------------------------------------------------- random client data
 
 WORDS = [
     "a",
@@ -141,7 +141,7 @@ def content(message):
 
 
 async def subscribe_to_anything(broker, chance, client_id, user):
-    """Returns filter -> QoS of what was granted."""
+    """Subscribe to random filters, and return the granted QoS by filter."""
     options = {"version": chance.choice([4, 5]), "user": user}
     client = await broker.connect(client_id, **options)
     filters = [(any_filter(chance), chance.randint(0, 2)) for _ in range(8)]
@@ -152,7 +152,7 @@ async def subscribe_to_anything(broker, chance, client_id, user):
 
 
 async def publish_anything(broker, chance):
-    """Returns the contents of the messages, which are retained, too."""
+    """Publish random retained messages, and return their contents."""
     publisher = await broker.connect(b"publisher", version=5)
     sent = []
     for _ in range(12):

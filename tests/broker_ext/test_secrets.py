@@ -14,7 +14,7 @@ SECRET = b"hunter2-the-secret"
 
 
 async def scenario(broker: Broker) -> None:
-    """Everything that is logged about, with a secret in every payload and password."""
+    """Trigger many kinds of log line, with a secret in every payload and password."""
     client = await broker.subscriber(
         b"c", (b"#", 2), user=b"alice", password=SECRET, will=will(b"w", SECRET)
     )

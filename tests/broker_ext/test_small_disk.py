@@ -29,7 +29,7 @@ GIB = 1 << 30
 
 @pytest.fixture
 def usage(monkeypatch):
-    """What the store is told about its disk."""
+    """Mock ``shutil.disk_usage`` with values that a test can change."""
     told = SimpleNamespace(total=24 * MIB, free=24 * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: told)
     return told
@@ -86,7 +86,7 @@ async def test_publishers_wait_while_a_session_fetches_its_backlog(disk, usage, 
         await publisher.quiet()
         device = await broker.connect(b"device", will=will(b"status"))
         assert device.connack.session_present
-        device.publish(b"status", b"online", retain=True)  # it waits, and the drain does not
+        device.publish(b"status", b"online", retain=True)  # waits, but does not block deliveries
         assert await device.payloads(len(backlog)) == backlog
         await device.quiet()
         assert await broker.unsettled(b"device") == []

@@ -1,4 +1,4 @@
-"""A stop in good order: what was read is stored and acknowledged, and everybody resumes."""
+"""A graceful stop stores and acknowledges all received messages, and sessions resume afterwards."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_a_stop_stores_and_acknowledges_what_it_has_read(broker: Broker, q
 async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
     broker: Broker, version: int
 ) -> None:
-    """A connection that is closed with something unread is reset, and they would be lost."""
+    """Closing a socket with unread input sends a TCP reset, which would discard the PUBACKs."""
     await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", version=version)
     peer: Any = broker.session(b"p").peer
@@ -69,7 +69,7 @@ async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
 
 
 async def stop_up_to_the_last_commit(broker):
-    """Returns the stop, and the gate at which the commit that ends the sessions hangs."""
+    """Begin a stop. Return its task, and the gate that blocks the sessions' last commit."""
     await broker.core.committer.drain()
     gate = broker.store.hang_submit()
     stopping = asyncio.ensure_future(broker.stop())

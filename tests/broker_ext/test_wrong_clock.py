@@ -1,4 +1,4 @@
-"""A gateway without a real-time clock."""
+"""A wrong or corrected wall clock expires nothing early, as on a gateway without a hardware clock."""
 
 from contextlib import closing
 

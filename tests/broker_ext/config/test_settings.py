@@ -1,4 +1,4 @@
-"""The options in YAML: every value that is refused, and what it is told."""
+"""Validation of the plugin's options: types, ranges, units and error messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SECONDS: Final = [name for name, text in TYPES.items() if text in {"float", "Sec
 
 
 def refused(tmp_path: Path, **options: Any) -> BaseException:
-    """Why amqtt makes no broker of it: what `amqtt -c` tells in one line, as a PluginError."""
+    """Assert that amqtt refuses these options with a ``PluginError``, and return its cause."""
     with pytest.raises(PluginError, match=r"^broker_ext\.DurableSessionPlugin: ") as raised:
         Broker(configuration(tmp_path, options=options))
     assert str(raised.value).endswith(f": {raised.value.__cause__}")

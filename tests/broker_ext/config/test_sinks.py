@@ -1,4 +1,4 @@
-"""The YAML of sinks: what is taken, and what is refused by name."""
+"""The options of webhook and bridge sinks, and their error messages."""
 
 from __future__ import annotations
 

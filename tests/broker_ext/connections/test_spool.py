@@ -23,7 +23,10 @@ PACKET = encode(Publish(2, b"up", 1, PICTURE, None))
 
 @pytest.fixture
 def spooling(tmp_path):
-    """Makes a broker whose pool is smaller than a picture. All room must be free at the end."""
+    """Make a broker whose upload memory is smaller than ``PICTURE``.
+
+    At the end, check that the spool has released all memory and files.
+    """
 
     @asynccontextmanager
     async def run(**options):

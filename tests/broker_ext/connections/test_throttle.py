@@ -1,4 +1,7 @@
-"""A client over its rate limit is read more slowly. The clock moves only when a test says so."""
+"""``rate_limit``: a client over its publish rate is read more slowly, and loses no message.
+
+The limit is a token bucket. The clock advances only when a test moves it.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -27,7 +30,7 @@ from tests.support.mqtt import running, will
 
 RATE = 50
 BURST = 2 * RATE + 1
-"""Two seconds' worth, and the message that runs the client into debt."""
+"""A full bucket (two seconds of messages), plus the message that overdraws it."""
 
 
 def rates(**options):
@@ -50,7 +53,7 @@ def flood(client, count, qos=0, size=0):
 
 
 async def held_at(broker, published, client_id=b"meter"):
-    """Wait until the client is throttled, which has to be after exactly so many messages."""
+    """Wait until the client is throttled, and assert that ``published`` messages have passed."""
     peer = broker.session(client_id).peer
     await broker.turns(lambda: peer.published >= published and peer.throttle.is_waiting)
     assert peer.published == published
@@ -312,7 +315,10 @@ PICTURE = bytes(299_999)
 
 @asynccontextmanager
 async def after_a_delayed_picture(wait_s=1):
-    """The picture with packet id 2 has waited and is acknowledged. The client is in debt."""
+    """Yield a broker and a client whose delayed packet 2 is acknowledged.
+
+    The client's bucket is still overdrawn.
+    """
     async with limited({"bytes_per_second": 100_000}) as broker:
         meter = await broker.connect(b"meter", version=5)
         meter.publish(b"m", bytes((2 + wait_s) * 100_000 - 1), 1)

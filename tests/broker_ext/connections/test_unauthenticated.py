@@ -1,4 +1,4 @@
-"""Before its client is authenticated a connection costs little, and all of them together do."""
+"""Memory limits for clients that are not yet authenticated, or that never read their socket."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from broker_ext.wire.properties import PROPERTIES_MAX, Property
 from tests.support.mqtt import Broker, Client, running, will
 
 CHUNK_BYTES = 256 << 10
-"""What asyncio reads of a socket at once."""
+"""The most that asyncio reads from a socket in one call."""
 
 
 def many(number: int) -> Properties:
@@ -35,8 +35,8 @@ def many(number: int) -> Properties:
 
 
 async def refused(broker: Broker, **options: Any) -> int:
-    """The reason in CONNACK, of a client that no plugin was asked about."""
-    broker.authenticating = asyncio.Event()  # nobody is let in
+    """Return the reason code for a CONNECT that is refused before authentication."""
+    broker.authenticating = asyncio.Event()  # authentication would block forever
     client = await broker.dial()
     connack = await client.connect(b"c", version=5, **options)
     await client.closed()
@@ -66,10 +66,11 @@ async def test_a_will_of_any_size_fits_into_a_connect(broker: Broker) -> None:
 async def test_properties_of_a_connect_are_counted(broker: Broker) -> None:
     assert await refused(broker, properties=many(PROPERTIES_MAX)) == 0x97
     broker.authenticating = None
-    await broker.connect(b"c", version=5, properties=many(PROPERTIES_MAX - 1))  # and its expiry
+    # the helper adds Session Expiry Interval
+    await broker.connect(b"c", version=5, properties=many(PROPERTIES_MAX - 1))
 
 
-# -------------------------------------------------------------- what comes behind a CONNECT
+# -------------------------------------------------------------------- packets after a CONNECT
 
 
 async def test_what_a_client_sends_before_it_is_accepted_is_neither_read_nor_kept(
@@ -170,7 +171,7 @@ async def test_0x82_auth_in_the_segment_of_the_connect(
     await client.closed()
 
 
-# -------------------------------------------------------------- who does not read
+# ------------------------------------------------------------------- clients that do not read
 
 
 BUFFER_BYTES = 8192
@@ -178,13 +179,15 @@ BUFFER_BYTES = 8192
 
 @pytest.fixture
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Few answers wait, so that a test need not send millions of packets."""
+    """Lower the limit on buffered answers, so that a test need not send millions of packets."""
     monkeypatch.setattr(channel, "ANSWERS_BYTES_MAX", BUFFER_BYTES)
 
 
 async def unread(broker: Broker, client: Client) -> tuple[Any, int]:
-    """Send until the broker reads no more, and read nothing. Returns its connection, and how many
-    PINGREQs were sent."""
+    """Send PINGREQs without reading, until the broker pauses the connection.
+
+    Return the connection and the number of PINGREQs.
+    """
     peer: Any = broker.session(b"c").peer
     peer.transport.set_write_buffer_limits(high=BUFFER_BYTES)
     for transport, option in (

@@ -46,7 +46,7 @@ def tls_field(flags, result):
 
 
 def taken(stream, step):
-    """The header of a stream that arrives in steps, and the bytes that were not read."""
+    """Parse a header in reads of up to ``step`` bytes. Return the header and the unread bytes."""
     at = 0
     while missing := missing_bytes(stream[:at]):
         if at >= len(stream):

@@ -1,4 +1,4 @@
-"""Events: what is recorded and logged of clients and of the store, and what is kept."""
+"""The event log for operators: which client and store events are recorded, and within what limits."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def test_the_store_that_stops_and_goes_on_is_told(broker: Broker) -> None:
     await broker.turns(lambda: told(broker)[-1][0] == "store_writes")
 
 
-# ------------------------------------------------------------------------------ what is kept
+# ------------------------------------------------------------------------------------- limits
 
 
 def events() -> Events:

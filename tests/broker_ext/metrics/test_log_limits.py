@@ -1,4 +1,4 @@
-"""What strangers can have logged: no line of their own, and not without end."""
+"""Clients can neither forge log lines nor flood the log."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FORGED = "2026-11-30 08:00:00 ERROR forged"
 
 
 class Refusing(BaseTopicPlugin):
-    """Permits nothing, and says whom."""
+    """A topic plugin that denies everything, and logs the client id and the topic."""
 
     async def topic_filtering(
         self, *, session: Any = None, topic: str | None = None, action: Any = None

@@ -1,4 +1,7 @@
-"""What the broker uses on the Proactor loop. interop/portable.py runs the loop itself."""
+"""The adapters for Windows' Proactor event loop, tested with a fake completion port.
+
+``interop/portable.py`` runs the real loop.
+"""
 
 import asyncio
 import socket
@@ -18,7 +21,7 @@ async def settle():
 
 
 class Reader(asyncio.Protocol):
-    """A protocol on asyncio's own Proactor transport, and the completion port below."""
+    """Plays both the protocol above asyncio's Proactor transport, and the completion port below."""
 
     def __init__(self):
         self.reads, self.received = [], []

@@ -1,6 +1,6 @@
-"""Packets and their bytes, and bytes that are no packets: one table serves both directions.
+"""Tables of valid and malformed packets, for the tests of the encoder and the decoder.
 
-The bytes are written out by hand from the specification, not by the encoder.
+The bytes follow the specification, and do not come from the encoder.
 """
 
 from typing import NamedTuple
@@ -30,7 +30,7 @@ from broker_ext.wire import (
 
 
 class Case(NamedTuple):
-    """raw: the shortest bytes that say `packet`. server: whether a server may receive it."""
+    """A packet and its bytes. ``server`` says whether a server or a client decodes the bytes."""
 
     name: str
     raw: bytes
@@ -40,7 +40,7 @@ class Case(NamedTuple):
 
 
 class Malformed(NamedTuple):
-    """One broken rule. version 0: the first bytes of a connection."""
+    """Bytes that violate ``clause``. Version 0 means the start of a connection."""
 
     name: str
     raw: bytes
@@ -51,13 +51,13 @@ class Malformed(NamedTuple):
 
 
 def feed(reader: Decoder, data: bytes) -> list[Packet]:
-    """As a broker does that accepts everybody: what follows a CONNECT is read, too."""
+    """Decode ``data``, and accept a CONNECT at once, so that later packets are decoded too."""
     packets = reader.feed(data)
     return packets + reader.accept() if reader.is_buffering else packets
 
 
 def packet(first: int, *fields: bytes) -> bytes:
-    """Put a packet below 128 bytes together."""
+    """Build a packet whose body is shorter than 128 bytes."""
     body = b"".join(fields)
     assert len(body) < 128
     return bytes((first, len(body))) + body

@@ -1,4 +1,4 @@
-"""Arbitrary packets, as Hypothesis makes them."""
+"""Hypothesis strategies for valid MQTT packets."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""Every row of the tables, whole, in pieces, cut short, and with something behind it."""
+"""Runs the codec on the tables in ``cases.py``: whole, in pieces, and followed by other packets."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def decoder(row: Case | Malformed) -> Decoder:
 
 
 def same(found: list[Packet], expected: list[Packet]) -> bool:
-    """Equal as tuples is not enough: all acknowledgements of one id are."""
+    """Compare the types too, because packets are tuples and ``Puback(1) == Pubrec(1)``."""
     return found == expected and [type(p) for p in found] == [type(p) for p in expected]
 
 

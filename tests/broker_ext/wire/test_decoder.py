@@ -1,4 +1,4 @@
-"""State, limits and memory of the decoder; names; what a repr shows."""
+"""The decoder's buffering, size limits and topic cache, and the encoder's helpers and errors."""
 
 import tracemalloc
 

@@ -1,4 +1,4 @@
-"""What MQTT 5 has that the tables of packets do not show."""
+"""The codec's MQTT 5 features: properties, reason codes, limits, and encoding for older versions."""
 
 from typing import Any
 
@@ -64,7 +64,8 @@ SOME = Properties(((31, b"no"),))
 
 
 @pytest.mark.parametrize("ident", Property)
-@pytest.mark.parametrize("kind", sorted(Property.USER_PROPERTY.packets))  # all that have any
+# all packets with properties
+@pytest.mark.parametrize("kind", sorted(Property.USER_PROPERTY.packets))
 def test_a_property_is_read_in_the_packets_that_may_carry_it_and_only_there(
     ident: Property, kind: int
 ) -> None:

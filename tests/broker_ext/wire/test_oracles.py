@@ -1,4 +1,4 @@
-"""Other people's codecs: what amqtt and paho write, we read, and the other way round."""
+"""Cross-checks the codec against the codecs of amqtt and paho, in both directions."""
 
 import socket
 import threading
@@ -215,7 +215,10 @@ class Listener:
 def converse(
     version: int, prepare: Callable[[paho.Client], None]
 ) -> tuple[list[Packet], list[paho.MQTTMessage]]:
-    """Let paho say everything it can say; return what we read and what it received."""
+    """Let paho connect, subscribe, publish and leave.
+
+    Return the packets that we decoded, and the messages that paho received.
+    """
     listener = Listener()
     messages: list[paho.MQTTMessage] = []
     steps = {name: threading.Event() for name in ("connect", "subscribe", "message", "unsubscribe")}

@@ -1,4 +1,4 @@
-"""Whatever arrives, however it is cut: Hypothesis looks for what the tables forgot."""
+"""Property tests of the codec: random packets round trip, and random bytes never raise."""
 
 from itertools import pairwise
 
