@@ -66,7 +66,7 @@ async def test_idle_followers_cost_a_publisher_nothing():
         assert await follower.payloads(1) == [b"awake"]
 
 
-async def test_a_follower_that_wakes_does_not_read_what_it_slept_through(broker):
+async def test_an_idle_follower_does_not_read_the_unrelated_messages_in_between(broker):
     await broker.offline_session(b"device", b"t")
     async with broker.core.history.subscribe(["quiet"]) as messages:
         waiting = asyncio.ensure_future(anext(messages))
@@ -105,7 +105,7 @@ async def longest_turn(broker, work, *, clean):
 
 
 @pytest.mark.parametrize("clean", [True, False])
-async def test_many_short_searches_of_retained_topics_pause_as_a_long_one_does(broker, clean):
+async def test_the_longest_turn_does_not_grow_with_the_number_of_retained_searches(broker, clean):
     for n in range(400):
         broker.core.router.publish(b"%d/state" % n, b"on", 1, retain=True)
     await broker.core.committer.drain()

@@ -85,7 +85,7 @@ async def test_steps_include_the_reads_and_writes_of_the_store(durable_broker):
 
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
 @pytest.mark.parametrize("clean", [True, False])
-async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
+async def test_subscribe_cost_is_linear_in_the_number_of_filters(
     retaining: Broker, clean: bool, pattern: bytes
 ) -> None:
     broker = retaining
@@ -105,7 +105,7 @@ async def test_a_subscribe_costs_what_its_filters_cost_one_by_one(
 
 
 @pytest.mark.parametrize("pattern", [OWN, SHARED])
-async def test_to_resume_and_to_leave_costs_what_the_filters_cost_one_by_one(
+async def test_resume_and_disconnect_cost_is_linear_in_the_number_of_filters(
     retaining: Broker, pattern: bytes
 ) -> None:
     broker = retaining
@@ -128,7 +128,7 @@ async def test_to_resume_and_to_leave_costs_what_the_filters_cost_one_by_one(
     assert await growth(work) <= GROWTH_MAX
 
 
-async def test_filters_that_come_one_by_one_beside_traffic_cost_the_same_each(
+async def test_separate_subscribes_during_traffic_have_constant_cost_each(
     disk: Backend,
 ) -> None:
     async with running(disk) as broker:
@@ -153,7 +153,7 @@ async def test_filters_that_come_one_by_one_beside_traffic_cost_the_same_each(
 
 
 @pytest.mark.parametrize("clean", [True, False])
-async def test_others_have_their_turn_while_retained_messages_are_searched_for(
+async def test_a_search_of_retained_messages_yields_to_the_event_loop(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, clean: bool
 ) -> None:
     """The filters match only one of 5,000 retained topics."""
@@ -202,9 +202,7 @@ async def wake(broker, topic_filter):
 
 
 @pytest.mark.parametrize("topic_filter", [b"f/0/cmd", b"f/0/cmd/#", b"+/0/cmd"])
-async def test_a_device_that_wakes_pays_nothing_for_the_traffic_of_others(
-    durable_broker, topic_filter
-):
+async def test_reconnect_cost_does_not_depend_on_unrelated_traffic(durable_broker, topic_filter):
     broker = durable_broker
     await broker.offline_session(b"backend", b"f/+/up")
     await broker.offline_session(b"device", topic_filter)
@@ -228,7 +226,7 @@ async def test_a_subscribe_that_changes_an_option_is_written(broker, options):
     assert sum(type(op) is Subscribe for batch in broker.store.batches for op in batch.ops) == 2
 
 
-async def test_a_client_that_comes_and_goes_leaves_the_routes_of_others_alone(durable_broker):
+async def test_a_reconnect_does_not_invalidate_the_route_cache(durable_broker):
     broker = durable_broker
     await broker.offline_session(b"backend", b"f/+/up")
     await broker.offline_session(b"device", b"f/0/cmd")
@@ -241,7 +239,7 @@ async def test_a_client_that_comes_and_goes_leaves_the_routes_of_others_alone(du
     assert after.count <= 1.05 * before.count
 
 
-async def test_a_lagging_group_pays_the_same_for_each_message(disk):
+async def test_a_lagging_group_has_constant_cost_per_message(disk):
     async with running(disk, max_inflight=1) as broker:
         backend = await broker.subscriber(b"backend", b"$share/g/f/#")
 
@@ -272,7 +270,7 @@ async def test_busy_members_of_a_group_cost_nothing(disk):
         assert await growth(work, 15) <= 1.2
 
 
-async def test_clients_of_one_filter_receive_and_drop_at_the_same_cost_each(durable_broker):
+async def test_delivery_and_disconnect_cost_is_linear_in_the_clients_of_a_filter(durable_broker):
     broker = durable_broker
 
     async def work(devices):
@@ -288,7 +286,7 @@ async def test_clients_of_one_filter_receive_and_drop_at_the_same_cost_each(dura
     assert await growth(work, 20) <= GROWTH_MAX
 
 
-async def test_compaction_pays_nothing_for_backlogs_that_only_wait(durable_broker):
+async def test_compaction_cost_does_not_depend_on_idle_backlogs(durable_broker):
     broker = durable_broker
     backend = await broker.subscriber(b"backend", b"f/+/up")
 
@@ -316,7 +314,7 @@ async def test_compaction_pays_nothing_for_backlogs_that_only_wait(durable_broke
     assert await growth(work, 15) <= 1.2
 
 
-async def test_only_a_session_that_passed_over_a_message_saves_its_position(durable_broker):
+async def test_a_checkpoint_saves_only_sessions_that_skipped_a_message(durable_broker):
     broker = durable_broker
     await broker.subscriber(b"idle", b"other")
     no_local = await broker.subscriber(b"c", (b"t", 1 | 4), version=5)

@@ -23,7 +23,7 @@ from tests.support.retention import run_retention
 
 
 @pytest.mark.promise("P11")
-async def test_while_the_disk_is_full_nothing_is_acknowledged_and_the_rest_goes_on(
+async def test_a_full_disk_withholds_pubacks_but_qos_0_flows_until_it_recovers(
     broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -53,7 +53,7 @@ async def test_while_the_disk_is_full_nothing_is_acknowledged_and_the_rest_goes_
 
 
 @pytest.mark.promise("P11")
-async def test_a_full_disk_has_room_again_when_history_is_old_enough_to_be_pruned() -> None:
+async def test_max_age_frees_space_on_a_full_disk() -> None:
     async with running(max_age_s=60.0) as broker:
         await broker.offline_session(b"s", b"#")
         publisher = await broker.connect(b"p", clean=True)
@@ -72,7 +72,7 @@ async def test_a_full_disk_has_room_again_when_history_is_old_enough_to_be_prune
         assert await broker.history() == [b"2"]
 
 
-async def test_a_full_disk_has_room_again_when_a_session_has_expired() -> None:
+async def test_session_expiry_frees_space_on_a_full_disk() -> None:
     async with running(session_expiry_interval_s=60) as broker:
         await broker.offline_session(b"s", b"#")
         stays = await broker.subscriber(b"t", b"#")
@@ -88,7 +88,7 @@ async def test_a_full_disk_has_room_again_when_a_session_has_expired() -> None:
         assert await stays.payloads(1) == [b"1"]
 
 
-async def test_a_full_disk_has_room_again_when_what_ended_in_the_outbox_is_purged() -> None:
+async def test_purging_finished_outbox_messages_frees_space_on_a_full_disk() -> None:
     async with running(keep_done_s=60.0) as broker:
         await broker.offline_session(b"s", b"#")
         committer = broker.core.committer
@@ -138,7 +138,7 @@ async def test_nothing_is_acknowledged_while_a_file_of_the_store_is_gone(
 
 
 @pytest.mark.promise("P11")
-async def test_what_was_acknowledged_before_a_failure_is_not_lost(broker: Broker) -> None:
+async def test_messages_acknowledged_before_a_store_failure_survive_a_crash(broker: Broker) -> None:
     await broker.offline_session(b"s", b"#")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
@@ -230,18 +230,18 @@ async def test_pings_are_answered_while_a_commit_hangs_and_a_big_backlog_is_queu
             await publisher.next(Puback)
 
 
-async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -> None:
+async def test_a_client_whose_inbox_was_full_when_the_disk_hung_is_read_again() -> None:
     async with running(commit_bytes_max=1 << 20) as broker:
         broker.slow_filters[b"slow"] = asyncio.Event()
         await broker.offline_session(b"s", b"a")
         first = await broker.connect(b"1", clean=True)
         second = await broker.connect(b"2", clean=True)
-        lane: Any = broker.session(b"2").peer
-        lane.hooks.slow = True
+        connection: Any = broker.session(b"2").peer
+        connection.hooks.slow = True
         second.send_bytes(_subscribe(b"slow"))
         for _ in range(6):
             second.publish(b"nobody", bytes(60_000), 0)
-        await broker.turns(lambda: lane.channel.paused)
+        await broker.turns(lambda: connection.channel.paused)
         gate = broker.store.hang_submit()
         for _ in range(20):
             first.publish(b"a", bytes(100_000))
@@ -249,7 +249,7 @@ async def test_a_client_whose_lane_was_full_when_the_disk_hung_is_read_again() -
         await broker.turns(lambda: broker.core.committer.is_crowded)
         broker.slow_filters[b"slow"].set()
         await second.next(Suback)
-        await broker.turns(lambda: lane.inbound.inbox is None)
+        await broker.turns(lambda: connection.inbound.inbox is None)
         gate.release()
         await second.quiet()
 
@@ -346,7 +346,7 @@ async def test_deliveries_in_flight_that_cannot_be_read_now_are_resumed_later(
 
 
 @pytest.mark.parametrize("error", [EntryDamaged(3, b"a"), EntryDamaged(3), EntryGone(3)])
-async def test_a_damaged_entry_resets_the_session_that_needs_it_and_others_go_on(
+async def test_a_damaged_message_resets_only_the_session_that_needs_it(
     broker: Broker, error: EntryDamaged | EntryGone, caplog: pytest.LogCaptureFixture
 ) -> None:
     if isinstance(error, EntryGone):

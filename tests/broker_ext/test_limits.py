@@ -25,7 +25,7 @@ YEAR_MS = 365 * 24 * 3600 * 1000
 
 
 @pytest.mark.promise("P12")
-async def test_a_client_that_does_not_read_costs_a_cursor_and_catches_up() -> None:
+async def test_the_backlog_of_a_client_that_does_not_read_stays_in_the_store() -> None:
     async with running() as broker:
         subscriber = await broker.subscriber(b"s", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -100,7 +100,7 @@ async def test_a_publisher_is_read_no_faster_than_the_store_commits() -> None:
 
 
 @pytest.mark.case("HK-20")
-async def test_a_transient_session_s_full_queue_drops_the_newest_and_counts_it() -> None:
+async def test_the_full_queue_of_a_clean_session_drops_and_counts_new_messages() -> None:
     async with running(max_inflight=2, max_queued_messages=3) as broker:
         subscriber = await broker.connect(b"s", clean=True)
         await subscriber.subscribe((b"a", 1))
@@ -114,7 +114,7 @@ async def test_a_transient_session_s_full_queue_drops_the_newest_and_counts_it()
 
 
 @pytest.mark.case("HK-20")
-async def test_a_transient_session_s_queue_is_bounded_in_bytes_too() -> None:
+async def test_the_queue_of_a_clean_session_is_bounded_in_bytes() -> None:
     async with running(max_inflight=1, max_queued_bytes=1000) as broker:
         subscriber = await broker.connect(b"s", clean=True)
         await subscriber.subscribe((b"a", 1))
@@ -132,7 +132,7 @@ async def test_a_transient_session_s_queue_is_bounded_in_bytes_too() -> None:
 
 
 @pytest.mark.case("HK-20")
-async def test_a_durable_session_s_queue_is_the_history_and_drops_nothing() -> None:
+async def test_max_queued_messages_does_not_apply_to_a_durable_session() -> None:
     async with running(max_inflight=2, max_queued_messages=3) as broker:
         subscriber = await broker.subscriber(b"s", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -164,7 +164,7 @@ async def test_an_offline_session_costs_no_memory() -> None:
 
 
 @pytest.mark.promise("P12")
-async def test_topics_that_are_invented_for_each_message_are_forgotten(
+async def test_topic_caches_are_bounded_in_entries(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(broker.core.router._routes, "_names_max", 100)
@@ -177,7 +177,7 @@ async def test_topics_that_are_invented_for_each_message_are_forgotten(
     assert len(broker.core.connection_set.names.known) <= 100
 
 
-async def test_long_topics_that_are_invented_for_each_message_are_forgotten() -> None:
+async def test_the_route_cache_is_bounded_in_bytes() -> None:
     async with running(max_topic_bytes=65_535) as broker:
         await broker.offline_session(b"s", b"never")
         publisher = await broker.connect(b"p", clean=True)
@@ -271,7 +271,7 @@ async def test_no_keep_alive_means_no_limit(broker: Broker) -> None:
     await client.quiet()
 
 
-async def test_a_connect_that_never_comes_is_not_waited_for(broker: Broker) -> None:
+async def test_a_missing_or_incomplete_connect_times_out(broker: Broker) -> None:
     silent = await broker.dial()
     dribbling = await broker.dial()
     dribbling.send_bytes(b"\x10")
@@ -289,7 +289,7 @@ async def test_a_connect_that_never_comes_is_not_waited_for(broker: Broker) -> N
 @pytest.mark.case("HK-14")
 @pytest.mark.case("HK-15")
 @pytest.mark.parametrize("restart", [False, True])
-async def test_an_expired_session_is_gone_with_everything_it_had(
+async def test_an_expired_session_is_deleted_with_its_subscriptions_and_messages(
     disk: Backend, restart: bool
 ) -> None:
     async with running(disk, session_expiry_interval_s=60) as broker:
@@ -370,7 +370,7 @@ async def test_history_that_a_connected_session_has_settled_is_pruned(disk: Back
         await again.quiet()
 
 
-async def test_history_that_a_sleeping_session_needs_is_kept(disk: Backend) -> None:
+async def test_history_that_an_offline_session_needs_is_kept(disk: Backend) -> None:
     async with running(disk) as broker:
         await broker.offline_session(b"c", b"a")
         client = await broker.subscriber(b"online", b"a")
@@ -387,7 +387,7 @@ async def test_history_that_a_sleeping_session_needs_is_kept(disk: Backend) -> N
         assert len(await again.publishes(5)) == 5
 
 
-async def test_a_session_that_lags_for_ever_holds_only_what_it_has_not_settled(
+async def test_a_lagging_session_keeps_only_its_unacknowledged_messages(
     disk: Backend,
 ) -> None:
     async with running(disk, max_inflight=1) as broker:
@@ -405,7 +405,7 @@ async def test_a_session_that_lags_for_ever_holds_only_what_it_has_not_settled(
         assert 5 <= broker.core.metrics.pruned_blocks <= 6
 
 
-async def test_what_is_done_by_the_clock_goes_on_beside_traffic() -> None:
+async def test_timers_prune_the_history_during_traffic() -> None:
     def prepare(broker: Broker) -> None:
         broker.timers = True
 

@@ -48,7 +48,9 @@ async def store_as_0_2_0(broker, name, qos):
 
 
 @pytest.mark.parametrize(("name", "qos"), [*((name, 1) for name in NESTED), (NESTED[0], 0)])
-async def test_a_stored_nested_subscription_is_named_and_costs_nothing(tmp_path, name, qos):
+async def test_a_stored_nested_subscription_is_reported_by_check_and_loses_no_message(
+    tmp_path, name, qos
+):
     files = Files("sqlite", tmp_path / "data")
     async with running(files) as broker:
         await broker.offline_session(b"dev", b"own")
@@ -165,7 +167,7 @@ async def publish_anything(broker, chance):
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_whatever_clients_get_stored_survives_a_restart(disk, seed):
+async def test_random_client_data_survives_a_restart(disk, seed):
     chance = random.Random(seed)  # noqa: S311 - a seeded test
     async with running(disk, max_client_id_bytes=2000) as broker:
         await broker.offline_session(b"witness", b"#")

@@ -52,7 +52,7 @@ async def set_free(broker, usage, free):
         pytest.param(99 * GIB, 90 * GIB, 2 * GIB, 0, 2 * GIB, id="a large one stays"),
     ],
 )
-def test_the_default_limit_of_the_history(total, free, stored, history, limit):
+def test_the_default_history_limit_follows_the_disk_space(total, free, stored, history, limit):
     assert DiskSpace(total, free).limit(stored, history) == limit
 
 
@@ -129,7 +129,7 @@ async def test_a_start_on_a_full_disk_serves_backlogs(disk, usage, caplog):
         assert await (await broker.connect(b"device")).payloads(1) == [b"open"]
 
 
-async def test_records_of_delivered_messages_give_way(disk, usage):
+async def test_a_full_disk_purges_finished_webhook_records_but_not_those_of_plugins(disk, usage):
     hook = {"type": "webhook", "filters": ["orders"], "url": f"http://127.0.0.1:{free_port()}/"}
 
     def configure(broker):

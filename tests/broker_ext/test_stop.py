@@ -34,7 +34,7 @@ async def test_a_stop_stores_and_acknowledges_what_it_has_read(broker: Broker, q
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_who_publishes_while_the_broker_stops_reads_every_acknowledgement(
+async def test_a_publisher_receives_every_puback_during_a_stop(
     broker: Broker, version: int
 ) -> None:
     """Closing a socket with unread input sends a TCP reset, which would discard the PUBACKs."""
@@ -119,7 +119,7 @@ async def test_a_socket_that_is_lost_during_the_stop_is_not_closed_again(broker)
     await broker.start()
 
 
-async def test_a_stop_refuses_who_comes_now(broker: Broker) -> None:
+async def test_a_stopping_broker_refuses_new_connects(broker: Broker) -> None:
     client = await broker.dial()
     broker.core.registry.stopping = True
     assert (await client.connect(b"c")).reason == 3
@@ -127,7 +127,7 @@ async def test_a_stop_refuses_who_comes_now(broker: Broker) -> None:
     broker.core.registry.stopping = False
 
 
-async def test_a_stop_during_a_drain_loses_nothing_and_sends_nothing_twice_without_dup(
+async def test_stops_during_a_backlog_lose_nothing_and_repeat_only_with_dup(
     broker: Broker,
 ) -> None:
     await broker.offline_session(b"s", b"#")

@@ -30,14 +30,14 @@ async def queue_for_an_hour(broker):
     await backend.next(Puback)
 
 
-async def must_be_there(broker):
+async def assert_still_queued(broker):
     await broker.core._expire()
     valve = await broker.connect(b"valve")
     assert valve.connack.session_present
     assert await valve.payloads(1) == [b"close"]
 
 
-async def correct(broker, ms):
+async def correct_clock(broker, ms):
     broker.clock.set_right(ms=ms)
     broker.core._follow_wall_clock()
     await broker.core.committer.drain()
@@ -48,40 +48,40 @@ async def ask(broker, name, body=b""):
     return answer["result"]
 
 
-async def test_a_correction_costs_nothing_after_a_power_cut(disk):
+async def test_a_clock_correction_before_a_power_cut_expires_nothing(disk):
     async with running(disk, **EXPIRY) as broker:
-        await correct(broker, 3 * DAY_MS)
+        await correct_clock(broker, 3 * DAY_MS)
         await queue_for_an_hour(broker)
         await broker.crash()
         broker.clock.jump(ms=HOUR_MS // 2)
         await broker.start()
-        await must_be_there(broker)
+        await assert_still_queued(broker)
 
 
-async def test_a_correction_while_the_broker_is_down_costs_nothing(disk):
+async def test_a_clock_correction_during_downtime_expires_nothing(disk):
     async with running(disk, **EXPIRY) as broker:
         await queue_for_an_hour(broker)
         await broker.crash()
         broker.clock.set_right(ms=3 * DAY_MS)
         await broker.start()
-        await must_be_there(broker)
+        await assert_still_queued(broker)
 
 
 @pytest.mark.parametrize(
     ("ahead_ms", "options"), [(3000 * DAY_MS, {}), (3 * DAY_MS, {"max_downtime_s": 0})]
 )
-async def test_a_boot_with_a_clock_in_the_future_costs_nothing(disk, ahead_ms, options):
+async def test_a_boot_with_a_clock_in_the_future_expires_nothing(disk, ahead_ms, options):
     async with running(disk, **EXPIRY, **options) as broker:
         await queue_for_an_hour(broker)
         await broker.stop()
         broker.clock.jump(ms=ahead_ms)
         await broker.start()
-        await must_be_there(broker)
+        await assert_still_queued(broker)
 
 
-async def test_a_real_outage_still_counts_after_a_correction(disk):
+async def test_real_downtime_counts_towards_expiry_after_a_correction(disk):
     async with running(disk, **EXPIRY) as broker:
-        await correct(broker, 3 * DAY_MS)
+        await correct_clock(broker, 3 * DAY_MS)
         await queue_for_an_hour(broker)
         await broker.stop()
         broker.clock.jump(ms=2 * DAY_MS)
@@ -89,7 +89,7 @@ async def test_a_real_outage_still_counts_after_a_correction(disk):
         assert not (await broker.connect(b"valve")).connack.session_present
 
 
-async def test_idle_time_before_a_stop_counts(disk):
+async def test_idle_time_before_a_stop_counts_towards_expiry(disk):
     async with running(disk, **EXPIRY, max_downtime_s=0) as broker:
         await queue_for_an_hour(broker)
         broker.clock.advance(ms=DAY_MS + 1)
@@ -103,7 +103,7 @@ async def test_idle_time_before_a_stop_counts(disk):
 async def test_a_correction_outlasts_damage_and_a_repair(tmp_path, row):
     data = tmp_path / "sqlite"
     async with running(OnDisk("sqlite", tmp_path), **EXPIRY) as broker:
-        await correct(broker, 3 * DAY_MS)
+        await correct_clock(broker, 3 * DAY_MS)
         await queue_for_an_hour(broker)
         await broker.stop()
         with closing(open_database(database_file(data, "sqlite"), "sqlite")) as database:
@@ -111,14 +111,14 @@ async def test_a_correction_outlasts_damage_and_a_repair(tmp_path, row):
         repair(data, keep_in=data / "damaged")
         broker.clock.jump(ms=0)
         await broker.start()
-        await must_be_there(broker)
+        await assert_still_queued(broker)
 
 
 @pytest.mark.parametrize("step_ms", [3 * DAY_MS, -300 * DAY_MS])
 async def test_shown_times_follow_the_corrected_clock(broker, step_ms):
     await queue_for_an_hour(broker)
     broker.clock.advance(ms=5000)
-    await correct(broker, step_ms)
+    await correct_clock(broker, step_ms)
     then_ms = broker.clock.wall_ms() - 5000
     assert {event["at_ms"] for event in (await ask(broker, "events"))["events"]} == {then_ms}
     trail = await ask(broker, "trace", b'{"topic": "valve", "at_ms": %d}' % then_ms)
@@ -126,15 +126,15 @@ async def test_shown_times_follow_the_corrected_clock(broker, step_ms):
     assert trail["message"]["expires_ms"] == then_ms + HOUR_MS
 
 
-def test_durations_and_other_numbers_are_no_dates():
+def test_only_timestamps_are_shifted_by_a_clock_correction():
     time_ms, timeline = 1 << 41, Timeline(shifts=(Shift(0, 5000),))
     result = {"rows": [{"at_ms": [time_ms], "oldest_ms": 7000, "due_ms": 0, "bytes": time_ms}]}
     (row,) = with_dates(result, timeline)["rows"]
     assert row == {"at_ms": [time_ms + 5000], "oldest_ms": 7000, "due_ms": 0, "bytes": time_ms}
 
 
-async def test_a_plugin_gives_its_due_times_by_the_wall_clock(broker):
-    await correct(broker, 3 * DAY_MS)
+async def test_outbox_due_times_follow_the_corrected_wall_clock(broker):
+    await correct_clock(broker, 3 * DAY_MS)
     committer, clock = broker.core.committer, broker.clock
     worker = Worker(committer, b"mail")
 

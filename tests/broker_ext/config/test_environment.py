@@ -60,7 +60,7 @@ def read(text):
         ("[&a '$${X} ${X}', *a]", "d", ["${X} d", "${X} d"]),
     ],
 )
-def test_references(monkeypatch, written, variable, value):
+def test_references_are_expanded_to_typed_values(monkeypatch, written, variable, value):
     monkeypatch.setenv("X", variable)
     found = our_options(read(f"{ON}    option: {written}\n"))["option"]
     assert (found, type(found)) == (value, type(value))
@@ -82,21 +82,21 @@ def test_an_empty_default_leaves_the_option_out():
         ("[${X}]", "a", "put .{NAME} in quotes"),
     ],
 )
-def test_what_is_wrong_is_named_with_its_line(monkeypatch, written, variable, told):
+def test_an_invalid_reference_is_reported_with_its_line(monkeypatch, written, variable, told):
     monkeypatch.setenv("X", variable)
     with pytest.raises(ValueError, match=told):
         read(f"{ON}    option: {written}\n")
 
 
 @pytest.mark.parametrize(("option", "warns"), [("", True), ("    expand_env: false\n", False)])
-def test_a_file_without_the_option_keeps_its_meaning(monkeypatch, caplog, option, warns):
+def test_references_are_plain_text_without_expand_env(monkeypatch, caplog, option, warns):
     monkeypatch.setenv("X", "replaced")
     text = f"{HEAD}    data: ${{X}}/$${{UNSET}}\n{option}"
     assert read(text) == yaml.safe_load(text)
     assert ("broker.yaml:3: ${...} is plain text" in caplog.text) is warns
 
 
-async def test_an_embedded_broker_refuses_the_option():
+async def test_an_embedded_broker_refuses_expand_env():
     config = yaml.safe_load(f"{ON}    data: ${{X}}\n")
     with pytest.raises(PluginError, match=r"a program reads os\.environ itself"):
         Broker(config)
@@ -138,7 +138,7 @@ def test_the_example_of_the_manual_serves(arguments):
     assert {path.name for path in Path().iterdir()} == {"broker.yaml", "log", "elsewhere"}
 
 
-def test_amqtt_does_not_start_with_a_reference_that_another_plugin_would_take_for_text():
+def test_amqtt_c_refuses_a_reference_in_the_options_of_another_plugin():
     other = "  amqtt.plugins.authentication.FileAuthPlugin:\n    password_file: ${X}\n"
     Path("broker.yaml").write_text(f"listeners: {{default: {{bind: '127.0.0.1:0'}}}}\n{ON}{other}")
     with started(SCRIPT, X="passwd") as broker:

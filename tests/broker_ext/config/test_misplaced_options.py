@@ -21,7 +21,7 @@ from broker_ext.config.settings import read_settings
         ({"admin": {"certfile": "pem"}}, r"did you mean 'cert_file'\?$"),
     ],
 )
-def test_a_misplaced_option_inside_the_plugin(options, message):
+def test_a_misplaced_plugin_option_names_its_section(options, message):
     with pytest.raises(ValueError, match=message):
         read_settings(options)
 
@@ -42,13 +42,13 @@ def test_a_misplaced_option_inside_the_plugin(options, message):
         ),
     ],
 )
-def test_a_misplaced_option_in_the_file_of_serve(config, message):
+def test_serve_names_the_section_of_a_misplaced_option(config, message):
     with pytest.raises(CannotServe, match=message):
         serving_config(config)
 
 
 @pytest.mark.parametrize("option", [["--data", "d"], ["--data=d"]])
-def test_an_option_in_front_of_its_command(option):
+def test_a_cli_option_before_its_command_gets_a_hint(option):
     result = CliRunner().invoke(app, [*option, "sessions"])
     assert result.exit_code == 2
     assert "--data belongs after the command" in result.output

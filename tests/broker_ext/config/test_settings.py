@@ -36,7 +36,7 @@ def test_every_number_has_a_range() -> None:
 
 
 @pytest.mark.parametrize("name", WORDS)
-async def test_a_word_that_is_none_of_those_is_refused(tmp_path: Path, name: str) -> None:
+async def test_a_value_outside_the_choices_is_refused(tmp_path: Path, name: str) -> None:
     error = refused(tmp_path, **{name: "hope"})
     assert str(error) == f"{name} is 'hope'; it must be one of {', '.join(WORDS[name])}"
     for word in WORDS[name]:
@@ -60,12 +60,14 @@ async def test_a_number_out_of_range_is_refused(tmp_path: Path, name: str) -> No
 
 @pytest.mark.parametrize("name", SECONDS)
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-async def test_a_time_that_is_no_number_is_refused(tmp_path: Path, name: str, value: float) -> None:
+async def test_nan_and_infinity_are_refused_as_times(
+    tmp_path: Path, name: str, value: float
+) -> None:
     assert str(refused(tmp_path, **{name: value})).startswith(f"{name} is {value}; it must be ")
 
 
 @pytest.mark.parametrize("name", NUMBERS)
-async def test_yes_is_no_number(tmp_path: Path, name: str) -> None:
+async def test_a_boolean_is_refused_as_a_number(tmp_path: Path, name: str) -> None:
     assert str(refused(tmp_path, **{name: True})).startswith(f"{name} is True; it must be ")
 
 
@@ -106,7 +108,7 @@ async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
         ),
     ],
 )
-async def test_what_is_wrong_is_told_in_words(
+async def test_an_error_names_the_option_and_the_expected_value(
     tmp_path: Path, options: dict[str, Any], told: str
 ) -> None:
     assert str(refused(tmp_path, **options)) == told
@@ -129,7 +131,7 @@ def test_times_and_sizes_may_have_a_unit(
     assert getattr(read_settings(options), setting) == value
 
 
-def test_so_may_those_of_rules_and_sinks() -> None:
+def test_times_in_rules_and_sinks_may_have_a_unit() -> None:
     rule = {"a/#": {"expire_after": "2m"}}
     hook = {"type": "webhook", "filters": ["a"], "url": "http://h", "retry": [5, "10m"]}
     settings = read_settings({"filters": rule, "sinks": {"hook": {**hook, "timeout": "1m"}}})
@@ -145,17 +147,17 @@ async def test_options_that_are_no_mapping_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", SECONDS)
-async def test_seconds_may_be_whole(tmp_path: Path, name: str) -> None:
+async def test_seconds_may_be_given_as_an_integer(tmp_path: Path, name: str) -> None:
     async with running(tmp_path, options={name: 1}):
         pass
 
 
-async def test_the_data_directory_has_a_name(tmp_path: Path) -> None:
+async def test_an_empty_data_directory_name_is_refused(tmp_path: Path) -> None:
     error = refused(tmp_path, data="")
     assert str(error) == "data is empty; it must name a directory"
 
 
-async def test_a_filter_that_is_none_is_refused(tmp_path: Path) -> None:
+async def test_an_invalid_history_filter_is_refused(tmp_path: Path) -> None:
     error = refused(tmp_path, history_filters=["a/#", "a#"])
     assert str(error).startswith("history_filters has 'a#', which is not a valid topic filter")
 
@@ -165,7 +167,7 @@ async def test_an_unknown_option_is_refused_by_name(tmp_path: Path, name: str) -
     assert name in str(refused(tmp_path, **{name: 1}))
 
 
-async def test_every_option_is_the_setting_of_its_name(tmp_path: Path) -> None:
+async def test_options_reach_the_settings_of_the_running_broker(tmp_path: Path) -> None:
     given: dict[str, Any] = {name: max(low, 1) for name, (low, _) in NUMBERS.items()}
     given |= {name: words[-1] for name, words in WORDS.items()}
     given |= {name: False for name, text in TYPES.items() if text == "bool"}

@@ -122,14 +122,14 @@ def test_a_bridge_is_read() -> None:
         ({**BRIDGE, "keep_alive": 0}, "keep_alive is 0"),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(options: Any, told: str) -> None:
+def test_an_invalid_option_is_refused_with_the_name_of_its_sink(options: Any, told: str) -> None:
     with pytest.raises(ValueError, match=r"^sinks.alerts: ") as refused:
         read(options)
     assert told in str(refused.value)
 
 
 @pytest.mark.parametrize("name", ["", "a b", "a/b", "$sessions", "\x00", ".x", "x" * 300, "ä"])
-def test_a_name_is_plain(name: str) -> None:
+def test_an_invalid_sink_name_is_refused(name: str) -> None:
     with pytest.raises(ValueError, match="the name may contain only"):
         read(HOOK, name)
 
@@ -145,7 +145,7 @@ def test_a_secret_is_the_file_without_the_white_space_around_it(tmp_path: Path) 
         read_secret("secret_file", str(tmp_path / "none"))
 
 
-def test_a_file_for_tls_that_is_no_use_is_named(tmp_path: Path) -> None:
+def test_an_unusable_tls_file_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no certificate")
     text, none = str(tmp_path / "text"), str(tmp_path / "none")
     for settings, told in (

@@ -79,7 +79,7 @@ async def test_an_interrupted_upload_ends_with_its_keep_alive(spooling):
         assert spool.files == 0
 
 
-async def test_the_file_of_a_client_that_has_left_outlasts_a_long_burst(spooling):
+async def test_a_spooled_upload_that_waits_for_memory_outlives_the_drain_timeout(spooling):
     async with spooling() as (broker, spool):
         camera = await broker.connect(b"camera")
         peer = broker.session(b"camera").peer
@@ -109,7 +109,9 @@ async def test_a_ping_passes_a_spooled_retransmission_but_its_pubrel_does_not(sp
 
 
 @pytest.mark.parametrize("limit", ["number", "size", "full disk"])
-async def test_an_upload_waits_at_a_limit_and_is_listed(spooling, monkeypatch, limit):
+async def test_an_upload_waits_at_a_spool_limit_and_is_reported_as_a_problem(
+    spooling, monkeypatch, limit
+):
     files = 0 if limit == "full disk" else 1
     if limit == "number":
         monkeypatch.setattr("broker_ext.connections.spool.FILES_MAX", files)

@@ -52,7 +52,7 @@ def flood(client, count, qos=0, size=0):
     return payloads
 
 
-async def held_at(broker, published, client_id=b"meter"):
+async def throttled_after(broker, published, client_id=b"meter"):
     """Wait until the client is throttled, and assert that ``published`` messages have passed."""
     peer = broker.session(client_id).peer
     await broker.turns(lambda: peer.published >= published and peer.throttle.is_waiting)
@@ -66,10 +66,10 @@ async def test_messages_pass_at_the_rate_in_order_and_none_is_lost(qos, version)
     async with limited() as broker:
         meter = await broker.connect(b"meter", version=version)
         sent = flood(meter, BURST + 2 * RATE, qos)
-        await held_at(broker, BURST)
+        await throttled_after(broker, BURST)
         await (await broker.connect(b"bystander")).deliver(b"other", b"at once")
         broker.clock.advance(ms=1000)
-        await held_at(broker, BURST + RATE)
+        await throttled_after(broker, BURST + RATE)
         broker.clock.advance(ms=1000)
         answers = [await meter.next(Puback if qos == 1 else Pubrec) for _ in sent if qos]
         assert [answer.packet_id for answer in answers] == list(range(1, len(answers) + 1))
@@ -92,7 +92,7 @@ async def test_a_message_expires_while_it_waits():
         for number, (payload, expiry_s) in enumerate([(b"late", 1), (b"in time", 60)], start=1):
             expiry = Properties(((Property.MESSAGE_EXPIRY_INTERVAL, expiry_s),))
             meter.send(Publish(2, b"door", number, payload, expiry))
-        await held_at(broker, BURST)
+        await throttled_after(broker, BURST)
         await broker.turns(lambda: len(broker.session(b"meter").peer.inbound.inbox.packets) == 2)
         broker.clock.advance(ms=2000)
         assert (await watcher.next(Publish)).payload == b"in time"
@@ -103,7 +103,7 @@ async def test_bytes_are_limited_and_a_message_larger_than_a_burst_passes():
         meter = await broker.connect(b"meter")
         flood(meter, 2, qos=1, size=205_000)
         await meter.next(Puback)
-        await held_at(broker, 1)
+        await throttled_after(broker, 1)
         broker.clock.advance(ms=51)
         await meter.next(Puback)
 
@@ -125,11 +125,11 @@ async def test_a_client_within_its_limit_and_an_excepted_user_never_wait():
         assert (await problems(broker.core))["problems"] == []
 
 
-async def test_a_throttled_client_is_served_and_its_keep_alive_waits():
+async def test_a_throttled_client_still_receives_and_its_keep_alive_is_suspended():
     async with limited({"messages_per_second": 0.01}) as broker:
         meter = await broker.subscriber(b"meter", b"commands", keep_alive=10)
         flood(meter, 2)
-        peer = await held_at(broker, 1)
+        peer = await throttled_after(broker, 1)
         await (await broker.connect(b"operator")).deliver(b"commands", b"stop")
         assert await meter.payloads(1) == [b"stop"]
         await meter.quiet()
@@ -153,18 +153,18 @@ async def test_a_client_whose_pings_are_not_read_gets_pingresp_and_memory_is_bou
     async with limited() as broker:
         meter = await broker.connect(b"meter", keep_alive=2)
         flood(meter, 2000, size=1000)
-        peer = await held_at(broker, BURST)
+        peer = await throttled_after(broker, BURST)
         await broker.turns(lambda: peer.channel.paused)
         assert len(peer.inbound.inbox.packets) < 600
         broker.clock.advance(ms=1000)
         await meter.next(Pingresp)
 
 
-async def test_what_a_client_sent_before_it_hung_up_is_not_lost():
+async def test_throttled_messages_survive_the_close_of_their_connection():
     async with limited() as broker:
         meter = await broker.connect(b"meter", clean=True, will=will(b"m"))
         sent = flood(meter, 1000)
-        peer = await held_at(broker, BURST)
+        peer = await throttled_after(broker, BURST)
         meter.send(Disconnect())
         await meter.close()
         await broker.turns(lambda: peer.has_hung_up)
@@ -174,21 +174,21 @@ async def test_what_a_client_sent_before_it_hung_up_is_not_lost():
 
 
 @pytest.mark.parametrize("size", [0, 1000], ids=["in the inbox", "in the socket"])
-async def test_a_takeover_loses_nothing_and_does_not_clear_the_debt(size):
+async def test_a_takeover_loses_nothing_and_does_not_refill_the_bucket(size):
     async with limited(takeover_timeout_s=16) as broker:
         sent = flood(await broker.connect(b"meter"), 1000, size=size)
-        older = await held_at(broker, BURST)
+        older = await throttled_after(broker, BURST)
         connecting = asyncio.ensure_future(broker.connect(b"meter"))
         await broker.turns(lambda: older.throttle._lifts_s < 100)
         broker.clock.advance(ms=2000)
-        await held_at(broker, BURST + 2 * RATE)
+        await throttled_after(broker, BURST + 2 * RATE)
         broker.clock.advance(ms=1990)
-        await held_at(broker, BURST + 4 * RATE - 1)
+        await throttled_after(broker, BURST + 4 * RATE - 1)
         broker.clock.advance(ms=10)
         meter = await connecting
         assert await broker.history() == sent
         flood(meter, 2)
-        await held_at(broker, 1)
+        await throttled_after(broker, 1)
 
 
 async def test_a_client_does_not_escape_the_limit_by_hanging_up_again_and_again():
@@ -196,7 +196,7 @@ async def test_a_client_does_not_escape_the_limit_by_hanging_up_again_and_again(
         before = len(await broker.history())
         meter = await broker.connect(b"meter")
         flood(meter, 1000)
-        peer = await held_at(broker, BURST)
+        peer = await throttled_after(broker, BURST)
         await meter.close()
         await broker.turns(lambda: peer.has_hung_up)
         broker.clock.advance(ms=int(THROTTLED_DRAIN_S * 1000))
@@ -215,11 +215,11 @@ async def test_a_client_does_not_escape_the_limit_by_hanging_up_again_and_again(
         assert await stored_after_a_hang_up() == 1000
 
 
-async def test_the_limit_holds_again_after_a_takeover_that_was_given_up():
+async def test_the_limit_applies_again_after_an_abandoned_takeover():
     async with limited() as broker:
         meter = await broker.connect(b"meter")
         flood(meter, 1000)
-        peer = await held_at(broker, BURST)
+        peer = await throttled_after(broker, BURST)
         twin = await broker.dial()
         twin.send(twin.connect_packet(b"meter"))
         await broker.turns(lambda: peer.throttle._lifts_s < 100)
@@ -227,14 +227,14 @@ async def test_the_limit_holds_again_after_a_takeover_that_was_given_up():
         broker.clock.advance(ms=5000)
         await broker.turns(lambda: not broker.core.registry._locks)
         flood(meter, 1000)
-        await held_at(broker, 1000 + BURST)
+        await throttled_after(broker, 1000 + BURST)
 
 
-async def test_what_waits_when_the_token_expires_is_not_lost():
+async def test_throttled_messages_survive_the_expiry_of_the_login_token():
     async with limited() as broker:
         meter = await broker.connect(b"meter")
         sent = flood(meter, 500)
-        peer = await held_at(broker, BURST)
+        peer = await throttled_after(broker, BURST)
         await meter.quiet()
         peer.token_expires_ms = broker.clock.wall_ms()
         for _ in range(2):
@@ -244,21 +244,21 @@ async def test_what_waits_when_the_token_expires_is_not_lost():
         assert await broker.history() == sent
 
 
-async def test_a_stop_stores_what_waits_and_a_kick_counts_it():
+async def test_a_stop_stores_throttled_messages_and_forget_counts_them_as_dropped():
     async with limited() as broker:
         sent = flood(await broker.connect(b"meter"), 500)
-        peer = await held_at(broker, BURST)
+        peer = await throttled_after(broker, BURST)
         await broker.turns(lambda: len(peer.inbound.inbox.packets) == 500 - BURST)
         await broker.restart()
         assert await broker.history() == sent
         flood(await broker.connect(b"meter"), BURST + 1)
-        inbox = (await held_at(broker, BURST)).inbound.inbox
+        inbox = (await throttled_after(broker, BURST)).inbound.inbox
         await broker.core.forget(b"meter")
         await inbox.task
         assert broker.core.metrics.dropped_qos0 == 1
 
 
-def test_a_user_has_the_common_limits_that_it_does_not_state():
+def test_a_user_inherits_the_limits_that_it_does_not_override():
     users = {"camera": {"bytes_per_second": "1MB"}, "backend": "off"}
     limits = rates(messages_per_second=0.5, bytes_per_second="1KiB", users=users)
     assert limits.of(b"") == limits.of(b"meter") == PublishRate(0.5, 1024)
@@ -291,7 +291,7 @@ async def test_retransmissions_of_a_waiting_message_are_neither_charged_nor_rout
         sent = flood(meter, BURST + 1, qos)
         meter.send(*[Publish(8 | qos << 1, b"m", BURST + 1, sent[-1], None)] * 2 * RATE)
         meter.publish(b"m", b"next", qos)
-        await held_at(broker, BURST)
+        await throttled_after(broker, BURST)
         await meter.until_ping()
         broker.clock.advance(ms=1000)
         while (await meter.any()).packet_id != BURST + 2:
@@ -304,9 +304,9 @@ async def test_dup_does_not_exempt_another_message_from_the_limit():
         meter = await broker.connect(b"meter")
         flood(meter, BURST + 1, 1)
         meter.send(*[Publish(8 | 2, b"m", BURST + 1, b"new %d" % n, None) for n in range(2 * RATE)])
-        await held_at(broker, BURST)
+        await throttled_after(broker, BURST)
         broker.clock.advance(ms=1000)
-        await held_at(broker, BURST + RATE)
+        await throttled_after(broker, BURST + RATE)
 
 
 PICTURE = bytes(299_999)
@@ -323,7 +323,7 @@ async def after_a_delayed_picture(wait_s=1):
         meter = await broker.connect(b"meter", version=5)
         meter.publish(b"m", bytes((2 + wait_s) * 100_000 - 1), 1)
         meter.publish(b"m", PICTURE, 1)
-        await held_at(broker, 1)
+        await throttled_after(broker, 1)
         broker.clock.advance(ms=wait_s * 1000)
         assert [(await meter.next(Puback)).packet_id for _ in range(2)] == [1, 2]
         yield broker, meter
@@ -342,13 +342,13 @@ async def test_late_retransmissions_are_routed_and_do_not_delay_the_next_message
 
 
 @pytest.mark.parametrize(("wait_s", "free"), [(1, 8), (5, 16)])
-async def test_free_retransmissions_are_limited(wait_s, free):
+async def test_retransmissions_that_are_exempt_from_the_limit_are_bounded(wait_s, free):
     async with after_a_delayed_picture(wait_s) as (broker, meter):
         for _ in range(free):
             meter.send(Publish(8 | 2, b"m", 2, PICTURE, None))
             await meter.next(Puback)
         meter.send(Publish(8 | 2, b"m", 2, PICTURE, None))
-        await held_at(broker, 2 + free)
+        await throttled_after(broker, 2 + free)
 
 
 @pytest.mark.parametrize(
@@ -361,7 +361,7 @@ async def test_free_retransmissions_are_limited(wait_s, free):
         {"properties": Properties(((Property.CORRELATION_DATA, b"x"),))},
     ],
 )
-async def test_only_an_exact_copy_of_a_delayed_message_is_free(difference):
+async def test_only_an_exact_copy_of_a_delayed_message_is_exempt_from_the_limit(difference):
     async with after_a_delayed_picture() as (broker, meter):
         meter.send(Publish(8 | 2, b"m", 2, PICTURE, None)._replace(**difference))
-        await held_at(broker, 2)
+        await throttled_after(broker, 2)

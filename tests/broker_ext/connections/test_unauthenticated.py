@@ -30,7 +30,7 @@ CHUNK_BYTES = 256 << 10
 """The most that asyncio reads from a socket in one call."""
 
 
-def many(number: int) -> Properties:
+def user_properties(number: int) -> Properties:
     return Properties(((Property.USER_PROPERTY, (b"", b"")),) * number)
 
 
@@ -47,7 +47,7 @@ async def refused(broker: Broker, **options: Any) -> int:
 # ----------------------------------------------------------------------------- a CONNECT
 
 
-async def test_0x95_a_connect_has_a_limit_of_its_own() -> None:
+async def test_0x95_a_connect_over_max_connect_bytes_is_refused() -> None:
     async with running(max_connect_bytes=4096) as broker:
         large = will(b"t", bytes(4096))
         assert await refused(broker, will=large) == 0x95
@@ -58,22 +58,22 @@ async def test_0x95_a_connect_has_a_limit_of_its_own() -> None:
         await client.deliver(b"t", bytes(10_000))
 
 
-async def test_a_will_of_any_size_fits_into_a_connect(broker: Broker) -> None:
+async def test_the_largest_will_fits_the_default_connect_limit(broker: Broker) -> None:
     largest = will(b"t", bytes(65_535))
     await broker.connect(b"c", version=5, will=largest, password=bytes(10_000), user=b"u")
 
 
-async def test_properties_of_a_connect_are_counted(broker: Broker) -> None:
-    assert await refused(broker, properties=many(PROPERTIES_MAX)) == 0x97
+async def test_a_connect_with_too_many_properties_is_refused(broker: Broker) -> None:
+    assert await refused(broker, properties=user_properties(PROPERTIES_MAX)) == 0x97
     broker.authenticating = None
     # the helper adds Session Expiry Interval
-    await broker.connect(b"c", version=5, properties=many(PROPERTIES_MAX - 1))
+    await broker.connect(b"c", version=5, properties=user_properties(PROPERTIES_MAX - 1))
 
 
 # -------------------------------------------------------------------- packets after a CONNECT
 
 
-async def test_what_a_client_sends_before_it_is_accepted_is_neither_read_nor_kept(
+async def test_bytes_sent_before_authentication_are_buffered_only_up_to_a_limit(
     broker: Broker,
 ) -> None:
     broker.authenticating = asyncio.Event()
@@ -90,7 +90,7 @@ async def test_what_a_client_sends_before_it_is_accepted_is_neither_read_nor_kep
     broker.authenticating.set()
 
 
-async def test_what_was_sent_behind_a_connect_is_handled_in_its_order(broker: Broker) -> None:
+async def test_packets_sent_before_connack_are_handled_in_order(broker: Broker) -> None:
     broker.authenticating = asyncio.Event()
     client = await broker.dial()
     client.send(client.connect_packet(b"c", clean=True))
@@ -111,7 +111,7 @@ async def connections(broker: Broker, number: int) -> list[Any]:
     return list(broker.core.connection_set.connections)
 
 
-async def test_all_that_is_not_accepted_holds_little_together(
+async def test_unauthenticated_connections_share_one_memory_limit(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unauthenticated, "BYTES_MAX", 1 << 20)
@@ -138,7 +138,7 @@ async def test_all_that_is_not_accepted_holds_little_together(
     assert held._bytes == 0
 
 
-async def test_0x89_a_client_that_waits_to_be_authenticated_is_told_that_it_gives_way(
+async def test_0x89_the_oldest_pending_login_is_refused_at_the_memory_limit(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unauthenticated, "BYTES_MAX", 10_000)
@@ -154,7 +154,7 @@ async def test_0x89_a_client_that_waits_to_be_authenticated_is_told_that_it_give
 
 
 @pytest.mark.parametrize("method", [None, b"riddle"])
-async def test_0x82_auth_in_the_segment_of_the_connect(
+async def test_0x82_an_auth_sent_together_with_the_connect_is_refused(
     broker: Broker, method: bytes | None
 ) -> None:
     client = await broker.dial()
@@ -183,7 +183,7 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "ANSWERS_BYTES_MAX", BUFFER_BYTES)
 
 
-async def unread(broker: Broker, client: Client) -> tuple[Any, int]:
+async def ping_without_reading(broker: Broker, client: Client) -> tuple[Any, int]:
     """Send PINGREQs without reading, until the broker pauses the connection.
 
     Return the connection and the number of PINGREQs.
@@ -206,11 +206,11 @@ async def unread(broker: Broker, client: Client) -> tuple[Any, int]:
 
 
 @pytest.mark.usefixtures("_small")
-async def test_a_client_that_never_reads_its_answers_is_not_read_and_then_ended(
+async def test_a_client_that_never_reads_is_paused_and_then_disconnected(
     broker: Broker,
 ) -> None:
     client = await broker.connect(b"c", clean=True)
-    peer, _ = await unread(broker, client)
+    peer, _ = await ping_without_reading(broker, client)
     assert peer.transport.get_write_buffer_size() < 2 * BUFFER_BYTES + CHUNK_BYTES
     broker.core._look_for_silence()
     broker.clock.advance(ms=int(UNREAD_S * 1000) - 1)
@@ -225,7 +225,7 @@ async def test_a_client_that_never_reads_its_answers_is_not_read_and_then_ended(
 @pytest.mark.usefixtures("_small")
 async def test_a_client_that_reads_its_answers_late_gets_them_all(broker: Broker) -> None:
     client = await broker.connect(b"c", clean=True)
-    peer, sent = await unread(broker, client)
+    peer, sent = await ping_without_reading(broker, client)
     client._writer.transport.resume_reading()  # type: ignore[attr-defined]
     for _ in range(sent):
         await client.next(Pingresp)

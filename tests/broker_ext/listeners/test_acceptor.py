@@ -20,7 +20,7 @@ from tests.support.ports import HOST
 from tests.support.waiting import until
 
 
-class Short(socket.socket):
+class FailingSocket(socket.socket):
     """A listening socket of a process whose first ``accept`` fails."""
 
     was_asked = False
@@ -53,7 +53,7 @@ async def test_a_client_that_cannot_be_accepted_now_is_accepted_later(
     async def welcome(client: socket.socket) -> None:
         met.set_result(client)
 
-    at = Short(socket.AF_INET)
+    at = FailingSocket(socket.AF_INET)
     at.bind((HOST, 0))
     opened = Acceptor([at], welcome)
     _, writer = await open_connection(at.getsockname()[1])
@@ -66,7 +66,7 @@ async def test_a_client_that_cannot_be_accepted_now_is_accepted_later(
 
 async def test_a_client_that_has_reset_does_not_pause_the_listener(caplog):
     accepted = asyncio.Queue()
-    at = Short(socket.AF_INET)
+    at = FailingSocket(socket.AF_INET)
     at.error = errno.ENOTCONN, "Socket is not connected"
     at.bind((HOST, 0))
     opened = Acceptor([at], accepted.put)
@@ -77,7 +77,7 @@ async def test_a_client_that_has_reset_does_not_pause_the_listener(caplog):
     assert "no client can be accepted" not in caplog.text
 
 
-async def test_a_client_that_never_finishes_its_tls_handshake_is_let_go(
+async def test_an_unfinished_tls_handshake_times_out(
     tmp_path: Path, certificate: Certificate
 ) -> None:
     tls = {"ssl": True, "certfile": certificate.certfile, "keyfile": certificate.keyfile}

@@ -6,7 +6,7 @@ import pytest
 from broker_ext.listeners.pacing import PER_TURN, Pacer
 
 
-async def test_a_crowd_goes_on_a_few_in_each_turn_and_the_newest_first():
+async def test_the_pacer_serves_a_few_sockets_per_loop_iteration_newest_first():
     pacer, served = Pacer(), []
 
     async def client(number):

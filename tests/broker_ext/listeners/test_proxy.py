@@ -45,7 +45,7 @@ def tls_field(flags, result):
     return field(0x20, bytes([flags]) + result.to_bytes(4) + field(0x22, b"device"))
 
 
-def taken(stream, step):
+def read_header(stream, step):
     """Parse a header in reads of up to ``step`` bytes. Return the header and the unread bytes."""
     at = 0
     while missing := missing_bytes(stream[:at]):
@@ -73,7 +73,7 @@ HEADERS = {
 @pytest.mark.parametrize("step", [1, 3, 1000])
 def test_a_header_is_read_and_no_byte_behind_it(step):
     for data, header in HEADERS.items():
-        assert taken(data + b"\x10next", step) == (header, b"\x10next")
+        assert read_header(data + b"\x10next", step) == (header, b"\x10next")
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_a_header_is_read_and_no_byte_behind_it(step):
 )
 def test_a_malformed_header_is_refused(data):
     with pytest.raises(ValueError, match="PROXY header"):
-        taken(data, 1000)
+        read_header(data, 1000)
 
 
 @seed(1)
@@ -99,7 +99,7 @@ def test_a_malformed_header_is_refused(data):
 @given(st.sampled_from(list(HEADERS)), st.integers(0, 60), st.binary(max_size=3))
 def test_a_damaged_header_is_refused_or_has_a_valid_address(data, at, damage):
     try:
-        header, _ = taken(data[:at] + damage + data[at + 1 :], 1000)
+        header, _ = read_header(data[:at] + damage + data[at + 1 :], 1000)
     except (ValueError, EOFError):
         return
     host, port = header.source or SOURCE
@@ -116,7 +116,7 @@ def test_a_damaged_header_is_refused_or_has_a_valid_address(data, at, damage):
     ],
     ids=["another address", "no header", "half a header"],
 )
-async def test_only_a_listed_proxy_with_a_header_gets_in(network, sent, reason):
+async def test_an_unlisted_proxy_or_a_missing_header_is_refused(network, sent, reason):
     access = {"allow_anonymous": True, "listeners": {"default": {"proxy_from": [network]}}}
     timeout = 0.1 if reason == "connect_timeout" else 20
     async with deployed(access=access, connect_timeout=timeout) as broker:

@@ -8,7 +8,7 @@ import pytest
 from broker_ext.listeners.accepted import open_transport
 
 
-async def test_a_protocol_is_told_once_that_a_cancellation_has_closed_its_transport():
+async def test_a_cancellation_calls_connection_lost_once():
     losses = []
 
     class Client(asyncio.Protocol):

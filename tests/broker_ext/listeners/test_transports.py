@@ -111,7 +111,7 @@ async def test_a_client_that_reads_gets_a_burst_of_qos_0(serving, kind, sizes):
 
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_client_that_does_not_read_misses_what_is_counted(serving, kind):
+async def test_qos_0_dropped_for_a_slow_reader_is_counted_exactly(serving, kind):
     async with serving(kind, {"max_queued_bytes": 1 << 20}, clean=True) as (broker, device):
         await device.subscribe((b"a", 0))
         for _ in range(100):
@@ -131,7 +131,7 @@ async def test_the_announced_packet_size_is_the_limit(serving, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_publish_disconnect_and_close_at_once(serving, kind):
+async def test_a_publish_and_disconnect_right_before_the_close_are_handled(serving, kind):
     async with serving(kind, will=will(b"a")) as (broker, device):
         reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
         device.send_subscribe(b"commands")
@@ -143,7 +143,7 @@ async def test_publish_disconnect_and_close_at_once(serving, kind):
 
 
 @pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "wss"])
-async def test_a_write_that_meets_a_reset_does_not_discard_what_was_sent(serving, kind):
+async def test_a_tcp_reset_during_a_write_does_not_discard_received_packets(serving, kind):
     """A client that closes with unread deliveries resets the connection."""
     async with serving(kind, will=will(b"a"), clean=True) as (broker, device):
         reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
@@ -162,7 +162,7 @@ async def test_a_write_that_meets_a_reset_does_not_discard_what_was_sent(serving
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_what_is_sent_during_a_pause_is_handled_after_the_last_reason_ends(serving, kind):
+async def test_reading_resumes_when_the_last_pause_reason_ends(serving, kind):
     async with serving(kind) as (broker, device):
         connection = connection_of(broker)
         connection.channel.pause(Pause.STORE)
@@ -176,7 +176,7 @@ async def test_what_is_sent_during_a_pause_is_handled_after_the_last_reason_ends
 
 
 @pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "wss"])
-async def test_a_client_that_closes_its_side_and_does_not_read_is_gone(serving, kind):
+async def test_a_half_close_publishes_the_will_despite_unsent_data(serving, kind):
     async with serving(kind, will=will(b"w"), clean=True) as (broker, device):
         reader = await broker.subscriber(b"reader", (b"w", 0), clean=True)
         await device.subscribe((b"a", 0))
@@ -187,7 +187,7 @@ async def test_a_client_that_closes_its_side_and_does_not_read_is_gone(serving, 
         assert await reader.payloads(1) == [b"gone"]
 
 
-async def test_a_damaged_tls_record_ends_the_connection_after_the_sound_ones(serving):
+async def test_a_damaged_tls_record_closes_the_connection_after_the_valid_records(serving):
     async with serving("tls", will=will(b"a", qos=0)) as (broker, device):
         reader = await broker.subscriber(b"reader", (b"a", 0), clean=True)
         device.publish(b"a", b"value", 0)

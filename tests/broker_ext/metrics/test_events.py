@@ -17,11 +17,11 @@ from tests.support.mqtt import Broker, running
 from tests.support.retention import run_retention
 
 
-def told(broker: Broker, client_id: str = "") -> list[tuple[str, dict[str, Any]]]:
+def recorded(broker: Broker, client_id: str = "") -> list[tuple[str, dict[str, Any]]]:
     return [(event.kind, event.about) for event in broker.core.events.after(0, client_id)]
 
 
-async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
+async def test_connects_disconnects_and_deletion_are_recorded(broker: Broker) -> None:
     client = await broker.subscriber(b"dev", b"a", user=b"ann")
     broker.clock.advance(ms=90_000)
     client.publish(b"b", qos=0)
@@ -33,7 +33,7 @@ async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
     newer = await broker.connect(b"dev", user=b"ann")
     assert await broker.core.forget(b"dev")
     await newer.closed()
-    assert told(broker, "dev") == [
+    assert recorded(broker, "dev") == [
         ("connected", {"session": "new"}),
         (
             "disconnected",
@@ -59,7 +59,7 @@ async def test_the_life_of_a_session_is_told(broker: Broker) -> None:
     assert first.address.startswith("127.0.0.1:")
 
 
-async def test_a_refusal_says_who_and_why(broker: Broker) -> None:
+async def test_a_refusal_records_client_user_and_reason(broker: Broker) -> None:
     for user, version in ((b"nobody", 4), (b"nobody", 5)):
         client = await broker.dial()
         assert (await client.connect(b"dev", user=user, version=version)).reason
@@ -75,7 +75,7 @@ async def test_a_refusal_says_who_and_why(broker: Broker) -> None:
     assert refused[0].about["why"] == "bad user name or password"
 
 
-async def test_what_takes_a_session_away_is_told() -> None:
+async def test_a_session_reset_is_recorded_with_its_reason() -> None:
     async with running(max_messages=1, retain_for_s=0) as broker:
         await broker.offline_session(b"dev", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -85,19 +85,19 @@ async def test_what_takes_a_session_away_is_told() -> None:
         await run_retention(broker.core)
         again = await broker.connect(b"dev")
         assert not again.connack.session_present
-        kinds = [kind for kind, _ in told(broker, "dev")]
+        kinds = [kind for kind, _ in recorded(broker, "dev")]
         assert kinds == ["connected", "disconnected", "reset", "connected"]
-        (about,) = (about for kind, about in told(broker, "dev") if kind == "reset")
+        (about,) = (about for kind, about in recorded(broker, "dev") if kind == "reset")
         assert (about["code"], about["reason"]) == (410, "max_messages")
 
 
-async def test_the_store_that_stops_and_goes_on_is_told(broker: Broker) -> None:
+async def test_a_store_failure_and_its_recovery_are_recorded(broker: Broker) -> None:
     publisher = await broker.subscriber(b"p", b"a")
     broker.store.fail_submit(StoreFull("no space"))
     publisher.publish(b"a")
-    await broker.turns(lambda: told(broker)[-1][0] == "store_stopped")
-    assert told(broker)[-1] == ("store_stopped", {"why": "no space"})
-    await broker.turns(lambda: told(broker)[-1][0] == "store_writes")
+    await broker.turns(lambda: recorded(broker)[-1][0] == "store_stopped")
+    assert recorded(broker)[-1] == ("store_stopped", {"why": "no space"})
+    await broker.turns(lambda: recorded(broker)[-1][0] == "store_writes")
 
 
 # ------------------------------------------------------------------------------------- limits
@@ -107,7 +107,7 @@ def events() -> Events:
     return Events(ManualClock())
 
 
-def test_a_flood_of_refusals_or_of_one_client_pushes_nobody_out() -> None:
+def test_a_flood_from_one_source_evicts_no_events_of_other_clients() -> None:
     kept = events()
     kept.add("connected", b"quiet")
     for number in range(EVENTS_MAX + 1):
@@ -118,7 +118,7 @@ def test_a_flood_of_refusals_or_of_one_client_pushes_nobody_out() -> None:
     assert len(kept.after()) == 2 * OF_ONE_MAX + 1
 
 
-def test_the_newest_of_all_are_kept_in_order() -> None:
+def test_the_newest_events_are_kept_in_order() -> None:
     kept = events()
     for number in range(EVENTS_MAX + 10):
         kept.add("connected", b"%d" % number)
@@ -129,7 +129,7 @@ def test_the_newest_of_all_are_kept_in_order() -> None:
     assert kept.after(found[-2].number) == found[-1:]
 
 
-async def test_a_reader_waits_for_the_next() -> None:
+async def test_cancelling_one_waiting_reader_does_not_affect_another() -> None:
     kept = events()
     readers = [asyncio.ensure_future(kept.next()) for _ in range(2)]
     await asyncio.sleep(0)
@@ -151,7 +151,9 @@ def test_a_client_that_flaps_does_not_fill_the_log(caplog: pytest.LogCaptureFixt
     assert len(caplog.records) == LINES_MAX + 11
 
 
-def test_a_name_is_no_line_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_line_break_in_a_client_id_is_escaped_in_the_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     events().add("connected", b"dev\nERROR forged \xff", version=5, session="new")
     assert caplog.messages == [
@@ -165,7 +167,7 @@ async def test_long_names_of_unauthenticated_clients_are_cut(broker: Broker) -> 
     assert len(str(broker.core.events.after()[-1])) < 500
 
 
-async def test_the_version_of_a_refused_client_is_told(broker: Broker) -> None:
+async def test_a_refusal_records_the_protocol_version(broker: Broker) -> None:
     client = await broker.dial()
     assert isinstance(await client.connect(b"x" * 2000, version=5), Connack)
     assert broker.core.events.after()[0].version == 5

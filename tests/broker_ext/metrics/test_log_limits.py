@@ -33,7 +33,7 @@ def written(records: list[logging.LogRecord]) -> list[str]:
     return [line for record in records for line in formatter.format(record).splitlines()]
 
 
-async def test_a_line_break_in_a_client_id_or_topic_begins_no_line(
+async def test_a_line_break_in_a_client_id_or_topic_cannot_forge_a_log_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -52,7 +52,7 @@ async def test_a_line_break_in_a_client_id_or_topic_begins_no_line(
     assert not [line for line in lines if line.startswith(FORGED)]
 
 
-def test_a_traceback_begins_no_line_of_an_unauthenticated_client(
+def test_traceback_lines_are_indented_to_prevent_forged_log_lines(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     log = logging.getLogger("tests.log_lines")
@@ -79,7 +79,7 @@ async def test_malformed_packets_are_logged_up_to_a_limit(
     assert len(lines) == LINES_MAX
 
 
-def test_the_limit_is_of_a_minute_and_of_a_place_and_not_for_debugging() -> None:
+def test_the_limit_is_per_minute_and_call_site_and_exempts_debug() -> None:
     lines = LogLines(lines_max=3)
 
     def passes(at_s: float, line: int = 1, level: int = logging.INFO) -> bool:

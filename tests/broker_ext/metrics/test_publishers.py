@@ -11,7 +11,7 @@ from tests.support.mqtt import running
 from tests.support.retention import run_retention
 
 
-def test_the_heavy_ones_stand_out_among_any_number_of_clients():
+def test_top_publishers_are_found_among_more_clients_than_are_tracked():
     publishers = Publishers(0)
     for number in range(5 * COUNTED_MAX):
         publishers.count(b"%d" % number, b"a", 10)
@@ -24,7 +24,7 @@ def test_the_heavy_ones_stand_out_among_any_number_of_clients():
     assert publishers.behind([b"#"], "bytes")[0] == (b"camera", 1, 10_000)
 
 
-async def test_problems_lists_those_with_most_messages_or_bytes_of_the_last_minutes(broker):
+async def test_problems_lists_the_recent_top_publishers_by_messages_and_bytes(broker):
     async def listed():
         report = await problems(broker.core)
         return [tuple(row.values()) for row in report["publishers"]]
@@ -48,7 +48,9 @@ async def test_problems_lists_those_with_most_messages_or_bytes_of_the_last_minu
     ("limit", "topic_filter"),
     [("max_held_messages", b"meters/#"), ("max_messages", b"$share/g/meters/#")],
 )
-async def test_a_loss_names_who_filled_that_backlog_also_after_a_restart(disk, limit, topic_filter):
+async def test_a_loss_names_the_publishers_of_its_backlog_even_after_a_restart(
+    disk, limit, topic_filter
+):
     async with running(disk, **{limit: 50}) as broker:
         await broker.offline_session(b"backend", topic_filter)
         viewer, camera = await broker.subscriber(b"viewer", b"video"), await broker.connect(b"cam")

@@ -46,7 +46,7 @@ def test_bytes_are_decoded_one_by_one(case: Case) -> None:
 
 
 @each_case
-def test_every_prefix_is_held_back_until_the_rest_comes(case: Case) -> None:
+def test_an_incomplete_packet_is_buffered_until_the_rest_arrives(case: Case) -> None:
     step = max(1, len(case.raw) // 500)
     for cut in range(0, len(case.raw), step):
         reader = decoder(case)
@@ -57,7 +57,7 @@ def test_every_prefix_is_held_back_until_the_rest_comes(case: Case) -> None:
 
 
 @each_case
-def test_the_next_packet_is_not_touched(case: Case) -> None:
+def test_the_following_packet_is_decoded_intact(case: Case) -> None:
     raw, after = trailer(case)
     reader = decoder(case)
     assert same(feed(reader, case.raw + raw + raw[:1]), [case.packet, after])
@@ -65,7 +65,7 @@ def test_the_next_packet_is_not_touched(case: Case) -> None:
 
 
 @each_malformed
-def test_a_broken_rule_is_named(row: Malformed) -> None:
+def test_a_malformed_packet_reports_its_clause_and_reason_code(row: Malformed) -> None:
     reader = decoder(row)
     feed(reader, row.raw)
     assert isinstance(reader.error, MalformedPacket)
@@ -73,7 +73,7 @@ def test_a_broken_rule_is_named(row: Malformed) -> None:
 
 
 @each_malformed
-def test_a_broken_rule_is_named_byte_by_byte(row: Malformed) -> None:
+def test_a_malformed_packet_gives_the_same_error_byte_by_byte(row: Malformed) -> None:
     reader = decoder(row)
     for byte in row.raw:
         feed(reader, bytes((byte,)))
@@ -82,7 +82,7 @@ def test_a_broken_rule_is_named_byte_by_byte(row: Malformed) -> None:
 
 
 @each_malformed
-def test_what_came_before_a_malformed_packet_is_good_and_nothing_after_it(row: Malformed) -> None:
+def test_decoding_stops_at_a_malformed_packet_and_keeps_earlier_packets(row: Malformed) -> None:
     raw, good = trailer(row)
     reader = decoder(row)
     if row.version:

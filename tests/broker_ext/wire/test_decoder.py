@@ -27,7 +27,7 @@ from broker_ext.wire import (
 CONNECT = encode(Connect(4, b"a"))
 
 
-def test_what_follows_a_connect_stays_bytes_until_its_client_is_accepted() -> None:
+def test_packets_after_a_connect_are_not_decoded_until_accept() -> None:
     reader = Decoder()
     behind = encode(Publish(2, b"t", 1, b"x"))
     packets = reader.feed(CONNECT + behind)
@@ -40,7 +40,7 @@ def test_what_follows_a_connect_stays_bytes_until_its_client_is_accepted() -> No
     assert reader.error is not None
 
 
-def test_a_packet_that_is_buffered_comes_out_alone_when_it_is_asked_for() -> None:
+def test_next_buffered_decodes_one_packet_at_a_time() -> None:
     reader = Decoder(connect_bytes_max=200)
     reader.feed(encode(Connect(5, b"a")))
     auth = encode(Auth(0x18, Properties(((21, b"method"),))), 5)
@@ -58,7 +58,7 @@ def test_a_packet_that_is_buffered_comes_out_alone_when_it_is_asked_for() -> Non
     assert reader.pending_bytes == 0
 
 
-def test_an_unknown_level_is_told_with_its_number() -> None:
+def test_an_unknown_protocol_level_is_refused_and_recorded() -> None:
     reader = Decoder()
     assert reader.feed(b"\x10\x08\x00\x04MQTT\x09\x02") == []
     assert reader.error is not None
@@ -85,7 +85,7 @@ def test_a_connect_too_large_is_refused_at_its_fixed_header(limits: tuple[int, i
     assert reader.error.reason_code == 0x95
 
 
-def test_a_limit_below_what_one_length_byte_says_is_refused() -> None:
+def test_a_packet_size_limit_of_128_is_refused_as_too_small() -> None:
     with pytest.raises(ValueError, match="packet_bytes_max"):
         Decoder(packet_bytes_max=128)
 
@@ -98,7 +98,7 @@ def test_a_packet_refused_for_its_first_byte_is_not_buffered(head: bytes) -> Non
     assert reader.pending_bytes == 0
 
 
-def test_before_connect_nothing_else_is_buffered() -> None:
+def test_a_first_byte_other_than_connect_is_refused_at_once() -> None:
     reader = Decoder()
     reader.feed(b"\x30")
     assert reader.error is not None
@@ -147,21 +147,21 @@ def test_equal_topics_are_one_object_across_connections() -> None:
     assert all(topic is topics[0] for topic in topics)
 
 
-def test_names_are_bounded_by_count() -> None:
+def test_the_topic_cache_is_bounded_by_count() -> None:
     names = TopicNames(names_max=10)
     for number in range(100):
         names.admit(b"t/%d" % number)
         assert len(names.known) <= 10
 
 
-def test_names_are_bounded_by_bytes() -> None:
+def test_the_topic_cache_is_bounded_by_bytes() -> None:
     names = TopicNames(bytes_max=1_000)
     for number in range(100):
         names.admit(b"%0300d" % number)
         assert sum(map(len, names.known)) <= 1_000
 
 
-def test_a_decoder_goes_on_when_the_names_are_forgotten() -> None:
+def test_decoding_continues_when_the_topic_cache_overflows() -> None:
     reader = Decoder(version=4, names=TopicNames(names_max=2))
     raws = [encode(Publish(2, b"t%d" % (number % 5), 1, b"x")) for number in range(50)]
     assert len(reader.feed(b"".join(raws))) == 50
@@ -189,7 +189,7 @@ def test_no_repr_shows_a_payload_or_a_password() -> None:
     assert "b't'" in repr(publish)
 
 
-def test_flags_of_a_publish_have_names() -> None:
+def test_qos_retain_and_dup_are_read_from_the_publish_flags() -> None:
     publish = Publish(0b1101, b"t", 1, b"")
     assert (publish.qos, publish.retain, publish.dup) == (2, True, True)
     publish = Publish(0b0010, b"t", 1, b"")
@@ -197,13 +197,13 @@ def test_flags_of_a_publish_have_names() -> None:
 
 
 @pytest.mark.parametrize("payload_bytes", [0, 100, 120, 121, 200, 16_379, 70_000, 2_097_150])
-def test_the_head_of_a_publish_and_its_rest_are_what_encode_makes(payload_bytes: int) -> None:
+def test_publish_head_agrees_with_encode(payload_bytes: int) -> None:
     payload = bytes(payload_bytes)
     raw = publish_head(0x32, b"a/b", 2 + payload_bytes) + PACKET_ID[7] + payload
     assert raw == encode(Publish(2, b"a/b", 7, payload))
 
 
-def test_the_pieces_for_answers_are_what_encode_makes() -> None:
+def test_puback_constants_and_connack_have_the_specified_bytes() -> None:
     assert PUBACK_HEAD + PACKET_ID[515] == b"\x40\x02\x02\x03"
     assert encode(Connack(True)) == b"\x20\x02\x01\x00"
     assert encode(Connack(False, 5)) == b"\x20\x02\x00\x05"
@@ -222,11 +222,11 @@ def test_the_pieces_for_answers_are_what_encode_makes() -> None:
         (268_435_455, b"\xff\xff\xff\x7f"),
     ],
 )
-def test_a_length_takes_as_few_bytes_as_can_be(number: int, raw: bytes) -> None:
+def test_a_variable_length_integer_uses_the_fewest_bytes(number: int, raw: bytes) -> None:
     assert variable_length(number) == raw
 
 
-def test_what_cannot_be_said_is_refused() -> None:
+def test_the_encoder_refuses_invalid_packets() -> None:
     long = bytes(65_536)
     impossible: list[Packet] = [
         Publish(0, long, 0, b""),
@@ -249,7 +249,7 @@ def test_what_cannot_be_said_is_refused() -> None:
         variable_length(268_435_456)
 
 
-def test_a_client_decoder_reads_any_order() -> None:
+def test_a_client_decoder_accepts_a_publish_before_connack() -> None:
     assert Decoder(server=False).feed(b"\x30\x03\x00\x01a\x20\x02\x00\x00") == [
         Publish(0, b"a", 0, b""),
         (False, 0, None),

@@ -87,7 +87,7 @@ def test_a_property_is_read_in_the_packets_that_may_carry_it_and_only_there(
     assert caught.value.reason_code == 0x82
 
 
-def test_what_goes_on_with_a_message_keeps_its_order_and_its_bytes() -> None:
+def test_forwarded_properties_keep_their_order_and_omit_per_hop_properties() -> None:
     pairs = (
         (38, (b"b", b"1")),
         (2, 60),
@@ -108,19 +108,19 @@ def test_what_goes_on_with_a_message_keeps_its_order_and_its_bytes() -> None:
     assert publish == Publish(0, b"t", 0, b"x", kept)
 
 
-def test_a_message_with_nothing_that_goes_on_has_no_bytes_for_it() -> None:
+def test_a_topic_alias_alone_leaves_nothing_to_forward() -> None:
     assert Properties(((35, 3),)).forwarded() == b""
     assert read_forwarded(b"") is None
 
 
 @given(strategies.properties(PUBLISH))
-def test_what_goes_on_comes_back(found: Properties | None) -> None:
+def test_forwarded_properties_round_trip(found: Properties | None) -> None:
     if found is not None:
         kept = tuple(pair for pair in found.pairs if pair[0] in FORWARDED)
         assert read_forwarded(found.forwarded()) == (Properties(kept) if kept else None)
 
 
-def test_properties_answer_by_id() -> None:
+def test_properties_are_looked_up_by_id() -> None:
     found = Properties(((11, 5), (38, (b"k", b"v")), (11, 6)))
     assert found.get(11) == 5
     assert found.all(11) == (5, 6)
@@ -142,7 +142,9 @@ def test_properties_answer_by_id() -> None:
     ],
     ids=lambda packet: type(packet).__name__,
 )
-def test_what_an_older_version_cannot_say_is_left_out(packet: Packet, older: Packet) -> None:
+def test_encoding_for_3_1_1_omits_properties_and_mqtt_5_reasons(
+    packet: Packet, older: Packet
+) -> None:
     assert encode(packet, 4) == encode(older, 4)
 
 
@@ -166,12 +168,12 @@ def test_what_an_older_version_cannot_say_is_left_out(packet: Packet, older: Pac
     ],
     ids=repr,
 )
-def test_what_mqtt_5_cannot_say_is_refused(packet: Packet) -> None:
+def test_the_encoder_refuses_invalid_properties_and_reason_codes(packet: Packet) -> None:
     with pytest.raises(UnencodablePacket):
         encode(packet, 5)
 
 
-def test_what_only_mqtt_5_says_is_refused_before_it() -> None:
+def test_auth_and_unknown_return_codes_cannot_be_encoded_for_3_1_1() -> None:
     with pytest.raises(UnencodablePacket):
         encode(Auth(), 4)
     with pytest.raises(UnencodablePacket):
@@ -188,34 +190,43 @@ def test_reasons_depend_on_the_version() -> None:
     assert not valid_reason(SUBACK, 0x87, 4)
 
 
-def test_subscription_options_are_kept_whole() -> None:
+def test_subscription_options_round_trip() -> None:
     packet = Subscribe(1, (SubscribeFilter(b"a", 0x2D),))
     (found,) = Decoder(version=5).feed(encode(packet, 5))
     assert found == packet
     assert packet.filters[0].qos == 1
 
 
-def test_a_topic_of_an_alias_is_not_remembered() -> None:
+def test_the_empty_topic_of_an_aliased_publish_is_not_cached() -> None:
     reader = Decoder(version=5)
     packet = Publish(0, b"", 0, b"x", Properties(((35, 1),)))
     assert reader.feed(encode(packet, 5)) == [packet]
     assert b"" not in reader._names.known
 
 
-def many(number: int) -> Properties:
+def user_properties(number: int) -> Properties:
     return Properties(((Property.USER_PROPERTY, (b"", b"")),) * number)
 
 
 @pytest.mark.parametrize(
     ("most", "too_many"),
     [
-        (Publish(0, b"t", 0, b"", many(PROPERTIES_MAX)), many(PROPERTIES_MAX + 1)),
-        (Subscribe(1, (SubscribeFilter(b"a", 0),), many(PROPERTIES_MAX)), many(PROPERTIES_MAX + 1)),
-        (Connect(5, b"a", properties=many(PROPERTIES_MAX)), many(PROPERTIES_MAX + 1)),
+        (
+            Publish(0, b"t", 0, b"", user_properties(PROPERTIES_MAX)),
+            user_properties(PROPERTIES_MAX + 1),
+        ),
+        (
+            Subscribe(1, (SubscribeFilter(b"a", 0),), user_properties(PROPERTIES_MAX)),
+            user_properties(PROPERTIES_MAX + 1),
+        ),
+        (
+            Connect(5, b"a", properties=user_properties(PROPERTIES_MAX)),
+            user_properties(PROPERTIES_MAX + 1),
+        ),
     ],
     ids=["publish", "subscribe", "connect"],
 )
-def test_0x97_properties_of_one_packet_are_counted(most: Any, too_many: Properties) -> None:
+def test_0x97_properties_per_packet_are_limited(most: Any, too_many: Properties) -> None:
     version = 0 if type(most) is Connect else 5
     (found,) = Decoder(version=version).feed(encode(most, 5))
     assert found == most
@@ -233,7 +244,7 @@ def test_0x97_properties_of_one_packet_are_counted(most: Any, too_many: Properti
     ],
     ids=["subscribe", "unsubscribe"],
 )
-def test_0x97_filters_of_one_packet_are_counted(most: Any) -> None:
+def test_0x97_filters_per_packet_are_limited(most: Any) -> None:
     def read(packet: Packet) -> list[Any]:
         (request,) = Decoder(version=5).feed(encode(packet, 5))
         return list(read_in_steps(request, 5))
@@ -245,7 +256,7 @@ def test_0x97_filters_of_one_packet_are_counted(most: Any) -> None:
 
 
 @given(strategies.properties(PUBLISH))
-def test_what_goes_on_with_a_message_is_as_it_was_sent(sent: Properties | None) -> None:
+def test_decoding_preserves_the_forwarded_properties(sent: Properties | None) -> None:
     if sent is not None:
         raw = encode(Publish(0, b"t", 0, b"", sent), 5)
         (found,) = Decoder(server=False, version=5).feed(raw)

@@ -69,7 +69,7 @@ def read(raw: bytes, *, version: int = 4, server: bool = True) -> Packet:
 
 
 @given(topics, st.binary(max_size=300), st.integers(0, 2), st.booleans(), st.booleans())
-def test_a_publish_that_amqtt_wrote(
+def test_we_decode_a_publish_from_amqtt(
     topic: str, payload: bytes, qos: int, retain: bool, again: bool
 ) -> None:
     dup = again and qos > 0
@@ -80,19 +80,19 @@ def test_a_publish_that_amqtt_wrote(
 
 
 @given(st.lists(st.tuples(filters, st.integers(0, 2)), min_size=1, max_size=4))
-def test_a_subscribe_that_amqtt_wrote(wanted: list[tuple[str, int]]) -> None:
+def test_we_decode_a_subscribe_from_amqtt(wanted: list[tuple[str, int]]) -> None:
     theirs = SubscribePacket.build(wanted, 9)
     ours = Subscribe(9, tuple(SubscribeFilter(name.encode(), qos) for name, qos in wanted))
     assert read(theirs.to_bytes()) == ours
 
 
 @given(st.lists(filters, min_size=1, max_size=4))
-def test_an_unsubscribe_that_amqtt_wrote(wanted: list[str]) -> None:
+def test_we_decode_an_unsubscribe_from_amqtt(wanted: list[str]) -> None:
     theirs = UnsubscribePacket.build(wanted, 9)
     assert read(theirs.to_bytes()) == Unsubscribe(9, tuple(map(str.encode, wanted)))
 
 
-def test_a_connect_that_amqtt_wrote() -> None:
+def test_we_decode_a_connect_from_amqtt() -> None:
     head = ConnectVariableHeader(0, 30)
     head.clean_session_flag = True
     head.will_flag = head.will_retain_flag = True
@@ -104,7 +104,7 @@ def test_a_connect_that_amqtt_wrote() -> None:
     assert reader.feed(theirs.to_bytes()) == [Connect(4, b"id", True, 30, b"user", b"pass", will)]
 
 
-def test_answers_that_amqtt_wrote() -> None:
+def test_we_decode_acknowledgements_from_amqtt() -> None:
     assert read(ConnackPacket.build(1, 0).to_bytes(), server=False) == Connack(True, 0)
     assert read(SubackPacket.build(9, [0, 1, 128]).to_bytes(), server=False) == Suback(
         9, b"\0\1\x80"
@@ -294,7 +294,7 @@ def test_paho_and_we_understand_each_other_in_mqtt_5() -> None:
     assert [(message.topic, message.payload) for message in messages] == [("back", b"\xff\x00")]
 
 
-def test_properties_that_paho_wrote() -> None:
+def test_we_decode_properties_from_paho() -> None:
     theirs = paho_properties(PacketTypes.PUBLISH)
     theirs.PayloadFormatIndicator = 1
     theirs.MessageExpiryInterval = 60
@@ -319,7 +319,7 @@ def test_paho_reads_our_properties() -> None:
     assert theirs.UserProperty == [("k", "v"), ("k", "w")]
 
 
-def test_the_table_of_properties_is_that_of_paho() -> None:
+def test_the_property_table_matches_paho() -> None:
     theirs = paho_properties(PacketTypes.PUBLISH)
     kinds = {
         ident: {WILL if kind == PacketTypes.WILLMESSAGE else kind for kind in found}
@@ -330,7 +330,7 @@ def test_the_table_of_properties_is_that_of_paho() -> None:
     assert {one.name: one for one in Property} == names
 
 
-def test_the_table_of_reasons_is_that_of_paho_but_for_one_it_lacks() -> None:
+def test_the_reason_code_table_matches_paho_except_0x99_in_connack() -> None:
     theirs = ReasonCode(PacketTypes.CONNACK).names
     kinds = {
         code: {kind for found in names.values() for kind in found} for code, names in theirs.items()

@@ -44,7 +44,7 @@ def outcome(reader: Decoder) -> tuple[int, str] | None:
 
 
 @given(streams)
-def test_what_a_client_says_comes_back(packets: list[Packet]) -> None:
+def test_client_packets_round_trip(packets: list[Packet]) -> None:
     reader = Decoder()
     assert same(feed(reader, encoded(packets)), packets)
     assert reader.error is None
@@ -52,7 +52,7 @@ def test_what_a_client_says_comes_back(packets: list[Packet]) -> None:
 
 
 @given(answers)
-def test_what_a_server_says_comes_back(said: tuple[int, list[Packet]]) -> None:
+def test_server_packets_round_trip(said: tuple[int, list[Packet]]) -> None:
     version, packets = said
     reader = Decoder(server=False, version=version)
     raw = b"".join(encode(packet, version) for packet in packets)
@@ -78,7 +78,7 @@ _sides = st.sampled_from(((True, 0), (True, 3), (True, 4), (True, 5), (False, 4)
 
 
 @given(_noise, _sides, st.lists(st.integers(0, 200), max_size=8))
-def test_arbitrary_bytes_never_raise_and_end_the_same_however_they_are_cut(
+def test_arbitrary_bytes_never_raise_and_decode_the_same_however_they_are_split(
     raw: bytes, side: tuple[bool, int], cuts: list[int]
 ) -> None:
     server, version = side
@@ -90,7 +90,7 @@ def test_arbitrary_bytes_never_raise_and_end_the_same_however_they_are_cut(
 
 
 @given(_noise, _noise, _sides)
-def test_after_an_error_there_is_nothing_more(
+def test_the_decoder_ignores_all_input_after_an_error(
     raw: bytes, more: bytes, side: tuple[bool, int]
 ) -> None:
     server, version = side
@@ -115,9 +115,7 @@ def test_after_an_error_there_is_nothing_more(
     ),
     st.sampled_from((3, 4, 5)),
 )
-def test_the_hot_loop_reads_what_the_careful_reader_reads(
-    first: int, body: bytes, version: int
-) -> None:
+def test_the_fast_path_agrees_with_read_packet(first: int, body: bytes, version: int) -> None:
     reader = Decoder(version=version)
     raw = bytes((first, len(body))) + body
     found = reader.feed(raw)
