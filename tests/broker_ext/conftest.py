@@ -27,7 +27,7 @@ WIRE_SUITES = {
 }
 """Campaigns run these again with abrupt clients, without and with a topic plugin."""
 IN_ONE_TURN = {
-    "test_messages_of_one_chunk_share_one_commit",
+    "test_messages_that_arrive_together_share_commits",
     "test_a_message_published_while_a_subscribe_is_saved_comes_once",
     "test_retained_messages_come_after_what_was_published_before_the_subscribe",
 }
@@ -37,21 +37,21 @@ SESSIONS = Path(__file__).with_name("sessions")
 """Campaigns run these again on SQLite with tiny limits, and with a compaction in each commit."""
 NOT_COMPACTED = {
     "test_0x83_a_position_whose_messages_are_gone_is_refused",
-    "test_a_loss_while_reading_ends_the_connection_with_the_verdict",
+    "test_pruning_during_a_read_disconnects_the_follower_with_410",
     "test_after_the_grace_period_the_backlog_is_a_recorded_loss",
-    "test_an_offline_session_is_gone_and_its_client_is_told",
-    "test_what_the_group_had_is_pruned_although_members_sleep",
-    "test_what_was_settled_is_pruned_when_everybody_has_left",
+    "test_forget_deletes_an_offline_session_and_its_backlog",
+    "test_offline_members_do_not_keep_delivered_messages_in_the_history",
+    "test_acknowledged_messages_are_pruned_while_all_members_are_offline",
 }
 """These look at what the broker's own compaction deletes, so they only get the tiny limits."""
 NOT_AGAIN = {
     # they damage or replace the store in memory
-    "test_a_group_ahead_of_the_head_begins_again_at_the_head",
-    "test_a_group_of_another_generation_begins_again_where_so_configured",
-    "test_a_group_of_another_generation_goes_on_and_is_bound",
-    "test_a_group_whose_record_was_left_out_by_a_repair_begins_again",
-    "test_an_unchecked_resume_is_told_until_the_client_has_answered",
-    "test_packet_id_of_a_backup_hides_no_later_message",
+    "test_a_group_with_a_position_beyond_the_head_is_reset",
+    "test_on_generation_change_reset_resets_a_group_after_a_restore",
+    "test_a_group_resumes_after_a_restore_and_adopts_the_new_generation",
+    "test_a_group_whose_record_is_missing_is_reset",
+    "test_connack_reports_an_unchecked_resume_until_the_client_has_read_it",
+    "test_a_restored_packet_id_does_not_make_a_new_message_a_duplicate",
     "test_packet_ids_are_adjusted_once_for_a_restore",
     # it needs a read to return more than one block
     "test_own_and_shared_deliveries_take_turns_in_a_full_window",
