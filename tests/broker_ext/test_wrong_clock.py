@@ -1,4 +1,4 @@
-"""A wrong or corrected wall clock expires nothing early, as on a gateway without a hardware clock."""
+"""A wrong or corrected wall clock expires nothing early, as on a gateway without an RTC."""
 
 from contextlib import closing
 

@@ -1,4 +1,4 @@
-"""``plugin.history``: a program reads stored messages, and resumes from a position that it saved."""
+"""``plugin.history``: a program reads stored messages, and resumes from a saved position."""
 
 from __future__ import annotations
 

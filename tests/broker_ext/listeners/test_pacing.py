@@ -1,3 +1,5 @@
+"""``Pacer`` spreads the TLS handshakes of many clients over iterations of the event loop."""
+
 import asyncio
 import socket
 

@@ -1,4 +1,4 @@
-"""The event log for operators: which client and store events are recorded, and within what limits."""
+"""The event log for operators: which client and store events are recorded, and its limits."""
 
 from __future__ import annotations
 

@@ -151,7 +151,7 @@ async def test_the_backlog_of_an_expired_session_is_deleted(backend: Backend) ->
 
 
 # -------------------------------------------------------------------------------- hard caps
-# Where sessions skip gaps the oldest goes, whoever needs it; else see test_limits.
+# With on_history_pruned="skip", a limit deletes the oldest messages, even if a session needs them.
 
 
 async def test_max_messages_keeps_the_newest(backend: Backend) -> None:

@@ -95,7 +95,7 @@ async def test_a_reissued_dead_letter_waits_while_its_client_is_offline(
 async def test_an_unacknowledged_reissued_dead_letter_is_resent_with_dup(
     durable_broker: Broker,
 ) -> None:
-    """The outbox is done with the message, so the retransmission comes from the session's record."""
+    """The outbox is done with the message, so the session itself must resend it."""
     broker = durable_broker
     await reissue(broker, await dead_letter(broker))
     client = await reconnect(broker)

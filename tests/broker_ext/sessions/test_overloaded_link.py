@@ -16,7 +16,7 @@ def _no_stall_timer(monkeypatch):
 
 
 async def flooded(broker, seconds, readings_qos=1, **options):
-    """Return a device whose socket has been blocked for ``seconds``, and the readings' publisher."""
+    """Return a device whose socket has been blocked for ``seconds``, and its publisher."""
     device = await broker.subscriber(b"device", (b"r", readings_qos), (b"c/#", 2), **options)
     source, session = await broker.connect(clean=True), broker.session(b"device")
     session.peer.pause_writing()

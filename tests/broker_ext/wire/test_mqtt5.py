@@ -1,4 +1,4 @@
-"""The codec's MQTT 5 features: properties, reason codes, limits, and encoding for older versions."""
+"""The codec's MQTT 5 features: properties, reason codes, limits, and encoding for MQTT 3.1.1."""
 
 from typing import Any
 
