@@ -113,7 +113,7 @@ async def test_a_stopped_acl_plugin_does_not_disconnect_publishers(http, caplog)
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)
 @pytest.mark.parametrize(("status", "code"), [(503, 0x80), (403, 0x87)])
-async def test_a_failed_subscribe_check_keeps_the_existing_subscription(http, status, code):
+async def test_an_undecided_subscribe_gets_0x80_and_keeps_the_old_subscription(http, status, code):
     client = await http.broker.subscriber(b"c", b"a", version=5)
     http.status = lambda action: status if action == 4 else 200
     assert await client.subscribe(b"a") == bytes([code])
