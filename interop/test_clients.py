@@ -171,13 +171,17 @@ def paho(port: int, *, clean: bool = False) -> mqtt.Client:
 async def test_a_restarted_publisher_may_use_a_number_that_is_in_flight() -> None:
     async with running() as broker:
         listener = await broker.subscriber(b"listener", (b"t", 2))
-        for clean, arrive in ((False, [b"first"]), (True, [b"first", b"second"])):
+        for clean, payload, arrive in (
+            (False, b"first", [b"first"]),  # the broker cannot tell this from a retransmission
+            (False, b"second", [b"first", b"second"]),
+            (True, b"first", [b"first", b"first"]),
+        ):
             before = await broker.connect(b"device")
             before.publish(b"t", b"first", 2, packet_id=1)
             await before.next(Pubrec)
             await before.cut()
             client = paho(broker.port, clean=clean)
-            told = client.publish("t", b"second", 2)
+            told = client.publish("t", payload, 2)
             await asyncio.to_thread(told.wait_for_publish, REPLY_TIMEOUT_S)
             assert told.is_published()
             client.disconnect()
