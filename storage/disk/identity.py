@@ -181,6 +181,7 @@ class IdentityFile:
         sidecar = replace(written, head=head)
         if self._update(sidecar):
             self._written = sidecar
+            self._markers.advance(head)
 
     def close(self, head: int) -> None:
         """Record the last head."""

@@ -14,7 +14,9 @@ A false alarm can reset every session, so only these two findings count. A missi
 nothing, and file times are not used, because chown and backup tools change them.
 
 The marker keeps its name while the store is open. Otherwise a backup of the whole machine would
-often fail with a file that has vanished.
+often fail with a file that has vanished. On Linux, a later head is recorded in the name of an
+extended attribute of the marker, which also survives a copy over the marker. The attribute reveals
+a copy of a running broker that is put back after that run has crashed.
 """
 
 from __future__ import annotations
@@ -22,14 +24,18 @@ from __future__ import annotations
 import logging
 import os
 import re
+import sys
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from storage.disk.ownership import open_own
 from storage.system.files import sync_directory
 from storage.system.platform import native
 
 log = logging.getLogger("amqtt_durable.store")
+
+_HEAD_ATTRIBUTE: Final = "user.amqtt-durable.head-"
 
 
 class Marker(NamedTuple):
@@ -57,11 +63,12 @@ class Markers:
     def why_restored(self, boot: int, head: int) -> str:
         """Return the evidence that the database was restored, or "". Raises OSError."""
         now = self._marker(boot, head)
-        for was in self._read().values():
-            if (was.boot, was.head) > (boot, head):
+        for path, was in self._read().items():
+            last_head = max([was.head, *_later_heads(path)])
+            if (was.boot, last_head) > (boot, head):
                 return (
                     f"restored from a copy: boot {boot} and head {head}, but this directory has had"
-                    f" boot {was.boot} and head {was.head}"
+                    f" boot {was.boot} and head {last_head}"
                 )
             is_comparable = was.inode == now.inode and was.inode_generation and now.inode_generation
             if is_comparable and was.inode_generation != now.inode_generation:
@@ -80,6 +87,15 @@ class Markers:
         except OSError as error:
             log.warning("the marker that reveals a restore was not written: %s", error.strerror)
 
+    def advance(self, head: int) -> None:
+        """Record a later committed head, if the file system has extended attributes."""
+        if sys.platform == "linux":
+            with suppress(OSError):
+                for path in self._read():
+                    for earlier in _later_heads(path):
+                        os.removexattr(path, f"{_HEAD_ATTRIBUTE}{earlier}", follow_symlinks=False)
+                    os.setxattr(path, f"{_HEAD_ATTRIBUTE}{head}", b"", follow_symlinks=False)
+
     def _marker(self, boot: int, head: int) -> Marker:
         return Marker(boot, head, self._database.stat().st_ino, self._inode_generation)
 
@@ -90,3 +106,13 @@ class Markers:
             for path in sorted(self._directory.iterdir())
             if (match := re.fullmatch(pattern, path.name))
         }
+
+
+def _later_heads(marker: Path) -> list[int]:
+    """Return the heads in a marker's extended attributes."""
+    names: list[str] = []
+    if sys.platform == "linux":
+        with suppress(OSError):
+            names = os.listxattr(marker, follow_symlinks=False)
+    pattern = re.escape(_HEAD_ATTRIBUTE) + r"(\d+)"
+    return [int(match[1]) for name in names if (match := re.fullmatch(pattern, name))]

@@ -11,7 +11,7 @@ import pytest
 from storage import open_store
 from storage.api.errors import StoreLocked, StoreUnusable
 from storage.api.generations import is_later_generation
-from storage.disk import marker
+from storage.disk import identity, marker
 from storage.maintenance.generation import start_new_generation
 from storage.maintenance.inspect import inspect
 from storage.rows.meta import Applied
@@ -69,6 +69,29 @@ async def test_a_copy_from_the_same_run_is_noticed_by_its_head(db, files, saved)
     await db.store.close()
     shutil.copytree(saved, files.directory, dirs_exist_ok=True)
     assert (await db.reopen()).minted.startswith("restored from a copy: boot 2 and head 1,")
+
+
+@pytest.mark.linux("uses extended attributes")
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_a_copy_from_a_run_that_crashed_is_noticed(
+    db, files, saved, monkeypatch, is_restored
+):
+    try:
+        os.setxattr(files.directory, "user.test", b"")
+    except OSError:
+        pytest.skip("this file system has no extended attributes")
+    monkeypatch.setattr(identity, "SIDECAR_UPDATE_MS", 0)
+    files.start = lambda: open_store(files.kind, files.directory, durability="fsync")
+    await db.reopen()
+    await db.append(message())
+    shell('cp -a "$0" "$1"', files.directory, saved)
+    await db.append(message())
+    with mock.patch.object(marker.Markers, "write"):  # a crash writes no last marker
+        await db.store.close()
+    if is_restored:
+        shell('cp -a "$0/." "$1"', saved, files.directory)
+    assert bool((await db.reopen()).minted) == is_restored
+    assert (await db.reopen()).minted == ""
 
 
 @pytest.mark.parametrize(
