@@ -266,7 +266,7 @@ class Dispatcher:
         That message may have crashed the broker. It is sent while no other message is claimed, so
         that another crash costs no other message an attempt.
         """
-        self._search = QueueSearch()
+        self._search = QueueSearch(keeps_topic_order=sender.window == 1)
         self._is_claiming = False
         self._is_stopping = False
 
@@ -342,14 +342,17 @@ class Dispatcher:
         if not isinstance(claimed, Claimed):  # the committer logs it
             self.is_due = True
             return
+        if claimed.messages and claimed.messages[0].failure is Failure.LAPSED:
+            self._suspect = claimed.messages[0].id
         if step is SearchStep.NONE or self._is_stopping:
             self._waiting += claimed.messages
+        elif claimed.messages and self._search.must_skip(claimed.messages[0], step):
+            self._search.move_past(claimed.messages[0])
+            self._release(claimed.messages[0])
         elif claimed.messages:
             self._start_send(claimed.messages[0], step)
         elif not claimed.more:
             self._search.finish()
-        if claimed.messages and claimed.messages[0].failure is Failure.LAPSED:
-            self._suspect = claimed.messages[0].id
         for number in claimed.unreadable:
             log.error(
                 "security: sink %r: message %d cannot be read (damaged, or encrypted with "
@@ -435,7 +438,7 @@ class Dispatcher:
         """Begin or end a pause, and move the search on."""
         is_search = step is not SearchStep.NONE
         if sent.is_unclear:
-            self._search.note_error(message)
+            self._search.note_error(message, step)
             # Without this exception, the same bad messages would pause the sink again at once.
             is_bad_message = self._search.blames(message) and not self.pauses.is_failing
             if is_search or is_bad_message:

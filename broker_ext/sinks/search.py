@@ -11,6 +11,9 @@ message that the endpoint accepts:
 A failed send of a search does not count as an attempt, and the message keeps its place. A search
 begins at most once a second, and only if there are new messages.
 
+If an outage ends during step 2, the accepted message overtakes the messages that were tried before.
+A webhook with one worker promises order, so its search tries only the oldest message of each topic.
+
 An overloaded endpoint accepts a few requests at random. Searches would end each of its pauses, and
 the backlog would use up its retries. A bad message fails every time, so a successful retry shows
 that the endpoint itself is *unstable*. The sink then waits out its pauses without searching.
@@ -27,6 +30,8 @@ UNSTABLE_MS: Final = 300_000
 """The longest time for which a successful retry prevents searches."""
 STABLE_AFTER_ACCEPTED: Final = 10
 """An endpoint that accepts this many messages in a row is stable again."""
+FAILED_TOPICS_MAX: Final = 10_000
+"""A search that has failed with this many topics tries no further topics."""
 
 
 class SearchStep(Enum):
@@ -43,9 +48,13 @@ class QueueSearch:
     step: the message to send next.
     has_new_messages: messages may have been enqueued since the last search began.
     tried_through: the (due_ms, id) of the last message in the queue that got a server error.
+    keeps_topic_order: no message may overtake a queued message with the same topic.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_topic_order: bool) -> None:
+        self.keeps_topic_order = keeps_topic_order
+        self._failed_topics: set[int] = set()
+        """Hashes of the topics whose messages a search has returned to the queue."""
         self.step = SearchStep.NONE
         self.has_new_messages = True
         self.tried_through = (0, 0)
@@ -61,10 +70,24 @@ class QueueSearch:
         if self.has_new_messages and self.step is SearchStep.NONE:
             self.step, self.has_new_messages = SearchStep.FIRST, False
 
-    def note_error(self, message: Message) -> None:
+    def must_skip(self, message: Message, step: SearchStep) -> bool:
+        """Return whether sending the message could break the order of its topic."""
+        failed = self._failed_topics
+        return step is SearchStep.UNTRIED and (
+            _topic_hash(message) in failed or len(failed) >= FAILED_TOPICS_MAX
+        )
+
+    def move_past(self, message: Message) -> None:
+        """Continue the search behind the message."""
+        self.tried_through = max(self.tried_through, (message.due_ms, message.id))
+
+    def note_error(self, message: Message, step: SearchStep) -> None:
         """Note a server error, also outside a search."""
         self._accepted_in_a_row = 0
-        self.tried_through = max(self.tried_through, (message.due_ms, message.id))
+        self.move_past(message)
+        has_room = len(self._failed_topics) < FAILED_TOPICS_MAX
+        if self.keeps_topic_order and step is not SearchStep.NONE and has_room:
+            self._failed_topics.add(_topic_hash(message))
         if self.step is SearchStep.FIRST:
             self.step = SearchStep.UNTRIED
 
@@ -94,3 +117,9 @@ class QueueSearch:
         """End the search early. Earlier errors may have come from an outage, so forget them."""
         self.step, self.has_new_messages = SearchStep.NONE, True
         self.tried_through = (0, 0)
+        self._failed_topics.clear()
+
+
+def _topic_hash(message: Message) -> int:
+    assert message.message is not None, "a claimed message has a body"
+    return hash(message.message.topic)

@@ -50,7 +50,10 @@ def healthy(receiver):
 @pytest.mark.parametrize("workers", [1, 4])
 async def test_healthy_messages_pass_failing_messages_in_order(workers):
     async with webhook(workers=workers) as (broker, receiver):
-        await publish(broker, *BAD, b"on", *BAD, b"off", *BAD)
+        for state in b"on", b"off":
+            await publish(broker, *BAD)
+            await publish(broker, state, topic=b"alerts/b" if workers == 1 else b"alerts/a")
+        await publish(broker, *BAD)
         await run_for(broker, 2)
         assert healthy(receiver) == [b"on", b"off"]
 
@@ -69,7 +72,8 @@ async def test_a_healthy_message_does_not_wait_for_the_end_of_a_long_pause():
 async def test_healthy_messages_pass_failing_messages_in_the_backlog_of_an_outage():
     async with webhook(workers=1, retry=(3600,)) as (broker, receiver):
         decide, receiver.decide = receiver.decide, lambda _: Answer(503)
-        await publish(broker, *[b"reading"] * 10, *BAD, b"fire")
+        await publish(broker, *[b"reading"] * 10, *BAD)
+        await publish(broker, b"fire", topic=b"alerts/b")
         await run_for(broker, 2)
         receiver.decide = decide
         receiver.requests.clear()
@@ -101,6 +105,27 @@ async def test_a_search_during_an_outage_costs_no_attempts_and_keeps_the_order()
         await publish(broker, b"newest")
         await run_for(broker, 1)
         assert [request.body for request in receiver.requests] == [*BAD[counted:], b"newest"]
+
+
+@pytest.mark.parametrize("failures", range(ERRORS_BEFORE_PAUSE + 1, ERRORS_BEFORE_PAUSE + 7))
+async def test_one_worker_keeps_the_order_of_each_topic_whenever_an_outage_ends(failures):
+    async with webhook(workers=1, retry=(3600,)) as (broker, receiver):
+        accepted = []
+
+        def decide(request):
+            if len(receiver.requests) <= failures:
+                return Answer(502)
+            accepted.append(int(request.body))
+            return Answer(204)
+
+        receiver.decide = decide
+        for number in range(30):
+            await publish(broker, b"%d" % number, topic=b"alerts/%d" % (number % 3))
+        await run_for(broker, 16)
+        assert len(accepted) >= 30 - failures
+        for topic in range(3):
+            numbers = [number for number in accepted if number % 3 == topic]
+            assert numbers == sorted(numbers)
 
 
 @pytest.mark.parametrize("answer", [Answer(429), Answer(401), Answer(503, {"retry-after": "60"})])
@@ -141,6 +166,7 @@ async def test_searches_resume_after_a_successful_retry(queued, accepted, wait_m
         await run_for(broker, 3)
         assert healthy(receiver) == [b"retried"] * 2
         await advance(broker, ms=wait_ms)
-        await publish(broker, *[b"reading"] * accepted, *BAD, b"fire")
+        await publish(broker, *[b"reading"] * accepted, *BAD)
+        await publish(broker, b"fire", topic=b"alerts/b")
         await run_for(broker, 2)
         assert b"fire" in healthy(receiver)
