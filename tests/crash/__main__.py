@@ -1,4 +1,4 @@
-"""``python -m tests.crash``: a campaign by hand, or the replay of one."""
+"""``python -m tests.crash`` runs a crash campaign, or repeats a campaign from its seed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.crash.campaign import run
 
 
 def main() -> int:
-    """Run it; 1 when a promise was broken."""
+    """Run the campaign. Return 1 if a promise was broken."""
     parser = argparse.ArgumentParser(prog="python -m tests.crash", description=__doc__)
     parser.add_argument("--store", choices=("lmdb", "sqlite"), default="lmdb")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 32))

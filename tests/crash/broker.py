@@ -1,4 +1,4 @@
-"""The broker of the campaign: one real process after the other on one data directory."""
+"""Starts and kills the campaign's broker processes, which use one data directory in turn."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ UP_S: Final = 30.0
 
 
 class Fate(NamedTuple):
-    """How a process is to live and die.
+    """The settings of one broker process, and where it crashes.
 
-    point: see ``points``, "" = it does not die by itself. nth: at which time it dies there.
-    window: deliveries to one client that are not acknowledged. is_short: its disk is full now and
-    then.
+    point: a crash point from ``points.py``, or "" if the process does not kill itself.
+    nth: the process kills itself when it reaches the point for the nth time.
+    window: the value of ``max_inflight``.
+    is_short: whether the disk is full from time to time.
     """
 
     point: str = ""
@@ -31,7 +32,7 @@ class Fate(NamedTuple):
 
 
 def _serve(data: str, port: int, store: str, fate: Fate, log: str, keys: str) -> None:
-    """Be the broker. In a process of its own."""
+    """Run the broker. This is the main function of the child process."""
     fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640)
     os.dup2(fd, 1)
     os.dup2(fd, 2)
@@ -47,9 +48,9 @@ def _serve(data: str, port: int, store: str, fate: Fate, log: str, keys: str) ->
 
 
 class Broker:
-    """As many processes as it takes, one at a time.
+    """Runs one broker process at a time.
 
-    keys: what the data is encrypted with, None = it is not.
+    keys: the key file, or None for an unencrypted store.
     """
 
     def __init__(self, folder: Path, store: str, port: int, keys: Path | None = None) -> None:
@@ -83,7 +84,7 @@ class Broker:
 
     @property
     def exit_code(self) -> int | None:
-        """Of the last process; -9 when it was killed."""
+        """The exit code of the last process, which is -9 after SIGKILL."""
         return self._process.exitcode if self._process is not None else None
 
     def send(self, number: signal.Signals) -> None:
@@ -108,7 +109,7 @@ class Broker:
             self._process.join()
 
     async def listens(self) -> bool:
-        """Wait until somebody can connect. False: the process ended before."""
+        """Wait until the broker accepts connections. Return False on an exit or a timeout."""
         end = asyncio.get_running_loop().time() + UP_S
         while self.is_alive and asyncio.get_running_loop().time() < end:
             with contextlib.suppress(OSError):

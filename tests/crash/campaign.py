@@ -1,11 +1,10 @@
-"""The campaign: clients, a broker that is killed again and again, and the simulation's oracle.
+"""Kills a broker repeatedly under load, and checks the packets with the simulation's oracle.
 
-A seed decides who does what, how each process dies and when; the operating system decides how the
-threads of clients and broker interleave. So a seed replays a run's decisions, not its every race;
-a run that failed is worth repeating a few times.
+A seed determines the clients' actions, and how and when each process dies. The operating system
+determines the interleaving, so a failure may need a few runs with its seed to appear again.
 
-It may be on an encrypted store, whose keys are rotated while brokers die (``--sealed``), and on a
-disk that is full now and then (``--full``).
+With ``--sealed``, the store is encrypted and its keys are rotated. With ``--full``, the disk is
+full from time to time.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ Kind = Literal["lmdb", "sqlite"]
 LIVE_S = (0.15, 0.9)
 """How long a process lives, from when it listens, if no crash point ends it before."""
 ACCEPTED_MIN = 30
-"""Messages for each death; usually there are twice as many."""
+"""The least number of acknowledged messages per kill. Usually there are twice as many."""
 WINDOWS = (3, 20, 100)
 OPENINGS = ("boot.", "create.")
 """The points at which a process dies before it listens."""
@@ -74,15 +73,18 @@ def _clients(world: World) -> tuple[list[Publisher], list[Subscriber]]:
 
 
 class Verdict(NamedTuple):
-    """wrong: the first findings, "" = there is none. counts: of what the oracle has seen."""
+    """The result of a campaign.
+
+    wrong: the first violations, or "" if there are none.
+    counts: how often the oracle saw each kind of event.
+    """
 
     wrong: str
     counts: Counter[str]
 
 
 class Campaign:
-    """One run. kills: how often the broker dies before the end, at least; those times not counted
-    that it dies in its opening, before it served anybody."""
+    """One run, with at least ``kills`` crashes. Crashes during startup do not count."""
 
     def __init__(
         self,
@@ -112,7 +114,7 @@ class Campaign:
         self.tell: Callable[[str], None] = lambda _: None
 
     async def run(self) -> Verdict:
-        """Run all of it, and judge. If anything is wrong, the facts are left in ``history.txt``."""
+        """Run and check the campaign. After a violation, ``history.txt`` has the recording."""
         await self._live()
         findings = self.facts.findings()
         if findings:
@@ -129,7 +131,8 @@ class Campaign:
                 how = await self._one_life(fate)
                 self.world.note_death(how)
                 if how.startswith(OPENINGS):
-                    if self.rng.random() < 0.5:  # an opening of its own: not always before the next
+                    # inspecting opens the store, so sometimes leave the recovery to the broker
+                    if self.rng.random() < 0.5:
                         await self._inspect()
                 else:
                     served += 1
@@ -147,18 +150,18 @@ class Campaign:
         return self.world.accepted < ACCEPTED_MIN * self.kills and served < 5 * self.kills
 
     def _fate(self, before: Fate | None) -> Fate:
-        """Choose a crash point, or a random moment. before: None = there is no database yet."""
+        """Choose a crash point or a random kill. ``before`` is None for the first process."""
         rng = self.rng
         window = rng.choice(WINDOWS)
         if before is not None and before.point.startswith("boot.") and rng.random() < 0.5:
-            return before  # it dies in its opening again and again
+            return before  # crash repeatedly at the same step of startup
         if rng.random() < 0.3:
             return Fate("", 0, window, self.is_short)
         point = rng.choice(points_of(self.store, is_new=before is None))
         return Fate(point, rng.randint(1, POINTS[point].most), window, self.is_short)
 
     async def _one_life(self, fate: Fate) -> str:
-        """Start a process, have clients talk to it until it dies; say how it died."""
+        """Run the clients against a new process until it dies, and return how it died."""
         self.broker.start(fate)
         living = [asyncio.ensure_future(client.live()) for client in self.clients]
         lives_s = self.rng.uniform(*LIVE_S)
@@ -188,7 +191,7 @@ class Campaign:
                 await client.leave()
 
     def _rotate(self, keys: Path) -> None:
-        """Put a new key first, and have everything encrypted with it, as far as it gets."""
+        """Add a new key, and ask the broker to re-encrypt the store. A crash may interrupt that."""
         add_key(keys, f"k{self._keys}")
         self._keys += 1
         with contextlib.suppress(CannotOperate):  # it is dead, or dies now
@@ -202,7 +205,7 @@ class Campaign:
         return fate.point
 
     async def _inspect(self) -> None:
-        """Open the store without a broker: check it, and note what it says of every client."""
+        """Check the store without a broker, and record its sessions and retained messages."""
         keyring = read_keys(file=self.broker.keys)
         store = open_store(self.store, self.broker.data, keyring=keyring)
         if not self.broker.data.exists():
@@ -216,7 +219,7 @@ class Campaign:
             problems = await store.check()
             minted = opened.minted if opened.minted not in ("created", "") else ""
             if minted == "sidecar missing" and opened.log.head == 0:
-                minted = ""  # it died in its first opening: nothing was told to anybody
+                minted = ""  # the first start crashed before it served any client
             for problem in [*problems, f"a new generation: {minted}"] if minted else problems:
                 self.facts.fail("damaged-store", problem)
             for client in self.clients:
@@ -264,7 +267,7 @@ class Campaign:
             self.facts.fail("down", "SIGTERM does not stop the broker")
 
     async def _all_ready(self) -> None:
-        """Wait until everybody is subscribed to the marker: else it is not owed to them."""
+        """Wait until all subscribers have subscribed to the end marker."""
         try:
             async with asyncio.timeout(ANSWER_S):
                 while not all(s.is_ready for s in self.subscribers):  # noqa: ASYNC110 - of five
@@ -320,9 +323,10 @@ async def run(
     is_encrypted: bool = False,
     is_short: bool = False,
 ) -> Verdict:
-    """Run a campaign and judge it.
+    """Run a campaign and check its recording.
 
-    folder: an empty one that exists. tell: gets a line for each death.
+    folder: an existing, empty directory.
+    tell: called with a line of text for each crash.
     """
     campaign = Campaign(folder, store, seed, kills, is_encrypted=is_encrypted, is_short=is_short)
     if tell is not None:

@@ -1,9 +1,7 @@
-"""Raw clients of MQTT 3.1.1 and 5 that behave badly within the rules, and note what they see.
+"""Raw MQTT 3.1.1 and 5 clients that acknowledge late, drop connections and record their packets.
 
-Most of them speak one version on one connection and the other on the next.
-
-Each client decides with a random generator of its own, so that one client's decisions do not
-depend on how the others' packets happened to arrive.
+Most clients choose the MQTT version anew for each connection. Each client has its own random
+generator, so its decisions do not depend on the order in which the others' packets arrive.
 """
 
 from __future__ import annotations
@@ -49,22 +47,22 @@ END: Final = "end"
 WINDOW: Final = 40
 """Messages a publisher has in flight."""
 PACKET_IDS: Final = 60
-"""Packet ids a publisher has: it uses them again soon."""
+"""A publisher has only this many packet ids, so it reuses them soon."""
 FOR_EVER: Final = 0xFFFF_FFFF
 TAKEN_OVER: Final = 0x8E
 SHUTTING_DOWN: Final = 0x8B
 UNAVAILABLE: Final = (3, 0x88)
-"""CONNACK: before MQTT 5, and in it."""
+"""The CONNACK codes for "server unavailable" in MQTT 3.1.1 and MQTT 5."""
 REFUSED: Final = 0x80
 QUOTA_EXCEEDED: Final = 0x97
 QUIET_S: Final = 1.5
-"""When nothing came for so long, nothing more comes."""
+"""After this much silence, a group member assumes that it has received everything."""
 SHARED: Final = "$share/crew/t/#"
-"""What the members of the group share."""
+"""The shared subscription of the group's members."""
 VERSED: Final = "versed"
 """The publisher whose messages have properties."""
 ALIASES: Final = 3
-"""Topics that have an alias on a connection."""
+"""The maximum number of topic aliases on a connection."""
 
 
 class Message(NamedTuple):
@@ -78,11 +76,12 @@ class Message(NamedTuple):
 
 
 class World:
-    """What the clients share.
+    """The state that all clients share.
 
-    is_wild: they misbehave; at the end they do not. is_stopping: the broker was told to stop, and
-    may refuse a CONNECT. may_refuse: its disk is full now and then, and it may refuse what it
-    cannot store. accepted: how many messages the broker has acknowledged.
+    is_wild: whether the clients misbehave. They stop doing so at the end of the campaign.
+    is_stopping: the broker is shutting down, and may refuse a CONNECT.
+    may_refuse: the disk is sometimes full, so the broker may refuse what it cannot store.
+    accepted: the number of messages that the broker has acknowledged.
     """
 
     def __init__(self, seed: int, port: int, *, may_refuse: bool = False) -> None:
@@ -96,7 +95,7 @@ class World:
         self._is_up = False
 
     def note_answer(self) -> None:
-        """The first CONNACK of a process shows that it serves."""
+        """Record that the broker is up, at the first CONNACK of each process."""
         if not self._is_up:
             self._is_up = True
             self.facts.add(Up, {})
@@ -109,11 +108,13 @@ class World:
 
 
 class Link:
-    """One connection of a client. number: its own in the facts.
+    """One connection of a client.
 
-    answered: the CONNACK, or None when the connection ended without one. expiry_s: how long the
-    session is kept after it, None = for ever. window: deliveries that may be in flight, 0 = any.
-    told: the reason of the broker's DISCONNECT, -1 = none came.
+    number: identifies the connection in the recording.
+    answered: the CONNACK, or None if the connection ended without a CONNACK.
+    expiry_s: the Session Expiry Interval, or None for no expiry.
+    window: the Receive Maximum, or 0 for no limit.
+    told: the reason code of the broker's DISCONNECT, or -1 if there was none.
     """
 
     def __init__(
@@ -159,7 +160,7 @@ class Link:
                     return
                 await self.may_read.wait()
         except OSError:
-            pass  # cut, by us or with the broker
+            pass  # the client aborted the connection, or the broker died
         finally:
             self._end("dropped")
             if not self.answered.done():
@@ -192,7 +193,7 @@ class Link:
         self.client.handle(self, packet)
 
     def send(self, packet: Packet) -> None:
-        """Write a packet; what a dead connection is given is lost."""
+        """Send and record a packet. Do nothing if the connection has closed."""
         if self._writer is None or self.gone.is_set():
             return
         self._facts.packet(Sent, self.number, packet)
@@ -224,7 +225,7 @@ class Link:
             self._facts.add(Closed, self.number, how)
 
     def close(self, *, politely: bool) -> None:
-        """Close: what is written still goes out, or it is cut."""
+        """Close the socket: after sending buffered data if ``politely``, otherwise at once."""
         self._end("closed" if politely else "reset")
         if self._writer is not None:
             if politely:
@@ -233,7 +234,7 @@ class Link:
                 self._writer.transport.abort()
 
     async def end(self) -> None:
-        """Cut, and wait for the reader."""
+        """Abort the connection, and wait for the reading task."""
         self.close(politely=False)
         if self._reading is not None:
             self._reading.cancel()
@@ -241,7 +242,7 @@ class Link:
 
 
 class Client:
-    """A client id, through as many connections as it takes."""
+    """A client with a fixed client id, which reconnects whenever its connection ends."""
 
     clean = False
 
@@ -260,7 +261,7 @@ class Client:
         return self.rng.choice((4, 5))
 
     def new_link(self, *, clean: bool) -> Link:
-        """Choose what the next connection is like."""
+        """Choose the parameters of the next connection."""
         return Link(
             self,
             clean=clean,
@@ -285,7 +286,7 @@ class Client:
         )
 
     async def connect(self, *, clean: bool | None = None) -> bool:
-        """Open a connection and wait for CONNACK; an open one is taken over from."""
+        """Connect and wait for the CONNACK. If the client is online, this is a takeover."""
         link = self.new_link(clean=self.clean if clean is None else clean)
         if not await link.open():
             await asyncio.sleep(0.01)
@@ -321,7 +322,7 @@ class Client:
             self.arrived(link, packet)
 
     def connected(self, link: Link, *, present: bool, clean: bool) -> None:
-        """Go on where the last connection ended."""
+        """Resume the client's work after a successful CONNACK."""
         raise NotImplementedError
 
     def arrived(self, link: Link, packet: Packet) -> None:
@@ -354,7 +355,7 @@ class Client:
             text = f"{self.name}: link {older.number} was told {older.told:#x}"
             self.world.facts.fail("two-owners", text)
 
-    # ---------------------------------------------------------------------------- living
+    # -------------------------------------------------------------------- random actions
 
     async def live(self) -> None:
         """Misbehave until cancelled."""
@@ -367,11 +368,11 @@ class Client:
             await self.act()
 
     async def act(self) -> None:
-        """Do one thing."""
+        """Take one random action."""
         raise NotImplementedError
 
     async def change_connection(self) -> None:
-        """Disconnect, be cut, or take over from oneself; then perhaps stay offline."""
+        """Disconnect, drop the connection or cause a takeover. Then perhaps stay offline."""
         link = self.link
         if link is None:
             return
@@ -387,7 +388,7 @@ class Client:
         self.stay_offline()
 
     def stay_offline(self) -> None:
-        """Come back later."""
+        """Choose when to reconnect."""
         self.back_at = asyncio.get_running_loop().time() + self.rng.choice((0.0, 0.0, 0.02, 0.2))
 
 
@@ -399,10 +400,10 @@ class _Pending:
 
 
 class Publisher(Client):
-    """Publishes at QoS 1 and 2, and finishes its handshakes late, or after a reconnect.
+    """Publishes mostly with QoS 1 and 2, and finishes some handshakes late or after a reconnect.
 
-    clean: it forgets what was in flight when its connection ends. versed: it speaks MQTT 5 only,
-    and uses it: some of its messages expire, and all have their id in a User Property.
+    clean: use a clean session, and forget the in-flight messages when the connection ends.
+    versed: use only MQTT 5. Some messages expire, and each has its id in a User Property.
     """
 
     def __init__(
@@ -441,7 +442,7 @@ class Publisher(Client):
         if pending is None:
             self._unexpected(packet)
         elif packet.reason == QUOTA_EXCEEDED and self.world.may_refuse:
-            del self.pending[packet_id]  # it is refused, and nobody has it
+            del self.pending[packet_id]  # refused, so no subscriber receives it
         elif packet.reason >= 0x80:
             text = f"{self.name}: {type(packet).__name__} {packet.reason:#x}"
             self.world.facts.fail("down", text)
@@ -497,7 +498,7 @@ class Publisher(Client):
         topic, retain, empty = f"{rng.choice('tttu')}/{rng.randrange(4)}", False, False
         kind = rng.random()
         if kind < 0.1:
-            # a topic that nobody else retains on: so the order of what is retained is known
+            # Only this client publishes to the topic, so the last retained message is known.
             topic, retain = f"{rng.choice('tu')}/kept/{self.name}/{rng.randrange(3)}", True
             empty = rng.random() < 0.2
         elif kind < 0.15:
@@ -536,7 +537,7 @@ class Publisher(Client):
             await self.change_connection()
 
     async def finish(self) -> bool:
-        """Have everything accepted that is in flight. False: it is not, in time."""
+        """Wait until all in-flight messages are acknowledged. Return False on a timeout."""
         end = asyncio.get_running_loop().time() + 3 * ANSWER_S
         while asyncio.get_running_loop().time() < end:
             if self.is_connected or await self.connect():
@@ -547,11 +548,14 @@ class Publisher(Client):
 
 
 class Subscriber(Client):
-    """A durable session that acknowledges late, out of order, or not before the next connection.
+    """A persistent session that acknowledges late, out of order, or only after a reconnect.
 
-    stable: filters it never gives up. churn: filters it takes and leaves. offline: likes to be
-    disconnected. forgetful: sometimes throws its session away. expiry_s: its session expires, and
-    it stays offline for about as long; it speaks MQTT 5 only.
+    stable: the permanent subscriptions, as filter -> QoS.
+    churn: filters that the client subscribes to and unsubscribes from at random.
+    offline: the probability of ending the connection after each action.
+    forgetful: whether the client sometimes discards its session.
+    expiry_s: a Session Expiry Interval. The client then uses only MQTT 5, and sometimes stays
+        offline for longer than the interval.
     """
 
     def __init__(
@@ -578,7 +582,8 @@ class Subscriber(Client):
         self._next_id = 1
         self._handshakes: set[int] = set()
         self._may_be_told_again = False
-        """Of an expiry. The oracle would excuse a loss by that, so it starts clean."""
+        """Whether the next CONNACK may report an expiry again. The oracle would accept that as the
+        reason for a loss, so the client uses Clean Start instead."""
 
     def new_link(self, *, clean: bool) -> Link:
         link = super().new_link(clean=clean)
@@ -663,7 +668,7 @@ class Subscriber(Client):
         self._requests[packet_id] = subscribes
         return packet_id
 
-    # -------------------------------------------------------------------------- living
+    # ------------------------------------------------------------------ random actions
 
     async def act(self) -> None:
         rng = self.rng
@@ -686,8 +691,10 @@ class Subscriber(Client):
             await self._forget()
 
     def _catch_up(self, link: Link) -> None:
-        """Send acknowledgements that are late, some of them, in any order: not what
-        [MQTT-4.6.0-2] wants of a client, but what clients with worker threads do."""
+        """Send some of the delayed acknowledgements, in any order.
+
+        This violates [MQTT-4.6.0-2], but clients with worker threads do the same.
+        """
         late, self._late = self._late, []
         if self.rng.random() < 0.5:
             self.rng.shuffle(late)
@@ -702,7 +709,7 @@ class Subscriber(Client):
         if chance < 0.4:
             self._unsubscribe(link, names)
         elif chance < 0.5:
-            self._subscribe(link, dict(self.stable))  # again: nothing lost, nothing replayed
+            self._subscribe(link, dict(self.stable))  # must neither lose nor repeat messages
         else:
             self._subscribe(link, {name: self.rng.randrange(3) for name in names})
 
@@ -735,7 +742,7 @@ class Subscriber(Client):
             assert link is not None
             self._catch_up(link)
             if self.saw_end.is_set() and not self._handshakes:
-                # whoever takes over gets nothing of it again, and the connection is closed
+                # A takeover must close this connection, and must not repeat any message.
                 link.send(Pingreq())
                 await asyncio.sleep(0.1)
                 if await self.connect():
@@ -747,7 +754,7 @@ class Subscriber(Client):
 
 
 class Member(Subscriber):
-    """A durable session that shares a subscription with others, and has the marker of its own."""
+    """A member of the shared subscription. It subscribes to the end marker separately."""
 
     def __init__(self, world: World, name: str, *, offline: float) -> None:
         super().__init__(world, name, {SHARED: 2, END: 1}, offline=offline)

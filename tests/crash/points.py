@@ -1,7 +1,7 @@
-"""Named steps at which a broker process kills itself, put into the product from outside.
+"""Crash points: named steps at which a broker process kills itself.
 
-A point is armed in the broker's own process before it starts; the product has no switch for it.
-The fault model is SIGKILL: what was written to the operating system stays, everything else is gone.
+The broker has no option for this, so a point is patched into the process before the broker starts.
+The fault model is SIGKILL: only data that was written to the operating system survives.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ DATABASES: Final = (".mdb.new", ".sqlite.new")
 
 
 class _Fuse:
-    """Kills the process when it is asked for the nth time."""
+    """Kills the process on the nth call."""
 
     def __init__(self, count: int) -> None:
         self._left = count
@@ -56,7 +56,7 @@ class _Fuse:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def soon(self) -> None:
-        """Kill within two milliseconds: while what comes next is in flight."""
+        """On the nth call, kill within two milliseconds, so that the next step is interrupted."""
         self._left -= 1
         if self._left == 0:
             delay_s = random.random() * 0.002  # noqa: S311 - no secret
@@ -126,7 +126,7 @@ def _wrap_replace(
     before: Callable[[], None] | None = None,
     after: Callable[[], None] | None = None,
 ) -> None:
-    """Have something called around the renaming of a file with one of these ends."""
+    """Call ``before`` and ``after`` around the renaming of a file with one of these suffixes."""
     original = Path.replace
 
     def replace(self: Path, target: str | Path) -> Path:
@@ -142,7 +142,7 @@ def _wrap_replace(
 
 
 def _arm_sidecar(fuse: _Fuse, *, before: bool) -> None:
-    """An opening writes the sidecar, commits the boot, and writes the sidecar again."""
+    """Crash around the second write of the sidecar file, which follows the commit at startup."""
     committed = [False]
 
     def commit() -> None:
@@ -161,7 +161,7 @@ def _arm_sidecar(fuse: _Fuse, *, before: bool) -> None:
 
 
 def _arm_operation(fuse: _Fuse, name: str) -> None:
-    """In the middle of a batch: an operation was applied, nothing is committed."""
+    """Crash in the middle of a batch, after an operation is applied and before the commit."""
     for kind, apply in list(engine._OPERATIONS.items()):
         if kind.__name__ == name:
 
@@ -176,10 +176,10 @@ def _arm_operation(fuse: _Fuse, name: str) -> None:
 
 
 def make_small(window: int) -> None:
-    """Have what seldom happens happen often, within the second that a process may live.
+    """Shrink sizes and intervals, so that rare events occur within the second that a process runs.
 
-    Maps grow, logs are checkpointed, history is pruned, packet ids are used again, sessions lag
-    behind what the committer remembers. window: deliveries to one client, as ``max_inflight``.
+    LMDB's map grows, SQLite checkpoints, the history is pruned, packet ids are reused, and sessions
+    fall behind the cache of recent messages. ``window`` sets ``max_inflight``.
     """
     lmdb_store.MAP_BYTES = 1 << 20  # type: ignore[misc]
     sqlite_store.CHECKPOINT_BYTES = 256 << 10  # type: ignore[misc]
@@ -207,7 +207,7 @@ def make_small(window: int) -> None:
 
 
 class Point(NamedTuple):
-    """A named step. most: it kills when the step is taken for the nth time, n = 1..most."""
+    """A crash point. The process dies on its nth pass, where n is drawn from 1 to ``most``."""
 
     most: int
     arm: Callable[[_Fuse], None]
@@ -288,9 +288,10 @@ def arm(point: str, nth: int) -> None:
 
 
 def fill_the_disk_now_and_then(data: Path, port: int) -> None:
-    """For some time no file gets longer than the longest one is, or not much longer: what the
-    operating system answers then is what a full disk is to a store. From when the broker listens,
-    since it does not start on a full disk."""
+    """Simulate a full disk at random times, by limiting the size of this process's files.
+
+    The simulation begins when the broker listens, because a broker does not start on a full disk.
+    """
     threading.Thread(target=_fill, args=[data, port], daemon=True).start()
 
 

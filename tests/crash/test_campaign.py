@@ -1,9 +1,8 @@
-"""Clients that misbehave within the rules, a broker that is killed at every step: nothing broken.
+"""The promises hold while broker processes are killed at random times and at named steps.
 
-Short: 7 deaths for each store, besides those in an opening, and 4 for each that is encrypted and
-whose keys are rotated meanwhile, and for each whose disk is full now and then. ``--long``: 200.
-AMQTT_DURABLE_CRASH_SEED repeats a run's decisions; ``python -m tests.crash --seed N --store S
---kills K`` does too, and tells of each death.
+``--long`` raises the number of kills to 200. To repeat a run's decisions, set
+AMQTT_DURABLE_CRASH_SEED, or run ``python -m tests.crash --seed N --store S --kills K``, which also
+prints each crash.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A long random campaign: publishes, hostile caps, crashes, restores of older copies, reconnects.
+"""A random campaign of publishes, tight limits, crashes, restores and reconnects.
 
-Devices and a publisher go on by themselves, whatever the broker does; the campaign starts and ends
-real processes. The simulation's oracle sees their packets.
+The campaign starts and stops real broker processes, while several devices and a publisher keep
+reconnecting. Their packets are recorded, and the simulation's oracle checks the recording.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ _NUMBERS = itertools.count(1)
 
 
 class GoneError(Exception):
-    """The connection is over."""
+    """The connection has closed, or could not be opened."""
 
 
 # -------------------------------------------------------------------------------------- clients
 
 
 class Link:
-    """One connection of one client. It notes what it sends and reads."""
+    """One connection of a client, which records every packet that it sends and receives."""
 
     def __init__(
         self, facts: Recording, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -101,7 +101,7 @@ class Link:
         return self._packets.popleft()
 
     async def connected(self, client_id: bytes, *, clean: bool) -> bool:
-        """CONNECT; whether Session Present is set. Raises GoneError."""
+        """Send CONNECT, and return Session Present. Raises GoneError."""
         self.send(Connect(4, client_id, clean, 0, None, None, None))
         packet = await self.next(REPLY_TIMEOUT_S)
         if type(packet) is not Connack or packet.reason:
@@ -120,9 +120,9 @@ class Link:
 
 @dataclass
 class RecordingClient:
-    """A durable client that misbehaves within the rules, until it is told to finish.
+    """A persistent client that drops connections and omits acknowledgements at random.
 
-    is_subscribed: what it believes of its session.
+    is_subscribed: whether the client believes that its session has the subscriptions.
     """
 
     campaign: Campaign
@@ -138,11 +138,11 @@ class RecordingClient:
             await asyncio.sleep(ROUND_S * self.rng.random() / 4)
 
     async def live(self) -> None:
-        """One connection."""
+        """Connect, subscribe if necessary, receive for a while, and disconnect."""
         wild = self.campaign.wild
         link = await Link.open(self.campaign)
         try:
-            if wild and self.rng.random() < 0.1:  # it never hears the answer
+            if wild and self.rng.random() < 0.1:  # lose the CONNACK
                 link.send(Connect(4, self.name.encode(), False, 0, None, None, None))
                 await asyncio.sleep(self.rng.random() * 0.01)
                 link.abort()
@@ -186,7 +186,7 @@ class RecordingClient:
 
 @dataclass
 class Publisher:
-    """Publishes in bursts; what was not accepted when its connection ends is left in doubt."""
+    """Publishes in bursts, and does not resend unacknowledged messages after a reconnect."""
 
     campaign: Campaign
     rng: random.Random
@@ -230,7 +230,10 @@ class Publisher:
 
 
 class Campaign:
-    """Lives of a broker, which prunes every few milliseconds. The seed repeats the decisions."""
+    """Runs a series of broker processes that prune every few milliseconds.
+
+    The seed determines the random decisions. Clients misbehave while ``wild`` is true.
+    """
 
     def __init__(self, folder: Path, kind: Kind, mode: Mode, seed: int) -> None:
         self.deployment = Deployment(
@@ -246,13 +249,13 @@ class Campaign:
 
     @property
     def port(self) -> int:
-        """Of the broker. Raises GoneError while there is none."""
+        """The broker's port. Raises GoneError while the broker is down."""
         if not self._up:
             raise GoneError
         return self.deployment.port
 
     async def run(self, rounds: int) -> list[str]:
-        """Play ``rounds`` lives, and a last one to catch up in. Returns what is wrong."""
+        """Run ``rounds`` broker processes, let the devices catch up, and return the violations."""
         rng = self._rng
         devices = [RecordingClient(self, name, random.Random(rng.random())) for name in FILTERS]  # noqa: S311
         publisher = Publisher(self, random.Random(rng.random()))  # noqa: S311
@@ -309,7 +312,7 @@ class Campaign:
         self._up = True
 
     async def _last(self, devices: list[RecordingClient]) -> None:
-        """No caps; a marker that everybody waits for, published until everybody is subscribed."""
+        """Start a broker without limits, and publish a marker until every device receives it."""
         await self._start(
             max_messages=None,
             max_bytes=0,

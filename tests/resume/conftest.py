@@ -21,7 +21,7 @@ def kind(request: pytest.FixtureRequest) -> Kind:
 
 @pytest.fixture
 def deployment(kind: Kind) -> Callable[..., AbstractContextManager[Deployment]]:
-    """What starts a broker process, with the plugin options it is given."""
+    """Return a context manager that runs a broker process with the given plugin options."""
 
     @contextmanager
     def started(**options: Any) -> Iterator[Deployment]:

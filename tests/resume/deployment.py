@@ -1,7 +1,7 @@
-"""A broker process on a data directory, from one death to the next, and paho clients for it.
+"""Runs successive broker processes on one data directory, with paho clients.
 
-The broker is what a user runs: ``amqtt -c broker.yaml`` (as a module), with the plugin's options
-in the YAML. Between two processes the data directory may be changed, copied and put back.
+The broker starts as a user would start it, with ``amqtt -c broker.yaml``. While the broker is down,
+a test can change, copy or restore the data directory.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PROBE: Final = Path(__file__).with_name("probe.py")
 
 
 class Deployment:
-    """One broker's place on the disk: configuration, data, log, and what the probe wrote."""
+    """A broker process and its folder: configuration, data, log and the probe's output."""
 
     def __init__(self, folder: Path, kind: Kind, **options: Any) -> None:
         self.folder = folder
@@ -54,7 +54,7 @@ class Deployment:
     # ------------------------------------------------------------------------ the process
 
     def start(self, **options: Any) -> Self:
-        """Start a process and wait until it listens. options: replace those of before."""
+        """Start the broker, and wait until it listens. The options override earlier options."""
         self.options |= options
         amqtt = {k: v for k, v in self.options.items() if k == "session_expiry_interval"}
         probe = {k: v for k, v in self.options.items() if k == "prune_often"}
@@ -94,7 +94,7 @@ class Deployment:
         return False
 
     def stop(self) -> Self:
-        """In good order (SIGINT, all that amqtt's script knows)."""
+        """Stop the broker gracefully with SIGINT, the only signal that amqtt's script handles."""
         return self._end(signal.SIGINT)
 
     def kill(self) -> Self:
@@ -119,7 +119,7 @@ class Deployment:
 
     @property
     def files(self) -> Files:
-        """The rows, while no process runs."""
+        """Direct access to the database files. The broker must be down."""
         assert self._process is None
         return Files(self.kind, self.data)
 
@@ -132,15 +132,14 @@ class Deployment:
         return copy
 
     def restore(self, copy: Path) -> None:
-        """Put a copy of the database in the place of what is there, as an operator does with
-        ``cp``: the sidecar, which is not the database, stays."""
+        """Replace the database with a copy, as ``cp`` would, and keep the current sidecar file."""
         assert self._process is None
         sidecar = self.files.sidecar.read_bytes()
         shutil.rmtree(self.data)
         shutil.copytree(copy, self.data)
         self.files.sidecar.write_bytes(sidecar)
 
-    # ------------------------------------------------------------------------- what is told
+    # ---------------------------------------------------------------------- log and metrics
 
     @property
     def log_file(self) -> Path:
@@ -150,7 +149,7 @@ class Deployment:
         return self.log_file.read_text(errors="replace")
 
     def logged(self, *words: str) -> int:
-        """Lines of the log that have all these words."""
+        """Count the log lines that contain all these words."""
         return sum(all(word in line for word in words) for line in self.log().splitlines())
 
     @property
@@ -180,7 +179,7 @@ class Deployment:
         return device
 
     def offline_session(self, client_id: str, *filters: str, qos: int = 1) -> Device:
-        """An offline session."""
+        """Create a persistent session with these subscriptions, and disconnect its client."""
         device = self.device(client_id).connect()
         device.subscribe(*filters, qos=qos)
         return device.disconnect()

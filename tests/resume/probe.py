@@ -1,6 +1,6 @@
-"""An amqtt plugin for the broker under test: it tells what the durable half counts and resets.
+"""An amqtt plugin that writes the broker's metrics and session resets to files for the tests.
 
-It is copied beside the broker's configuration and named there as ``probe.Probe``.
+``Deployment`` copies this file beside the configuration, which loads it as ``probe.Probe``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Probe(BasePlugin[BrokerContext]):
 
     @dataclass
     class Config:
-        """prune_often: beside the timer, every time it looks."""
+        """prune_often: also wake retention each time the probe reads the metrics."""
 
         prune_often: bool = False
 

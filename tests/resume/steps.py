@@ -18,7 +18,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 
 
 async def publish(broker: Broker, topic: bytes, count: int, size: int = 10) -> None:
-    """Each in a commit, and a block, of its own."""
+    """Publish numbered messages one at a time, so that each has its own commit and block."""
     publisher = await broker.connect(b"publisher", clean=True)
     for number in range(count):
         await publisher.deliver(topic, b"%03d" % number + bytes(size))
@@ -26,7 +26,7 @@ async def publish(broker: Broker, topic: bytes, count: int, size: int = 10) -> N
 
 
 async def prune(broker: Broker) -> None:
-    """What the timers do."""
+    """Run a checkpoint and retention, as the broker's timers do, and check the store."""
     broker.core._checkpoint()
     await broker.core.committer.drain()
     broker.clock.advance(ms=1)
@@ -35,7 +35,7 @@ async def prune(broker: Broker) -> None:
 
 
 async def resumes(broker: Broker, client_id: bytes, count: int) -> bool:
-    """Whether a session is there, with all its messages."""
+    """Connect and return Session Present. A resumed session must receive ``count`` messages."""
     client = await broker.connect(client_id)
     if client.connack.session_present:
         numbers = [int(payload[:3]) for payload in await client.payloads(count)]

@@ -1,7 +1,7 @@
-"""Zero silent gaps: every session received each matching message, or was told Session Present = 0.
+"""Every session receives all matching messages, or gets Session Present 0.
 
-Short: a few lives of a broker. ``--long`` or AMQTT_DURABLE_LONG=1: ten times as many.
-AMQTT_DURABLE_RESUME_SEED repeats a run's decisions.
+The campaign runs a few broker processes, or ten times as many with ``--long`` or
+AMQTT_DURABLE_LONG=1. Set AMQTT_DURABLE_RESUME_SEED to repeat a run's decisions.
 """
 
 from __future__ import annotations

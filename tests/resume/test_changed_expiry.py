@@ -1,4 +1,5 @@
-"""A changed ``session_expiry_interval`` reaches offline sessions, and deletes none at the start."""
+"""A changed ``session_expiry_interval`` also applies to offline sessions, but the change alone
+deletes no session at startup."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""``plugin.history`` is held to what sessions are: what it hands out is complete, or it refuses.
+"""A reader of ``plugin.history`` gets every matching message or an error, as a session does.
 
-Its own behaviour is in ``tests/broker_ext/history/test_history.py``; here are stores, crashes and
-damage.
+These tests cover real stores, crashes and damage. The API itself is tested in
+``tests/broker_ext/history/test_history.py``.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def take(messages: HistorySubscription, count: int) -> list[int]:
 async def test_it_reads_on_over_crashes_and_ranges(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A position kept after each message: each message is handed out once, in order."""
+    """A reader that saves its position gets each message once, in order."""
     monkeypatch.setattr(replay, "READ_ENTRIES_MAX", 3)
     monkeypatch.setattr(history_module, "READ_ENTRIES_MAX", 2)
     async with keeper(backend) as broker:
@@ -72,7 +72,7 @@ async def test_it_reads_on_over_crashes_and_ranges(
 
 
 async def test_a_position_is_never_one_that_was_not_committed(backend: Backend) -> None:
-    """Its offset would be given to another message after a crash, which would then be missed."""
+    """After a crash, another message would get that offset, and the reader would miss it."""
     async with keeper(backend) as broker:
         await publish(broker, 1, 1)
         publisher = await broker.connect(b"p", clean=True)

@@ -1,4 +1,4 @@
-"""Who loses history when there is too much of it: whom a flood is for, and nobody else."""
+"""A limit deletes messages only from the consumers that exceed it, and spares all others."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.retention import run_retention
 __all__ = ["backend"]
 
 
-# ------------------------------------------------------------------- what one session may hold
+# -------------------------------------------------------------------------- limits per session
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ async def test_a_connected_session_that_does_not_read_holds_no_more_than_others(
 @pytest.mark.promise("P18")
 @pytest.mark.parametrize("cap", ["max_held_messages", "max_messages"])
 async def test_nobody_is_reset_for_what_was_not_promised(backend: Backend, cap: str) -> None:
-    """Copies of QoS 0, and messages that have expired."""
+    """The broker has not promised to deliver these messages."""
     async with running(backend, **{cap: 20}) as broker:
         await broker.offline_session(b"dev", b"a")
         publisher = await broker.connect(b"publisher", version=5)
@@ -91,7 +91,7 @@ async def test_nobody_is_reset_for_what_was_not_promised(backend: Backend, cap: 
 
 
 async def test_nothing_is_looked_at_while_nobody_can_hold_too_much(backend: Backend) -> None:
-    """However many sessions are at rest."""
+    """The number of reads does not grow with the number of offline sessions."""
     async with running(backend, max_held_messages=100) as broker:
         for number in range(30):
             await broker.offline_session(b"%d" % number, b"a/%d" % number)
@@ -102,7 +102,7 @@ async def test_nothing_is_looked_at_while_nobody_can_hold_too_much(backend: Back
         assert broker.store.reads <= reads + 4
 
 
-# ---------------------------------------------------------------------------- what all may hold
+# ------------------------------------------------------------------------ limits of the history
 
 
 @pytest.mark.parametrize("cap", [{"max_messages": 50}, {"max_bytes": 60_000}])
@@ -121,7 +121,7 @@ async def test_a_flood_costs_whom_it_is_for_and_nobody_else(
             assert state.bytes <= 60_000 or "max_bytes" not in cap
             hog = await broker.connect(b"hog")
             if not hog.connack.session_present:
-                broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
+                broker.clock.advance(ms=121_000)  # staying online proves that it read the CONNACK
                 await hog.subscribe(b"flood")
             await hog.disconnect()
         assert broker.core.metrics.resets[next(iter(cap))] >= 1
@@ -146,7 +146,7 @@ async def test_those_who_hold_most_go_first_and_no_more_than_must(backend: Backe
 
 
 async def test_what_nobody_needs_goes_before_anybody_is_reset(backend: Backend) -> None:
-    """A device that sleeps with one message holds back all that came after it."""
+    """One old queued message must not keep all later messages in the history."""
     async with running(backend, max_messages=20) as broker:
         await broker.offline_session(b"old", b"a")
         await publish(broker, b"a", 1)
@@ -163,7 +163,7 @@ async def test_what_nobody_needs_goes_before_anybody_is_reset(backend: Backend) 
 async def test_a_group_that_holds_most_loses_its_oldest_messages(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It has no client to tell. No session loses anything."""
+    """MQTT cannot tell a group about a reset, so the group skips. No session loses a message."""
     async with running(backend, max_messages=32) as broker:
         await broker.offline_session(b"victim", b"a")
         await publish(broker, b"a", 3)
@@ -191,7 +191,7 @@ async def test_a_group_that_holds_most_loses_its_oldest_messages(
 
 @pytest.mark.promise("P11")
 async def test_a_full_disk_costs_nobody_for_a_client_that_is_connected(backend: Backend) -> None:
-    """What ends its session would wait for the room that it is to make."""
+    """Ending an online session needs a write, which would wait for the space it is to free."""
     async with running(backend, max_messages=20, max_inflight=1) as broker:
         await broker.offline_session(b"victim", b"a")
         await publish(broker, b"a", 3)
@@ -223,7 +223,7 @@ async def test_many_who_hold_the_same_are_all_reset(backend: Backend) -> None:
         assert await resumes(broker, b"victim", 2)
 
 
-# -------------------------------------------------------------------------- what is too old
+# ---------------------------------------------------------------------------------- max_age
 
 
 async def test_who_loses_something_to_age_is_told_and_holds_nothing_more(
@@ -258,7 +258,7 @@ async def test_where_gaps_are_skipped_the_log_says_so_at_once(
         await prune(broker)
         await prune(broker)
         assert caplog.text.count("max_age deletes messages that sessions need") == 1
-        await broker.restart(max_age_s=60.0, on_history_pruned="skip")  # it has it in memory
+        await broker.restart(max_age_s=60.0, on_history_pruned="skip")  # empty the cache
         assert await resumes(broker, b"late", 3)
         assert broker.core.metrics.gaps == 1
 
@@ -272,7 +272,7 @@ FILTERS = (*TOPICS, b"a/#", b"+/c", b"#", b"flood/#", b"+")
 
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_session_that_is_not_reset_has_lost_nothing(backend: Backend, seed: int) -> None:
-    """Whatever was erased, pruned and reset beside it."""
+    """Publish, prune and reconnect at random under small limits."""
     rng = random.Random(seed)  # noqa: S311 - it chooses steps
     caps = {"max_messages": rng.choice((8, 20, 40)), "max_held_messages": rng.choice((6, 100))}
     waiting: dict[bytes, list[bytes]] = {}
@@ -305,7 +305,7 @@ async def visit(
     *,
     has_all: bool = False,
 ) -> None:
-    """A client connects, takes some of what waits for it, or all, and leaves."""
+    """Connect, receive some or all of the queued messages, and disconnect."""
     client = await broker.connect(name)
     if client.connack.session_present:
         count = len(waiting[name]) if has_all else rng.randint(0, len(waiting[name]))
@@ -314,9 +314,9 @@ async def visit(
     else:
         filters[name] = tuple(rng.sample(FILTERS, rng.randint(1, 3)))
         waiting[name] = []
-        broker.clock.advance(ms=121_000)  # it has stayed, so it has read its CONNACK
+        broker.clock.advance(ms=121_000)  # staying online proves that it read the CONNACK
         await client.subscribe(*filters[name])
-    await client.until_ping()  # what it has taken is settled
+    await client.until_ping()  # the broker has handled the acknowledgements
     if rng.random() < 0.5:
         await client.disconnect()
     else:
@@ -329,7 +329,7 @@ async def visit(
 async def test_resets_stop_when_the_history_fits(
     backend: Backend, limits: dict[str, int], fleet: int
 ) -> None:
-    """However many share the largest backlog, the somewhat smaller ones stay."""
+    """Smaller backlogs survive, however many sessions share the largest backlog."""
     async with running(backend) as broker:
         for number in range(fleet):
             await broker.offline_session(b"updating-%d" % number, b"firmware")

@@ -29,7 +29,7 @@ from tests.support.mqtt import running
 
 @pytest.fixture(params=["memory", "sqlite"])
 async def broker(request):
-    """The session of the client "c" was deleted."""
+    """A broker on which the session of the client "c" was deleted."""
     with scratch() as path:
         async with running(BACKENDS[request.param](path)) as broker:
             await broker.offline_session(b"c", b"cmd")
@@ -85,7 +85,7 @@ async def test_what_can_be_sent_without_reading_proves_nothing(broker):
         assert (client.connack.session_present, report(client.connack)) == (False, b"410 deleted")
         await client.subscribe(b"cmd")
         await client.deliver(b"state", b"online")
-        client.send(Puback(7), Pubrel(8))  # of the session that is gone
+        client.send(Puback(7), Pubrel(8))  # packet ids of the deleted session
         await client.next(Pubcomp)
         await client.quiet()
         await client.disconnect()

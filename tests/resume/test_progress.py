@@ -1,16 +1,14 @@
-"""Certified progress: how far a stored position may move, and that it does move.
+"""A session's stored position advances, but never past a message that could still be lost.
 
-The rule. A session's position (its cursor, as stored) is a certificate: every entry of the history
-at or below it that matches a durable filter of the session, and is above that filter's
-``from_offset``, was acknowledged by the client or stands in a stored claim. Therefore
+The invariant: every message up to the stored cursor that matches a durable filter of the session,
+and is above that filter's ``from_offset``, was acknowledged or is in a stored claim. So the cursor
 
-* it stops below an entry that was not offered, or that was read and could not be claimed;
-* what was claimed ahead and never sent is given back with the cursor, at the end of a connection;
-* it starts afresh where tracking starts: at the cursor that is on the record;
-* it moves with entries that do not match, so that a quiet session keeps up with the log.
+* stops before a message that was not offered, or that was read but could not be claimed;
+* moves back at the end of a connection if claimed messages were never sent;
+* continues from the stored value on each new connection;
+* passes messages that do not match, so that an idle session keeps up with the history.
 
-The model below drives sessions through random interleavings and looks at what is stored after each
-step, from every committed batch; see ``Model.certified``.
+``Model`` drives sessions through random steps, and checks the invariant after each step.
 """
 
 from __future__ import annotations
@@ -55,11 +53,11 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
         yield BACKENDS[request.param](path)
 
 
-# ------------------------------------------------------------------------------ it does move
+# --------------------------------------------------------------------- the position advances
 
 
 async def test_a_quiet_session_pins_nothing_without_saving(backend: Backend) -> None:
-    """It matches nothing of what is published, and holds none of it back."""
+    """No published message matches the filter of the session "quiet"."""
     async with running(backend) as broker:
         quiet = await broker.subscriber(b"quiet", b"nothing")
         busy = await broker.subscriber(b"busy", b"a")
@@ -132,7 +130,7 @@ async def test_nothing_is_replayed_twice_after_a_kill(backend: Backend) -> None:
 
 
 async def test_a_session_that_lags_checkpoints_what_it_has(backend: Backend) -> None:
-    """It is never live while it drains; history goes as it goes through it."""
+    """The history is pruned behind the session while the session still reads its backlog."""
     async with running(backend, max_inflight=10) as broker:
         await broker.offline_session(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -155,18 +153,20 @@ async def prune(broker: Broker) -> None:
     assert await broker.store.inner.check() == []
 
 
-# ---------------------------------------------------------------------- it never moves too far
+# --------------------------------------------------------- the position never advances too far
 
 
 @dataclass
 class SessionModel:
-    """A durable client, as far as the model has to know it.
+    """What the model knows about a persistent client.
 
-    sent: packet id -> (offset, QoS) of what was received on this connection and not acknowledged.
-    received: packet id -> offset of what was answered with PUBREC, on any connection.
-    acknowledged: offsets for which PUBACK or PUBCOMP was sent, ever. lately: on this connection.
-    settled: those of which the broker is known to have it on disk. had: those that came.
-    qos0: filter -> [after, through] of each time that it was subscribed with QoS 0.
+    sent: packet id -> (offset, QoS) of the unacknowledged messages on this connection.
+    received: packet id -> offset of the messages answered with PUBREC, on any connection.
+    acknowledged: the offsets for which the client ever sent PUBACK or PUBCOMP.
+    lately: the offsets acknowledged on this connection.
+    settled: the offsets whose acknowledgement is known to be committed.
+    had: all offsets that the client received.
+    qos0: filter -> the offset ranges [after, through] in which the subscription had QoS 0.
     """
 
     client_id: bytes
@@ -232,7 +232,7 @@ class Model:
                     self.publisher.send(Pubrel(packet.packet_id))
 
     async def look(self, device: SessionModel) -> list[Any]:
-        """Read what has come; nothing is acknowledged yet."""
+        """Read the packets that have arrived. Answer PUBREL, but not PUBLISH."""
         if device.client is None:
             return []
         packets = await device.client.until_ping()
@@ -277,7 +277,7 @@ class Model:
         self.broker.core._checkpoint()
 
     async def connect(self, device: SessionModel) -> None:
-        """Also while it is connected: then it takes over from itself."""
+        """Connect. If the device is already online, this is a takeover."""
         device.sent.clear()
         device.lately.clear()
         await self.broker.core.committer.drain()
@@ -338,10 +338,10 @@ class Model:
         self._looked = 0
         await self.begin()
 
-    # ------------------------------------------------------------------------------ judging
+    # ------------------------------------------------------------------------------- checks
 
     def committed(self) -> None:
-        """Take up what was committed since."""
+        """Record the messages that were committed since the last call."""
         for batch in self.broker.store.applied[self._looked :]:
             for entry in batch.entries:
                 self.log[entry.offset] = entry
@@ -349,7 +349,7 @@ class Model:
         self._looked = len(self.broker.store.applied)
 
     async def certified(self) -> None:
-        """The rule, for what is stored now."""
+        """Check the invariant of the module docstring against the store."""
         floor = (await self.broker.store.inner.log()).floor  # first: a commit may come between
         snapshots = [await self.broker.store.inner.snapshot(d.client_id) for d in self.devices]
         self.committed()
@@ -368,7 +368,7 @@ class Model:
                     assert offset > floor, f"{offset} was pruned"
 
     async def finish(self) -> None:
-        """Everybody comes back and acknowledges everything; then nothing is left to be kept."""
+        """Let all devices reconnect and acknowledge everything. The history must end up empty."""
         for device in self.devices:
             await self.connect(device)
         await self.publisher.until_ping()
@@ -405,7 +405,7 @@ def wants(device: SessionModel, snapshot: Snapshot, entry: Entry) -> bool:
 
 
 async def play(seed: int, backend: Backend | None, patch: pytest.MonkeyPatch) -> None:
-    """One random run, with small windows and chunks so that sessions lag, and read."""
+    """Run the model once, with windows and reads so small that sessions lag."""
     rng = random.Random(seed)  # noqa: S311 - it has to be repeatable
     patch.setattr(subscriber, "AHEAD_MIN", rng.choice((1, 3, 256)))
     patch.setattr(replay, "RANGES_MAX", rng.choice((0, 5, 512)))

@@ -1,12 +1,16 @@
-"""What goes on beside a replay: prunes that overtake it, reads that fail, owners that change.
+"""Pruning, read errors and takeovers while a session replays its backlog.
 
-A replay waits in four places, and a prune may come in each of them:
+After the resume check, a replay can be overtaken by pruning
 
-    verdict -> [1] -> read -> [2] -> claim, send, wait for room -> [3] -> read ...
-    verdict -> [4] -> fetch what an earlier connection left -> send
+* before its first read;
+* between a read and the claim;
+* while it waits for send quota before the next read;
+* before it fetches the unacknowledged messages of an earlier connection.
 
-At 1, 3 and 4 the next read sees what was pruned, and refuses. At 2 the messages are in memory
-already: they are delivered, and only who could not acknowledge them is refused when it comes back.
+Between read and claim, the messages are already in memory. They are delivered, and the session is
+reset only if the client leaves without acknowledging them. In the other cases, the next read
+notices the loss, and the broker refuses the resume: it closes the connection and resets the
+session.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from tests.storage.harness import BACKENDS, Backend, scratch
 from tests.support.mqtt import Broker, Client, running
 
 BACKLOG = 1200
-"""More than two chunks of a replay, and than what a session may claim."""
+"""More messages than two reads return, and more than a session may claim at once."""
 ROOM = 356
 """Deliveries that are claimed at once: a window of 100, and 256 ahead."""
 PRUNED = "history-unavailable"
@@ -53,8 +57,11 @@ def payloads(first: int, last: int) -> list[bytes]:
 
 @asynccontextmanager
 async def behind(backend: Backend, count: int = BACKLOG, **settings: Any) -> AsyncIterator[Broker]:
-    """A broker that was started again: session ``c`` missed ``count`` of ``a``, ``d`` three of
-    ``b`` that came last. Nothing of it is in memory."""
+    """Run a restarted broker, whose backlogs are only in the store.
+
+    Session ``c`` has ``count`` queued messages on topic ``a``. They are followed by three messages
+    on topic ``b`` for session ``d``.
+    """
     async with running(backend, **settings) as broker:
         await broker.offline_session(b"c", b"a")
         await broker.offline_session(b"d", b"b")
@@ -66,14 +73,14 @@ async def behind(backend: Backend, count: int = BACKLOG, **settings: Any) -> Asy
 
 
 async def prune(broker: Broker, through: int) -> None:
-    """A hard cap at work."""
+    """Delete all messages up to an offset, as a limit does."""
     more = True
     while more:
         more = (await broker.core.committer.apply(Prune(through, 0, 1000))).more  # type: ignore[attr-defined]
 
 
 async def refused(broker: Broker, client: Client) -> None:
-    """It is cut off and told when it comes back; the other topic goes on."""
+    """Assert that session ``c`` is disconnected and reset, and that session ``d`` resumes."""
     await client.closed()
     assert broker.ends[-1] == (b"c", "resume refused")
     assert broker.core.metrics.resets == {PRUNED: 1}
@@ -98,7 +105,7 @@ async def test_a_prune_before_the_first_read_is_refused(backend: Backend) -> Non
     async with behind(backend) as broker:
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
-        assert client.connack.session_present  # when it was asked, all of it was there
+        assert client.connack.session_present  # nothing was pruned at the time of the CONNECT
         await gate.reached.wait()
         await prune(broker, 1)
         gate.release()
@@ -202,7 +209,7 @@ async def test_a_prune_before_the_fetch_of_what_was_left_is_refused(backend: Bac
 
 
 def after_a_read(broker: Broker, call: Callable[[], Awaitable[None]]) -> None:
-    """Have something happen when the next read of the history has its answer."""
+    """Await ``call`` after the next read of the history, before the reader gets the result."""
     read = broker.store.read
 
     async def hooked(*args: Any, **options: Any) -> Any:
@@ -229,7 +236,7 @@ async def test_a_refusal_closes_the_socket_without_waiting_for_storage(backend: 
         assert broker.core.metrics.resets == {PRUNED: 1}
         stored = await broker.store.inner.snapshot(b"c")
         assert stored is not None
-        # who comes back meanwhile waits behind the deletion, and is told
+        # A CONNECT that arrives now waits for the deletion, and gets Session Present 0.
         early = await broker.dial()
         early.send(early.connect_packet(b"c"))
         await write.reached.wait()
@@ -240,7 +247,7 @@ async def test_a_refusal_closes_the_socket_without_waiting_for_storage(backend: 
 
 
 async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backend) -> None:
-    """Its last acknowledgements arrive with the refusal; its incarnation is off the record."""
+    """Acknowledgements can arrive after the refusal, when the session no longer owns a record."""
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         session = broker.session(b"c")
@@ -371,7 +378,7 @@ async def test_our_own_bug_in_a_replay_closes_one_connection_and_loses_nothing(
 
 
 async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -> None:
-    """Checkpoints, acknowledgements and publishes go on while a read hangs; then it dies."""
+    """Checkpoint, acknowledge and publish while a read hangs, and then crash the broker."""
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
@@ -398,7 +405,7 @@ async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -
 async def test_a_prune_beside_a_slow_consumer_ends_in_a_refusal_not_in_a_gap(
     backend: Backend,
 ) -> None:
-    """It takes ten at a time while the cap follows the publisher: sooner or later it is passed."""
+    """For every ten messages that the client receives, forty are pruned."""
     async with behind(backend, max_inflight=10) as broker:
         client = await broker.connect(b"c")
         got: list[bytes] = []

@@ -1,4 +1,4 @@
-"""Session Present 0 is said until it was heard: not even a crash comes between."""
+"""Resets and gaps are reported until the client has read a CONNACK, even across crashes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 
 
 async def unheard_connect(broker: Broker, client_id: bytes) -> None:
-    """The broker accepts a client, which does not get the answer before all is over."""
+    """Send CONNECT and wait until the broker accepts it, without reading the CONNACK."""
     client = await broker.dial()
     client.send(client.connect_packet(client_id))
     await broker.turns(lambda: client_id in broker.core.registry.owners)
@@ -46,7 +46,7 @@ async def test_a_reset_is_told_again_when_the_broker_dies_before_it_is_heard(
         assert not client.connack.session_present
         await client.quiet()
         await broker.crash_and_restart()
-        assert not (await broker.connect(b"c")).connack.session_present  # there is nothing in it
+        assert not (await broker.connect(b"c")).connack.session_present  # the session is empty
 
 
 @pytest.mark.case("HK-17")
@@ -123,7 +123,7 @@ async def test_a_new_session_is_there_though_its_client_sent_nothing(
 async def test_an_expiry_is_told_until_it_was_heard_over_restarts(
     backend: Backend, then: str
 ) -> None:
-    """It had expired, and was deleted, long before its client came back."""
+    """The session expires and is deleted long before its client returns."""
     async with running(backend, session_expiry_interval_s=60) as broker:
         await broker.offline_session(b"c", b"a")
         broker.clock.advance(ms=60_000)
@@ -185,7 +185,7 @@ async def test_an_empty_session_that_its_client_knows_is_there(backend: Backend,
 async def test_one_that_breaks_the_rules_when_it_was_answered_knows_its_session(
     backend: Backend, sent: bytes
 ) -> None:
-    """What cannot be a packet, and a second CONNECT [MQTT-3.1.0-2], come after the CONNACK."""
+    """After the CONNACK, the client sends a malformed packet or a CONNECT [MQTT-3.1.0-2]."""
     async with running(backend) as broker:
         client = await broker.connect(b"c")
         client.send_bytes(sent)

@@ -1,4 +1,4 @@
-"""Limits and damage cost nothing to consumers and messages that have no part in them."""
+"""Limits and damaged messages do not harm unrelated consumers and messages."""
 
 import asyncio
 
@@ -56,7 +56,7 @@ async def test_a_reset_for_damage_leaves_the_store_readable(kind, tmp_path):
         await publish(broker, b"u", 1)
         assert len(await broker.store.fetch([6])) == 1
         await broker.stop()
-        files.flip_block(1, -1)  # mended, for the final check
+        files.flip_block(1, -1)  # undo the damage for the final check
         await broker.start()
 
 
@@ -72,7 +72,7 @@ async def test_a_group_loses_only_the_damaged_message(kind, tmp_path):
         worker = await broker.connect(b"worker")
         assert await worker.payloads(1) == [b"000"]
         await broker.stop()
-        files.flip_block(4, -1)  # mended, for the final check
+        files.flip_block(4, -1)  # undo the damage for the final check
         await broker.start()
 
 

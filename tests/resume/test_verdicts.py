@@ -1,4 +1,7 @@
-"""Every verdict on a stored session, as a paho client sees it (VERDICTS.md is the table)."""
+"""Every outcome of the resume check, with a paho client and a real broker process.
+
+VERDICTS.md lists the outcomes.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def test_a_session_that_lost_history_is_told(deployment: Deployments) -> None:
         assert (told["client_id"], told["reason"], told["position"]) == ("dev", "max_messages", 0)
         assert device.connect().session_present is False
         s.counted(resets={"max_messages": 1}, resumed=0)
-        # a fresh session: no subscriptions, nothing of the ten that are left
+        # The new session has no subscriptions and no queued messages.
         s.publish("a", "m51")
         assert device.texts(0) == []
         device.subscribe("a")
@@ -82,7 +85,7 @@ def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) ->
         assert device.connect().session_present is False
 
 
-# ------------------------------------------------------------------------------- precise
+# ------------------------------------------------------------------- unaffected sessions
 
 
 @pytest.mark.case("HK-17")
@@ -101,7 +104,7 @@ def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Dep
             "both": s.offline_session("both", "quiet/1", "busy/+"),
         }
         reader = s.device("reader").connect().subscribe("busy/2")
-        s.publish("busy/2", "read")  # it has this one before it is pruned
+        s.publish("busy/2", "read")  # delivered before it is pruned
         assert reader.texts(1) == ["read"]
         resumed["reader"] = reader.disconnect()
         s.publish("busy/1", *numbered(1, 49))
@@ -124,7 +127,7 @@ def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Dep
 
 
 def replace_generation(files: Files) -> None:
-    """As if a sibling had been put there: the sidecar is of another generation."""
+    """Write another generation to the sidecar file, as if the database had been replaced."""
     sidecar = json.loads(files.sidecar.read_text())
     sidecar["generation"] = "f" * 32
     files.sidecar.write_text(json.dumps(sidecar))
@@ -152,7 +155,7 @@ def test_another_generation_is_resumed_unchecked_and_bound(
         assert device.texts(20) == numbered(1, 20)
         s.counted(verified=1)
         device.disconnect()
-        s.restart(on_generation_change="reset")  # it is bound: nothing is left to be refused
+        s.restart(on_generation_change="reset")  # the session now has the new generation
         assert device.connect().session_present is True
         assert device.texts(0) == []
         s.counted(rebound=0, resumed=1, resets={})
@@ -193,7 +196,7 @@ def test_an_older_copy_of_the_data_is_another_generation(
         s.stop().restore(copy)
         s.start()
         assert s.logged("minted", "restored from a backup") == 1
-        assert newcomer.connect().session_present is False  # the copy does not know it
+        assert newcomer.connect().session_present is False  # the copy lacks this session
         assert device.connect().session_present is (choice == "resume")
         assert device.texts(5 if choice == "resume" else 0) == (
             numbered(1, 5) if choice == "resume" else []
@@ -205,7 +208,7 @@ def test_an_older_copy_of_the_data_is_another_generation(
 
 
 def lose_tail(files: Files, head: int) -> None:
-    """Have the log end at ``head``, with the records of consumers as they are."""
+    """Delete the history after ``head``, and leave the consumers' records unchanged."""
 
     def work(txn: WriteTxn) -> None:
         counters = read_counters(txn)
@@ -242,7 +245,7 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
         assert behind.connect().session_present is (
             choice == "resume"
         )  # of the old generation, not ahead
-        # its offsets are used again, and it hears of each from now on
+        # The lost offsets are reused, and the client receives the new messages.
         ahead.subscribe("a")
         s.publish("a", *numbered(11, 15))
         assert ahead.texts(5) == numbered(11, 15)
@@ -263,7 +266,8 @@ def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments
         s.files.flip_block(2, -1)  # the last byte of a block is the last of its last payload
         s.start()
         for device in hit:
-            assert device.connect().session_present is True  # it shows when the entry is read
+            # the damage is found only when it is read
+            assert device.connect().session_present is True
             device.wait_until_closed()
             assert b"m2" not in device.unread
             assert device.connect().session_present is False
@@ -273,7 +277,7 @@ def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments
         wait_until(lambda: {r["client_id"] for r in s.resets()} == {"hit", "wild"}, "not told")
         assert spared.connect().session_present is True
         assert spared.texts(5) == numbered(1, 5)
-        # the topic goes on
+        # New messages on the topic are delivered.
         hit[0].subscribe("a")
         s.publish("a", "m4")
         assert hit[0].texts(1) == ["m4"]
@@ -297,7 +301,7 @@ def test_a_damaged_delivery_in_flight_resets(deployment: Deployments) -> None:
 
 
 def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployments) -> None:
-    """Whose session it was cannot be told, so nobody gets it (P14)."""
+    """The session's user is unknown, so no client may take the session (P14)."""
     with deployment() as s:
         device = s.offline_session("dev", "a")
         other = s.offline_session("other", "a")
@@ -320,7 +324,7 @@ def test_skip_delivers_what_is_left_and_says_what_is_not(deployment: Deployments
         device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 50))
         s.counted(head=50, floor=40)
-        s.restart()  # what is in memory would be delivered, too
+        s.restart()  # otherwise the cached messages would be delivered too
         assert device.connect().session_present is True
         assert device.texts(10) == numbered(41, 50)
         s.counted(gaps=1, resets={}, resumed=1)
@@ -364,6 +368,6 @@ def test_a_session_that_expired_is_gone(deployment: Deployments) -> None:
         device.subscribe("a")
         s.publish("a", "new")
         assert device.texts(1) == ["new"]  # its PUBACK shows that it has read the CONNACK
-        time.sleep(2.1)  # connected, it does not expire
+        time.sleep(2.1)  # an online session does not expire
         device.disconnect()
         assert device.connect().session_present is True

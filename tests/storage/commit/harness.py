@@ -44,11 +44,11 @@ def retain(topic: bytes = b"r", payload: bytes = b"x") -> Retain:
 
 
 class Poison:
-    """An operation that no store knows: a bug of ours."""
+    """An operation that no store knows. It stands for a bug in the broker."""
 
 
 class Saver:
-    """A participant that writes one thing for each batch it joined."""
+    """A participant that submits one operation to each batch that it joins."""
 
     def __init__(self, committer: Committer) -> None:
         self.committer = committer

@@ -1,4 +1,7 @@
-"""Group commit: what shares a batch, who is told what and when, and what a failure does."""
+"""The committer: batching, the order of callbacks, retries, back pressure and closing.
+
+A participant joins a batch, and is asked for its operations (``collect``) when the batch closes.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +110,7 @@ async def test_after_runs_when_the_batch_is_committed_and_not_before(
 
 
 async def test_outcomes_are_told_before_what_waits_for_the_batch(committer: Committer) -> None:
-    """An acknowledgement must not leave when the write it speaks for was refused."""
+    """An acknowledgement must not be sent if the write that it confirms was refused."""
     order: list[object] = []
     committer.after(lambda: order.append("after"))
     committer.submit(Advance(99, A), order.append)
@@ -266,13 +269,13 @@ async def test_lazy_work_behind_a_batch_in_flight_is_not_forgotten(
     saved: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
     saver.saved = _Told(saved)
     committer.join(saver, Wait.BRIEFLY)
-    await asyncio.sleep(BRIEF_S * 2)  # its timer meets a store that is busy
+    await asyncio.sleep(BRIEF_S * 2)  # the timer fires while the store is busy
     gate.release()
     await saved
 
 
 class _Told(list[Outcome]):
-    """A list that tells a future what was put into it."""
+    """A list that resolves a future with the appended outcome."""
 
     def __init__(self, future: asyncio.Future[Outcome]) -> None:
         super().__init__()
@@ -438,7 +441,7 @@ async def test_a_poisoned_batch_meets_a_full_disk_too(
     committer.append(b"t", b"", 1)
     committer.submit(Poison(), told.append)  # type: ignore[arg-type]
     committer.submit(retain(b"b"), told.append)
-    store.fail_submit(StoreFull("no space"), nth=2)  # the entries, by themselves
+    store.fail_submit(StoreFull("no space"), nth=2)  # the part with the messages
     later = committer.append(b"t", b"", 1)
     await committer.drain()
     assert isinstance(told[0], TypeError)
@@ -453,7 +456,7 @@ async def test_who_waits_for_an_answer_in_a_poisoned_batch_is_told_that_the_disk
     committer.submit(Poison(), lambda _: None)  # type: ignore[arg-type]
     answer = asyncio.ensure_future(committer.apply(acquire()))
     await asyncio.sleep(0)
-    store.fail_submit(StoreFull("no space"), nth=2)  # the entries, by themselves
+    store.fail_submit(StoreFull("no space"), nth=2)  # the part with the messages
     with pytest.raises(StoreFull):
         await answer
     assert committer.full
@@ -550,7 +553,7 @@ async def test_a_batch_that_fails_still_counts(committer: Committer, store: Faul
     assert committer._bytes == 0
 
 
-# ------------------------------------------------------------------------------- the tail
+# ------------------------------------------------------------------------ recent messages
 
 
 async def test_since_returns_everything_after_an_offset_committed_or_not(
@@ -587,7 +590,7 @@ async def test_what_is_wanted_since_an_offset_is_found_by_topic_in_order(
     append(25)
     await gate.reached.wait()
     append(4)
-    first = len(entries) - 36  # where the second stretch begins
+    first = len(entries) - 36  # where the second range begins
     for wanted in ((b"b",), (b"c", b"a"), (b"d",), topics, None):
         accepted = topics[1:] if wanted is None else wanted
         for offset in (0, 1, 2, *range(first - 5, len(entries) + 1)):
@@ -623,7 +626,7 @@ async def test_since_says_none_when_it_does_not_remember(store: FaultyStore) -> 
     committer.close()
 
 
-# -------------------------------------------------------------------------------- the end
+# ------------------------------------------------------------------- draining and closing
 
 
 async def test_drain_waits_for_lazy_work_and_for_a_store_that_fails(

@@ -1,4 +1,4 @@
-"""Readers find their messages in memory without matching the topics of others."""
+"""The cache of recent messages finds a reader's messages without matching unrelated topics."""
 
 from itertools import product
 

@@ -1,4 +1,4 @@
-"""Under a fleet's load, settlements that are due wait for a message that is about to be read."""
+"""With many active clients, settlements wait briefly to share a commit with the next message."""
 
 import asyncio
 

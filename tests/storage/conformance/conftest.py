@@ -10,7 +10,7 @@ from tests.storage.harness import BACKENDS, ENCRYPTED, Database, scratch
 
 EVERY_BACKEND = BACKENDS | ENCRYPTED
 IN_CAMPAIGN = [pytest.param(name, marks=pytest.mark.campaign) for name in ENCRYPTED]
-"""Encryption stands below the engine, and has tests of its own."""
+"""Encrypted stores run only in the campaign: encryption is below the engine, and has own tests."""
 
 
 @pytest.fixture(params=[*BACKENDS, *IN_CAMPAIGN])

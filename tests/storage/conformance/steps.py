@@ -29,7 +29,7 @@ async def offline_session(db, client_id, *filters):
 
 
 async def someone(db: Database, incarnation: bytes = A) -> int:
-    """A consumer that has something of everything."""
+    """Create a consumer with a subscription, a claim, a retained copy and a received packet id."""
     consumer = await db.subscriber(b"dev", b"t", incarnation=incarnation)
     await db.append(message(), message(), message())
     op = Advance(

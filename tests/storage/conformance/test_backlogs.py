@@ -1,4 +1,4 @@
-"""Who holds how much of the history, and erasing what nobody needs out of its middle."""
+"""Listing the consumers that have a backlog, and erasing messages in the middle of the history."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A batch: whole or not at all, in order, visible only after its commit."""
+"""Batches are atomic, are applied in order, and become visible only after their commit."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ async def test_an_exception_in_the_middle_leaves_nothing(db: Database) -> None:
     with pytest.raises(Exception, match=r".*"):
         await db.write(*everything, POISON, entries=[message(b"new")._replace(offset=3)])
     assert await db.dump() == before
-    # and not because none of it can be done
+    # Without the bad operation, the same batch succeeds.
     outcomes = await db.write(*everything, entries=[message(b"new")._replace(offset=3)])
     assert not [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
     assert [entry.offset for entry in await db.history()] == [2], "nobody needs the new one"

@@ -1,4 +1,4 @@
-"""Consumers: who owns the record, what it holds, and when it ends."""
+"""Consumer records: creation, ownership, takeover, deletion and expiry."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def fill(db: Database, consumer: Consumer) -> None:
 
 
 async def expired(db: Database, now_ms: int, *, limit: int = 10) -> set[bytes]:
-    """Expire. The client ids of the sessions that are gone."""
+    """Run ``Expire``, and return the client ids of the deleted sessions."""
     outcome = await db.do(Expire(now_ms, limit))
     assert all(isinstance(gone, Expired) for gone in outcome)
     return {gone.client_id for gone in outcome if not gone.was_notice}
@@ -317,7 +317,7 @@ async def test_detach_may_set_a_new_expiry(db: Database, expiry_s: int | None) -
 async def test_who_leaves_says_what_it_was_given_with_qos_0(db: Database) -> None:
     await db.append_each(*(message(b"a", qos=0) for _ in range(5)))
     consumer = (await db.acquire()).consumer
-    assert consumer.qos0_after == 5  # it is new
+    assert consumer.qos0_after == 5  # a new record starts at the head
     await db.do(Detach(consumer.id, A, NOW_MS, qos0_after=3))
     assert (await db.acquire()).consumer.qos0_after == 3
     await db.do(Detach(consumer.id, A, NOW_MS))
@@ -398,7 +398,7 @@ async def test_an_owner_that_died_with_the_broker_is_detached_when_it_opens_agai
 
 @pytest.mark.parametrize("how", ["reset", "discarded", "expired", "expired and swept"])
 async def test_a_record_says_that_an_earlier_session_is_gone(db: Database, how: str) -> None:
-    """Until its owner clears the notice."""
+    """The notice stays until the record's owner clears it."""
     consumer = await db.subscriber(b"dev", b"t")
     later = NOW_MS + 60_000
     if how == "reset":
@@ -424,7 +424,7 @@ async def test_a_record_says_that_an_earlier_session_is_gone(db: Database, how: 
 
 
 async def test_what_says_that_a_session_has_expired_expires_too(db: Database) -> None:
-    """It is for whoever comes: an expired client id is free."""
+    """The notice belongs to no user, because any user may take an expired client id."""
     consumer = (await db.acquire(expiry_s=60)).consumer
     await db.do(Detach(consumer.id, A, NOW_MS))
     later = NOW_MS + 60_000

@@ -1,4 +1,4 @@
-"""Advance: cursor, claims, retained copies and inbound ids of one consumer, together."""
+"""``Advance`` atomically changes a consumer's cursor, claims, retained copies and packet ids."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TWO = Claim(2, (Delivery(4, 14, 1),))
 
 @pytest.fixture
 async def consumer_id(db: Database) -> int:
-    """A consumer with five entries before it, and two claims of them."""
+    """Create a consumer with five queued messages, four of them in the claims ONE and TWO."""
     consumer = await db.subscriber(b"dev", b"t")
     await db.append(*(message(payload=b"%d" % n) for n in range(5)))
     assert await db.do(Advance(consumer.id, A, cursor=4, claims=[ONE, TWO])) is None

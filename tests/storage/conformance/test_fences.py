@@ -1,4 +1,4 @@
-"""Fences: an incarnation that is not on the record changes nothing."""
+"""Fencing: an operation changes nothing unless it presents the record's current incarnation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups: consumers whose deliveries are with members, which are consumers too."""
+"""The records of shared subscriptions. A group is a consumer, and each claim names a member."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHARED = b"$share/g/t"
 
 @pytest.fixture
 async def group_id(db: Database) -> int:
-    """A group of ``t`` with three entries before it."""
+    """Create a group on topic ``t`` with three queued messages."""
     group = await db.subscriber(GROUP + b"g/t", b"t", qos=2)
     await db.append_each(message(), message(), message())
     return group.id
