@@ -67,7 +67,9 @@ async def campaign(
     assert verdict.counts["owed"] > 10 * kills, f"too little happened to judge by: {told}"
 
 
-async def test_falsified_facts_of_a_real_run_are_found(tmp_path: Path) -> None:
+async def test_the_oracle_detects_faults_planted_in_the_recording_of_a_real_run(
+    tmp_path: Path,
+) -> None:
     once = Campaign(tmp_path, "sqlite", seed=1, kills=1)
     assert not (await once.run()).wrong
 

@@ -25,7 +25,9 @@ pytestmark = pytest.mark.campaign
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", ["reset", "resume"])
 @pytest.mark.parametrize("kind", ["lmdb", "sqlite"])
-async def test_nobody_is_skipped_by_a_broker_process(kind: Kind, mode: Mode, *, long: bool) -> None:
+async def test_no_session_has_a_silent_gap_after_kills_restores_and_pruning(
+    kind: Kind, mode: Mode, *, long: bool
+) -> None:
     given = os.environ.get("AMQTT_DURABLE_RESUME_SEED")
     seed = int(given) if given else random.SystemRandom().randrange(1 << 32)
     with scratch() as folder:

@@ -44,7 +44,7 @@ async def seconds_left(broker):
         (NEVER_S, [1000, 60], 60),
     ],
 )
-async def test_the_time_that_is_left_after_starts_100_seconds_apart(backend, asked, options, left):
+async def test_remaining_expiry_after_restarts_with_other_intervals(backend, asked, options, left):
     async with running(backend, session_expiry_interval_s=options[0]) as broker:
         for name in b"a", b"b":
             how = {"version": 5, "expiry": asked} if asked else {}
@@ -62,7 +62,7 @@ async def test_the_time_that_is_left_after_starts_100_seconds_apart(backend, ask
         assert broker.core.metrics.expired == (left is not None)
 
 
-async def test_an_interval_from_a_disconnect_and_a_notice_stay(backend):
+async def test_a_changed_option_spares_notices_and_an_interval_set_by_disconnect(backend):
     async with running(backend, session_expiry_interval_s=100) as broker:
         await broker.offline_session(b"deleted", b"cmd")
         await broker.core.forget(b"deleted")

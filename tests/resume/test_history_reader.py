@@ -51,7 +51,7 @@ async def take(messages: HistorySubscription, count: int) -> list[int]:
         return [int((await anext(messages)).payload) for _ in range(count)]
 
 
-async def test_it_reads_on_over_crashes_and_ranges(
+async def test_a_reader_resumes_across_crashes_and_multiple_reads(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A reader that saves its position gets each message once, in order."""
@@ -71,7 +71,7 @@ async def test_it_reads_on_over_crashes_and_ranges(
         assert got == list(range(1, 61))
 
 
-async def test_a_position_is_never_one_that_was_not_committed(backend: Backend) -> None:
+async def test_a_position_never_points_at_an_uncommitted_message(backend: Backend) -> None:
     """After a crash, another message would get that offset, and the reader would miss it."""
     async with keeper(backend) as broker:
         await publish(broker, 1, 1)
@@ -89,7 +89,9 @@ async def test_a_position_is_never_one_that_was_not_committed(backend: Backend) 
             assert await take(messages, 2) == [3, 4]
 
 
-async def test_previous_beside_a_commit_that_hangs_waits_for_nothing(backend: Backend) -> None:
+async def test_reading_previous_messages_does_not_wait_for_a_hanging_commit(
+    backend: Backend,
+) -> None:
     async with keeper(backend) as broker:
         await publish(broker, 1, 5)
         publisher = await broker.connect(b"p", clean=True)
@@ -105,7 +107,7 @@ async def test_previous_beside_a_commit_that_hangs_waits_for_nothing(backend: Ba
             assert await take(messages, 1) == [6]
 
 
-async def test_verified_needs_no_message_after_the_last(backend: Backend) -> None:
+async def test_verified_resolves_at_the_head_without_a_further_message(backend: Backend) -> None:
     async with keeper(backend) as broker:
         start = broker.core.history.position
         async with broker.core.history.subscribe(["a/1"], resume=start) as messages:
@@ -133,7 +135,9 @@ async def test_two_readers_keep_positions_of_their_own(backend: Backend) -> None
                 await take(one, 1)
 
 
-async def test_a_prune_that_overtakes_a_reader_is_refused_with_fields(backend: Backend) -> None:
+async def test_a_reader_overtaken_by_pruning_gets_an_error_with_position_floor_and_topic(
+    backend: Backend,
+) -> None:
     async with keeper(backend) as broker:
         start = broker.core.history.position
         await publish(broker, 1, 10)
@@ -152,7 +156,9 @@ async def test_a_prune_that_overtakes_a_reader_is_refused_with_fields(backend: B
                 await anext(messages)
 
 
-async def test_damage_is_refused_and_other_topics_are_read(backend: Backend) -> None:
+async def test_a_damaged_message_fails_the_reader_and_a_later_reader_can_succeed(
+    backend: Backend,
+) -> None:
     async with keeper(backend) as broker:
         start = broker.core.history.position
         await publish(broker, 1, 3)
@@ -169,7 +175,7 @@ async def test_damage_is_refused_and_other_topics_are_read(backend: Backend) -> 
             assert await take(messages, 3) == [1, 2, 3]
 
 
-async def test_a_read_error_is_raised_and_the_position_is_good(backend: Backend) -> None:
+async def test_a_reader_can_resume_from_its_position_after_a_read_error(backend: Backend) -> None:
     async with keeper(backend) as broker:
         start = broker.core.history.position
         await publish(broker, 1, 3)
@@ -183,7 +189,7 @@ async def test_a_read_error_is_raised_and_the_position_is_good(backend: Backend)
             assert await take(again, 3) == [1, 2, 3]
 
 
-async def test_a_restored_database_refuses_positions_of_before(backend: Backend) -> None:
+async def test_a_restored_database_refuses_earlier_positions(backend: Backend) -> None:
     async with keeper(backend) as broker:
         await publish(broker, 1, 3)
         before = broker.core.history.position
@@ -198,7 +204,7 @@ async def test_a_restored_database_refuses_positions_of_before(backend: Backend)
         assert (refusal.value.position, refusal.value.head) == (3, 3)
 
 
-async def test_the_end_of_the_broker_ends_readers(backend: Backend) -> None:
+async def test_stopping_the_broker_ends_readers(backend: Backend) -> None:
     async with keeper(backend) as broker:
         messages = broker.core.history.subscribe(["a/1"])
         reader = asyncio.ensure_future(anext(messages))

@@ -27,7 +27,7 @@ __all__ = ["backend"]
         ("max_held_bytes", {"max_held_bytes": 20 * 26}),
     ],
 )
-async def test_a_session_that_holds_too_much_is_reset_alone(
+async def test_only_the_session_over_its_backlog_limit_is_reset(
     backend: Backend, option: str, limits: dict[str, int], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(backend, **limits) as broker:
@@ -47,7 +47,7 @@ async def test_a_session_that_holds_too_much_is_reset_alone(
         assert await resumes(broker, b"victim", 3)
 
 
-async def test_a_connected_session_that_does_not_read_holds_no_more_than_others(
+async def test_the_backlog_limit_also_resets_an_online_session_that_does_not_acknowledge(
     backend: Backend,
 ) -> None:
     async with running(backend, max_held_messages=20, max_inflight=1) as broker:
@@ -69,7 +69,7 @@ async def test_a_connected_session_that_does_not_read_holds_no_more_than_others(
 
 @pytest.mark.promise("P18")
 @pytest.mark.parametrize("cap", ["max_held_messages", "max_messages"])
-async def test_nobody_is_reset_for_what_was_not_promised(backend: Backend, cap: str) -> None:
+async def test_qos0_and_expired_messages_cause_no_reset(backend: Backend, cap: str) -> None:
     """The broker has not promised to deliver these messages."""
     async with running(backend, **{cap: 20}) as broker:
         await broker.offline_session(b"dev", b"a")
@@ -90,7 +90,9 @@ async def test_nobody_is_reset_for_what_was_not_promised(backend: Backend, cap: 
         assert await device.payloads(15) == [b"%d" % number for number in range(50, 65)]
 
 
-async def test_nothing_is_looked_at_while_nobody_can_hold_too_much(backend: Backend) -> None:
+async def test_backlogs_are_not_scanned_while_no_session_can_be_over_the_limit(
+    backend: Backend,
+) -> None:
     """The number of reads does not grow with the number of offline sessions."""
     async with running(backend, max_held_messages=100) as broker:
         for number in range(30):
@@ -106,7 +108,7 @@ async def test_nothing_is_looked_at_while_nobody_can_hold_too_much(backend: Back
 
 
 @pytest.mark.parametrize("cap", [{"max_messages": 50}, {"max_bytes": 60_000}])
-async def test_a_flood_costs_whom_it_is_for_and_nobody_else(
+async def test_a_flood_resets_only_its_subscriber(
     backend: Backend, cap: dict[str, int], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(backend, **cap) as broker:
@@ -129,7 +131,7 @@ async def test_a_flood_costs_whom_it_is_for_and_nobody_else(
         assert await resumes(broker, b"victim", 3)
 
 
-async def test_those_who_hold_most_go_first_and_no_more_than_must(backend: Backend) -> None:
+async def test_only_the_largest_backlog_is_reset_if_that_is_enough(backend: Backend) -> None:
     async with running(backend, max_messages=64) as broker:
         for name, count in ((b"small", 10), (b"large", 30), (b"middle", 20)):
             await broker.offline_session(name, name)
@@ -145,7 +147,7 @@ async def test_those_who_hold_most_go_first_and_no_more_than_must(backend: Backe
             assert await resumes(broker, name, count)
 
 
-async def test_what_nobody_needs_goes_before_anybody_is_reset(backend: Backend) -> None:
+async def test_unneeded_messages_are_deleted_before_any_session_is_reset(backend: Backend) -> None:
     """One old queued message must not keep all later messages in the history."""
     async with running(backend, max_messages=20) as broker:
         await broker.offline_session(b"old", b"a")
@@ -160,7 +162,7 @@ async def test_what_nobody_needs_goes_before_anybody_is_reset(backend: Backend) 
         assert await resumes(broker, b"old", 1)
 
 
-async def test_a_group_that_holds_most_loses_its_oldest_messages(
+async def test_a_group_with_the_largest_backlog_loses_its_oldest_messages(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     """MQTT cannot tell a group about a reset, so the group skips. No session loses a message."""
@@ -190,7 +192,9 @@ async def test_a_group_that_holds_most_loses_its_oldest_messages(
 
 
 @pytest.mark.promise("P11")
-async def test_a_full_disk_costs_nobody_for_a_client_that_is_connected(backend: Backend) -> None:
+async def test_a_full_disk_postpones_the_reset_of_an_online_session_and_spares_others(
+    backend: Backend,
+) -> None:
     """Ending an online session needs a write, which would wait for the space it is to free."""
     async with running(backend, max_messages=20, max_inflight=1) as broker:
         await broker.offline_session(b"victim", b"a")
@@ -211,7 +215,7 @@ async def test_a_full_disk_costs_nobody_for_a_client_that_is_connected(backend: 
         assert await resumes(broker, b"victim", 3)
 
 
-async def test_many_who_hold_the_same_are_all_reset(backend: Backend) -> None:
+async def test_all_sessions_that_share_an_oversized_backlog_are_reset(backend: Backend) -> None:
     async with running(backend, max_messages=20) as broker:
         await broker.offline_session(b"victim", b"a")
         await publish(broker, b"a", 2)
@@ -226,7 +230,7 @@ async def test_many_who_hold_the_same_are_all_reset(backend: Backend) -> None:
 # ---------------------------------------------------------------------------------- max_age
 
 
-async def test_who_loses_something_to_age_is_told_and_holds_nothing_more(
+async def test_max_age_resets_only_sessions_that_lose_a_message(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(backend, max_age_s=60.0) as broker:
@@ -246,7 +250,7 @@ async def test_who_loses_something_to_age_is_told_and_holds_nothing_more(
         assert await resumes(broker, b"young", 3)
 
 
-async def test_where_gaps_are_skipped_the_log_says_so_at_once(
+async def test_max_age_logs_a_loss_once_without_waiting_for_the_client_under_skip(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(backend, max_age_s=60.0, on_history_pruned="skip") as broker:

@@ -79,7 +79,7 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
     assert version == 4 or report(client.connack) is None
 
 
-async def test_what_can_be_sent_without_reading_proves_nothing(broker):
+async def test_packets_that_need_no_connack_do_not_end_the_reset_notice(broker):
     for _ in range(REPORTS_MAX):
         client = await broker.connect(b"c", version=5)
         assert (client.connack.session_present, report(client.connack)) == (False, b"410 deleted")
@@ -95,7 +95,9 @@ async def test_what_can_be_sent_without_reading_proves_nothing(broker):
     ("keep_alive", "after_s", "is_read"),
     [(60, 119, False), (60, 120, True), (1, 29, False), (0, 119, False), (0, 120, True)],
 )
-async def test_a_client_that_stays_has_read_its_connack(broker, keep_alive, after_s, is_read):
+async def test_staying_connected_long_enough_ends_the_reset_notice(
+    broker, keep_alive, after_s, is_read
+):
     client = await broker.connect(b"c", keep_alive=keep_alive)
     await client.subscribe((b"cmd", 0))
     broker.clock.advance(ms=after_s * 1000)
@@ -144,7 +146,7 @@ async def unfinished_qos2(broker):
 
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("is_repetition", [False, True])
-async def test_dup_tells_a_repetition_from_a_message_of_a_client_without_state(
+async def test_dup_distinguishes_a_qos2_retransmission_from_a_reused_packet_id(
     broker, is_repetition
 ):
     client, reader = await unfinished_qos2(broker)
@@ -235,7 +237,7 @@ async def test_only_the_newest_expired_notices_are_stored_until_their_clients_re
     assert broker.core.opened.states == others
 
 
-async def test_a_session_that_expires_while_its_reset_must_tell_leaves_a_notice(broker):
+async def test_a_session_that_expires_with_an_unread_reset_leaves_a_notice(broker):
     await (await broker.subscriber(b"c", b"cmd", version=5, expiry=60)).cut()
     broker.clock.advance(ms=60_000)
     await broker.core._expire()
@@ -247,7 +249,7 @@ async def test_a_session_that_expires_while_its_reset_must_tell_leaves_a_notice(
 
 
 @pytest.mark.parametrize("way", ["command", "copied back"])
-async def test_a_session_that_a_backup_lacks_is_absent_until_its_client_has_read_that(
+async def test_a_session_missing_from_a_backup_is_reported_absent_until_a_connack_is_read(
     tmp_path, way
 ):
     data = tmp_path / "sqlite"

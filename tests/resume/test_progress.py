@@ -56,7 +56,9 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 # --------------------------------------------------------------------- the position advances
 
 
-async def test_a_quiet_session_pins_nothing_without_saving(backend: Backend) -> None:
+async def test_an_idle_session_blocks_no_pruning_and_needs_no_cursor_write(
+    backend: Backend,
+) -> None:
     """No published message matches the filter of the session "quiet"."""
     async with running(backend) as broker:
         quiet = await broker.subscriber(b"quiet", b"nothing")
@@ -80,7 +82,7 @@ async def test_a_quiet_session_pins_nothing_without_saving(backend: Backend) -> 
 
 
 @pytest.mark.parametrize("how", ["acknowledgement", "disconnect", "cut"])
-async def test_a_position_moves_at_acknowledgement_and_at_the_end(
+async def test_a_position_is_saved_on_acknowledgement_and_on_disconnect(
     backend: Backend, how: str
 ) -> None:
     async with running(backend) as broker:
@@ -103,7 +105,7 @@ async def test_a_position_moves_at_acknowledgement_and_at_the_end(
         assert snapshot.claims == ()
 
 
-async def test_nothing_is_replayed_twice_after_a_kill(backend: Backend) -> None:
+async def test_only_unacknowledged_messages_are_resent_after_a_crash(backend: Backend) -> None:
     async with running(backend) as broker:
         client = await broker.subscriber(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -129,7 +131,7 @@ async def test_nothing_is_replayed_twice_after_a_kill(backend: Backend) -> None:
         await client.quiet()
 
 
-async def test_a_session_that_lags_checkpoints_what_it_has(backend: Backend) -> None:
+async def test_a_lagging_session_checkpoints_its_progress(backend: Backend) -> None:
     """The history is pruned behind the session while the session still reads its backlog."""
     async with running(backend, max_inflight=10) as broker:
         await broker.offline_session(b"c", b"a")
@@ -425,14 +427,14 @@ async def play(seed: int, backend: Backend | None, patch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("seed", range(40))
-async def test_a_stored_position_never_passes_what_is_not_settled_or_claimed(
+async def test_the_cursor_passes_only_settled_or_claimed_messages(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await play(seed, Memory(None), monkeypatch)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("seed", range(100, 104))
-async def test_a_stored_position_never_passes_it_on_disk(
+async def test_the_cursor_passes_only_settled_or_claimed_messages_on_disk(
     seed: int, backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await play(seed, backend, monkeypatch)
@@ -440,13 +442,15 @@ async def test_a_stored_position_never_passes_it_on_disk(
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("seed", range(200, 220))
-async def test_a_stored_position_never_passes_it_under_eager_compaction(seed, monkeypatch):
+async def test_the_cursor_passes_only_settled_or_claimed_messages_under_eager_compaction(
+    seed, monkeypatch
+):
     Variant.use_sqlite(monkeypatch, compacts=True)
     await play(seed, None, monkeypatch)
 
 
 @pytest.mark.timeout(900)
-async def test_a_stored_position_never_passes_it_for_minutes(
+async def test_the_cursor_passes_only_settled_or_claimed_messages_with_many_seeds(
     monkeypatch: pytest.MonkeyPatch,
     long: bool,
 ) -> None:

@@ -101,7 +101,7 @@ def in_order(got: list[Publish], first: int, last: int) -> bool:
 # ------------------------------------------------------------------------ prunes that overtake
 
 
-async def test_a_prune_before_the_first_read_is_refused(backend: Backend) -> None:
+async def test_a_prune_before_the_first_read_resets_the_session(backend: Backend) -> None:
     async with behind(backend) as broker:
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
@@ -112,7 +112,7 @@ async def test_a_prune_before_the_first_read_is_refused(backend: Backend) -> Non
         await refused(broker, client)
 
 
-async def test_a_prune_between_two_ranges_is_refused(backend: Backend) -> None:
+async def test_a_prune_between_two_reads_resets_the_session(backend: Backend) -> None:
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(100, ack=False), 1, 100)
@@ -127,7 +127,7 @@ async def test_a_prune_between_two_ranges_is_refused(backend: Backend) -> None:
         await refused(broker, client)
 
 
-async def test_a_prune_of_what_it_has_had_or_does_not_want_is_no_loss(backend: Backend) -> None:
+async def test_pruning_delivered_or_unmatched_messages_is_no_loss(backend: Backend) -> None:
     async with behind(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
@@ -144,7 +144,7 @@ async def test_a_prune_of_what_it_has_had_or_does_not_want_is_no_loss(backend: B
         assert not (await broker.connect(b"d")).connack.session_present  # it never had them
 
 
-async def test_a_prune_between_read_and_claim_takes_nothing_that_was_read(
+async def test_messages_pruned_between_read_and_claim_are_still_delivered(
     backend: Backend,
 ) -> None:
     async with behind(backend, 50) as broker:
@@ -158,7 +158,7 @@ async def test_a_prune_between_read_and_claim_takes_nothing_that_was_read(
         await again.quiet()
 
 
-async def test_a_prune_between_read_and_claim_resets_who_could_not_acknowledge(
+async def test_a_prune_between_read_and_claim_resets_a_client_that_does_not_acknowledge(
     backend: Backend,
 ) -> None:
     async with behind(backend, 50) as broker:
@@ -171,7 +171,7 @@ async def test_a_prune_between_read_and_claim_resets_who_could_not_acknowledge(
         assert broker.core.metrics.resets == {"history-pruned": 1}
 
 
-async def test_a_prune_while_a_plugin_is_asked_takes_nothing_that_was_read(
+async def test_messages_pruned_during_an_acl_check_are_still_delivered(
     backend: Backend,
 ) -> None:
     async with behind(backend, 50) as broker:
@@ -194,7 +194,9 @@ async def test_a_prune_while_a_plugin_is_asked_takes_nothing_that_was_read(
         await client.quiet()
 
 
-async def test_a_prune_before_the_fetch_of_what_was_left_is_refused(backend: Backend) -> None:
+async def test_pruning_unacknowledged_messages_before_they_are_fetched_resets_the_session(
+    backend: Backend,
+) -> None:
     async with behind(backend, 10) as broker:
         client = await broker.connect(b"c")
         await client.publishes(10, ack=False)
@@ -268,7 +270,9 @@ async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backen
         assert await broker.snapshot(b"c") is None
 
 
-async def test_a_refusal_deletes_only_a_record_that_is_still_its_own(backend: Backend) -> None:
+async def test_a_refusal_does_not_delete_the_record_of_a_newer_incarnation(
+    backend: Backend,
+) -> None:
     async with behind(backend, 10) as broker:
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
@@ -284,7 +288,7 @@ async def test_a_refusal_deletes_only_a_record_that_is_still_its_own(backend: Ba
         assert broker.core.metrics.fenced >= 1
 
 
-async def test_a_refusal_that_comes_after_a_takeover_is_not_the_newer_one_s(
+async def test_a_refusal_after_a_takeover_does_not_affect_the_new_connection(
     backend: Backend,
 ) -> None:
     async with behind(backend, 10) as broker:
@@ -364,7 +368,7 @@ async def test_a_fetch_error_closes_and_the_client_resumes_where_it_was(backend:
         assert all(p.dup for p in got)
 
 
-async def test_our_own_bug_in_a_replay_closes_one_connection_and_loses_nothing(
+async def test_an_unexpected_error_in_a_replay_closes_the_connection_and_loses_nothing(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with behind(backend, 10) as broker:
@@ -402,7 +406,7 @@ async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -
         )
 
 
-async def test_a_prune_beside_a_slow_consumer_ends_in_a_refusal_not_in_a_gap(
+async def test_a_slow_consumer_overtaken_by_pruning_is_reset_without_a_silent_gap(
     backend: Backend,
 ) -> None:
     """For every ten messages that the client receives, forty are pruned."""

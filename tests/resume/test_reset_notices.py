@@ -29,7 +29,7 @@ async def unheard_connect(broker: Broker, client_id: bytes) -> None:
 
 
 @pytest.mark.case("HK-17")
-async def test_a_reset_is_told_again_when_the_broker_dies_before_it_is_heard(
+async def test_an_unread_reset_is_reported_again_after_a_crash(
     backend: Backend,
 ) -> None:
     async with running(backend, max_messages=1) as broker:
@@ -50,7 +50,9 @@ async def test_a_reset_is_told_again_when_the_broker_dies_before_it_is_heard(
 
 
 @pytest.mark.case("HK-17")
-async def test_a_reset_is_told_again_to_who_gave_up_waiting_for_it(backend: Backend) -> None:
+async def test_a_reset_is_reported_again_to_a_client_that_left_before_the_connack(
+    backend: Backend,
+) -> None:
     async with running(backend, max_messages=1) as broker:
         await broker.offline_session(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -61,7 +63,7 @@ async def test_a_reset_is_told_again_to_who_gave_up_waiting_for_it(backend: Back
         assert not (await broker.connect(b"c")).connack.session_present
 
 
-async def test_an_expiry_is_told_again_when_the_broker_dies_before_it_is_heard(
+async def test_an_unread_expiry_is_reported_again_after_a_crash(
     backend: Backend,
 ) -> None:
     async with running(backend, session_expiry_interval_s=60) as broker:
@@ -72,7 +74,7 @@ async def test_an_expiry_is_told_again_when_the_broker_dies_before_it_is_heard(
         assert not (await broker.connect(b"c")).connack.session_present
 
 
-async def test_a_refusal_in_the_replay_is_told_again_when_the_broker_dies(
+async def test_a_reset_during_replay_is_reported_again_after_a_crash(
     backend: Backend,
 ) -> None:
     async with running(backend, max_messages=1) as broker:
@@ -92,7 +94,7 @@ async def test_a_refusal_in_the_replay_is_told_again_when_the_broker_dies(
 
 
 @pytest.mark.case("HK-17")
-async def test_a_reset_is_told_again_when_the_broker_was_started_again_in_between(
+async def test_an_unread_reset_is_reported_again_after_a_restart(
     backend: Backend,
 ) -> None:
     async with running(backend, max_messages=1) as broker:
@@ -108,7 +110,7 @@ async def test_a_reset_is_told_again_when_the_broker_was_started_again_in_betwee
 
 
 @pytest.mark.parametrize("then", ["cut", "restart", "crash_and_restart"])
-async def test_a_new_session_is_there_though_its_client_sent_nothing(
+async def test_a_new_session_is_present_even_if_its_client_sent_only_connect(
     backend: Backend, then: str
 ) -> None:
     """[MQTT-3.2.2-2]: no earlier session is gone, so there is nothing to tell."""
@@ -120,7 +122,7 @@ async def test_a_new_session_is_there_though_its_client_sent_nothing(
 
 
 @pytest.mark.parametrize("then", ["restart", "crash_and_restart"])
-async def test_an_expiry_is_told_until_it_was_heard_over_restarts(
+async def test_an_expiry_is_reported_across_restarts_until_a_connack_is_read(
     backend: Backend, then: str
 ) -> None:
     """The session expires and is deleted long before its client returns."""
@@ -144,7 +146,7 @@ async def test_an_expiry_is_told_until_it_was_heard_over_restarts(
         assert (await broker.connect(b"c")).connack.session_present
 
 
-async def test_a_refusal_in_the_replay_is_told_until_it_was_heard_over_restarts(
+async def test_a_reset_during_replay_survives_a_crash_and_then_a_lost_connack(
     backend: Backend,
 ) -> None:
     async with running(backend, max_messages=1) as broker:
@@ -166,7 +168,7 @@ async def test_a_refusal_in_the_replay_is_told_until_it_was_heard_over_restarts(
 
 
 @pytest.mark.parametrize("how", ["disconnect", "cut"])
-async def test_an_empty_session_that_its_client_knows_is_there(backend: Backend, how: str) -> None:
+async def test_an_empty_session_is_present_across_restarts(backend: Backend, how: str) -> None:
     """[MQTT-3.1.2-4]: the existence of a session is part of its state."""
     async with running(backend) as broker:
         client = await broker.connect(b"c")
@@ -182,7 +184,7 @@ async def test_an_empty_session_that_its_client_knows_is_there(backend: Backend,
 
 
 @pytest.mark.parametrize("sent", [b"\x00\x00", b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x3c\x00\x00"])
-async def test_one_that_breaks_the_rules_when_it_was_answered_knows_its_session(
+async def test_a_new_session_is_present_after_a_protocol_error(
     backend: Backend, sent: bytes
 ) -> None:
     """After the CONNACK, the client sends a malformed packet or a CONNECT [MQTT-3.1.0-2]."""
@@ -193,7 +195,7 @@ async def test_one_that_breaks_the_rules_when_it_was_answered_knows_its_session(
         assert (await broker.connect(b"c")).connack.session_present
 
 
-async def test_a_publisher_that_was_answered_is_known_after_a_crash(backend: Backend) -> None:
+async def test_a_session_that_only_published_is_present_after_a_crash(backend: Backend) -> None:
     async with running(backend) as broker:
         client = await broker.connect(b"c")
         await client.deliver(b"a", b"1")
@@ -202,7 +204,7 @@ async def test_a_publisher_that_was_answered_is_known_after_a_crash(backend: Bac
         assert (await broker.connect(b"c")).connack.session_present
 
 
-async def test_a_session_that_was_subscribed_is_there_after_a_crash(backend: Backend) -> None:
+async def test_a_session_with_a_subscription_is_present_after_a_crash(backend: Backend) -> None:
     async with running(backend) as broker:
         for qos, client_id in enumerate((b"zero", b"one", b"two")):
             await broker.subscriber(client_id, (b"a", qos))
@@ -250,7 +252,7 @@ async def test_publishers_are_told_three_times_across_restarts(backend: Backend)
         assert await wake() == {(True, None)}
 
 
-async def test_a_gap_is_told_again_when_the_broker_dies_before_it_is_heard(
+async def test_an_unread_gap_is_reported_again_after_a_crash(
     backend: Backend,
 ) -> None:
     options = {"max_messages": 1, "on_history_pruned": "skip"}
@@ -287,7 +289,7 @@ async def test_a_gap_after_the_connack_is_told_by_the_next_connack(backend, had_
         assert (client.connack.session_present, report_of(client)) == (True, b"410 history-pruned")
 
 
-async def test_reading_a_connack_ends_its_gap_but_not_a_later_gap(backend):
+async def test_reading_a_connack_clears_its_gap_notice_but_not_a_later_gap(backend):
     async with running(backend, max_messages=1, on_history_pruned="skip") as broker:
         await broker.offline_session(b"c", b"a")
         publisher = await broker.connect(b"p", clean=True)

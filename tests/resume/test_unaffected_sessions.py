@@ -18,7 +18,7 @@ from tests.support.retention import run_retention
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_reads_see_new_commits_after_one_met_damage(kind, tmp_path):
+async def test_reads_see_new_commits_after_a_read_found_damage(kind, tmp_path):
     files = Files(kind, tmp_path / "data")
     db = files.database()
     await db.open()
@@ -61,7 +61,7 @@ async def test_a_reset_for_damage_leaves_the_store_readable(kind, tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_group_loses_only_the_damaged_message(kind, tmp_path):
+async def test_a_group_receives_a_message_queued_before_a_damaged_message(kind, tmp_path):
     files = Files(kind, tmp_path / "data")
     async with running(files) as broker:
         await broker.offline_session(b"worker", b"$share/g/t")
@@ -88,7 +88,7 @@ async def test_a_bridge_is_not_reset_for_its_own_messages(backend, option):
 
 
 @pytest.mark.parametrize("acknowledges", [True, False])
-async def test_deliveries_of_an_ended_subscription_reset_no_other(backend, acknowledges):
+async def test_deliveries_of_an_ended_subscription_reset_no_other_session(backend, acknowledges):
     async with running(backend, max_messages=20) as broker:
         await broker.offline_session(b"device", b"cmd")
         await publish(broker, b"cmd", 1)

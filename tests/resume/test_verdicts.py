@@ -51,7 +51,7 @@ def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
 
 
 @pytest.mark.case("HK-17")
-def test_a_session_that_lost_history_is_told(deployment: Deployments) -> None:
+def test_a_session_that_lost_history_is_reset(deployment: Deployments) -> None:
     with deployment(max_messages=10) as s:
         device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 50))
@@ -89,7 +89,7 @@ def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) ->
 
 
 @pytest.mark.case("HK-17")
-def test_only_who_would_have_received_what_was_pruned_is_refused(deployment: Deployments) -> None:
+def test_only_sessions_that_needed_a_pruned_message_are_reset(deployment: Deployments) -> None:
     with deployment(max_messages=10) as s:
         resumed = {
             "exact": s.offline_session("exact", "quiet/1"),
@@ -139,7 +139,7 @@ def lose_sidecar(files: Files) -> None:
 
 @pytest.mark.case("HK-16")
 @pytest.mark.parametrize("change", [replace_generation, lose_sidecar])
-def test_another_generation_is_resumed_unchecked_and_bound(
+def test_a_session_of_another_generation_resumes_unchecked_only_once(
     deployment: Deployments, change: Callable[[Files], None]
 ) -> None:
     with deployment() as s:
@@ -256,7 +256,7 @@ def test_a_position_ahead_of_the_log_is_never_trusted(
 # -------------------------------------------------------------------------- 410, damaged
 
 
-def test_a_damaged_entry_resets_those_who_should_have_it(deployment: Deployments) -> None:
+def test_a_damaged_message_resets_only_its_subscribers(deployment: Deployments) -> None:
     with deployment() as s:
         hit = [s.offline_session("hit", "a"), s.offline_session("wild", "#")]
         spared = s.offline_session("spared", "b/+")
@@ -319,7 +319,7 @@ def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployment
 
 
 @pytest.mark.case("HK-17")
-def test_skip_delivers_what_is_left_and_says_what_is_not(deployment: Deployments) -> None:
+def test_skip_delivers_the_remaining_messages_and_reports_the_gap(deployment: Deployments) -> None:
     with deployment(max_messages=10, on_history_pruned="skip") as s:
         device = s.offline_session("dev", "a")
         s.publish("a", *numbered(1, 50))

@@ -31,7 +31,9 @@ async def test_a_barrier_alone_writes_nothing(committer, store):
     assert not store.applied
 
 
-async def test_it_waits_for_the_batch_in_the_store_and_for_lazy_participants(committer, store):
+async def test_a_barrier_waits_for_the_running_commit_and_for_delayed_participants(
+    committer, store
+):
     gate = store.hang_submit()
     committer.append(b"t", b"", 1)
     first = asyncio.ensure_future(committer.barrier())
@@ -44,7 +46,7 @@ async def test_it_waits_for_the_batch_in_the_store_and_for_lazy_participants(com
     assert (committer.head, saver.saved) == (1, [None])
 
 
-async def test_it_waits_for_all_parts_of_a_batch_that_is_taken_apart(committer):
+async def test_a_barrier_waits_for_all_parts_of_a_split_batch(committer):
     outcomes = []
     committer.submit(Poison(), lambda _: None)
     committer.submit(retain(), outcomes.append)
@@ -52,7 +54,7 @@ async def test_it_waits_for_all_parts_of_a_batch_that_is_taken_apart(committer):
     assert outcomes == [None]
 
 
-async def test_it_fails_with_the_store(committer, store):
+async def test_a_barrier_fails_when_the_store_fails(committer, store):
     store.fail_submit(StoreUnavailable("broken"), times=1000)
     committer.append(b"t", b"", 1)
     for _ in ("in the failed batch", "behind it"):
@@ -60,7 +62,7 @@ async def test_it_fails_with_the_store(committer, store):
             await committer.barrier()
 
 
-async def test_on_a_full_disk_it_waits_for_deletions_only(committer, store):
+async def test_on_a_full_disk_a_barrier_waits_only_for_deletions(committer, store):
     await fill(committer, store)
     gate = store.hang_submit()
     deletion = asyncio.ensure_future(committer.delete(Erase((1,))))
@@ -78,7 +80,7 @@ async def test_a_full_disk_is_an_error_for_a_caller_that_needs_all_writes(commit
         await committer.barrier(fails_if_full=True)
 
 
-async def test_closing_fails_a_barrier_that_waits_and_each_later_one(committer):
+async def test_closing_fails_waiting_and_later_barriers(committer):
     waiting = asyncio.ensure_future(committer.barrier())
     await asyncio.sleep(0)
     committer.close()

@@ -37,7 +37,7 @@ async def committed(committer: Committer) -> None:
 @pytest.mark.parametrize(
     ("clients", "turn_ms", "shares_commit"), [(10, 0, True), (1, 0, False), (10, 50, False)]
 )
-async def test_a_batch_gathers_only_for_a_crowd_and_only_briefly(
+async def test_a_batch_waits_for_more_writes_only_with_many_clients_and_only_briefly(
     store, committer, clients, turn_ms, shares_commit
 ):
     await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(clients)))
@@ -50,7 +50,7 @@ async def test_a_batch_gathers_only_for_a_crowd_and_only_briefly(
     assert committer.head == 5
 
 
-async def test_a_batch_that_gathers_is_committed_although_messages_keep_coming(committer):
+async def test_a_steady_stream_of_messages_does_not_postpone_the_commit_for_ever(committer):
     await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(10)))
     for _ in range(30):
         committer.append(b"t", b"x", 1)
@@ -58,7 +58,7 @@ async def test_a_batch_that_gathers_is_committed_although_messages_keep_coming(c
     assert committer.head > 0
 
 
-async def test_what_comes_in_one_turn_of_the_loop_shares_one_commit(
+async def test_writes_in_one_loop_iteration_share_one_commit(
     store: FaultyStore, committer: Committer
 ) -> None:
     entries = [committer.append(b"t", b"%d" % n, 1) for n in range(5)]
@@ -72,7 +72,7 @@ async def test_what_comes_in_one_turn_of_the_loop_shares_one_commit(
     assert (committer.head, committer.last) == (5, 5)
 
 
-async def test_what_comes_while_a_batch_is_in_flight_shares_the_next_one_in_order(
+async def test_writes_during_a_commit_share_the_next_batch_in_order(
     store: FaultyStore, committer: Committer
 ) -> None:
     gate = store.hang_submit()
@@ -109,7 +109,7 @@ async def test_after_runs_when_the_batch_is_committed_and_not_before(
     assert committer.head == 1
 
 
-async def test_outcomes_are_told_before_what_waits_for_the_batch(committer: Committer) -> None:
+async def test_operation_callbacks_run_before_batch_callbacks(committer: Committer) -> None:
     """An acknowledgement must not be sent if the write that it confirms was refused."""
     order: list[object] = []
     committer.after(lambda: order.append("after"))
@@ -129,7 +129,7 @@ async def test_a_refused_operation_fails_alone(committer: Committer) -> None:
         await committer.apply(Advance(99, A))
 
 
-async def test_a_completion_that_fails_does_not_keep_the_others_from_being_told(
+async def test_a_failing_callback_does_not_stop_other_callbacks(
     committer: Committer, caplog: pytest.LogCaptureFixture
 ) -> None:
     def bug(_: object = None) -> None:
@@ -178,7 +178,7 @@ async def test_a_participant_is_collected_at_the_last_moment(
     assert saver.collected == 1
 
 
-async def test_what_is_submitted_while_a_batch_is_collected_is_in_it(
+async def test_a_message_appended_during_collect_joins_the_same_batch(
     committer: Committer, store: FaultyStore
 ) -> None:
     saver = Saver(committer)
@@ -189,7 +189,7 @@ async def test_what_is_submitted_while_a_batch_is_collected_is_in_it(
     assert len(store.batches[0].entries) == 1
 
 
-async def test_lazy_work_goes_with_the_next_batch_or_by_itself(
+async def test_a_delayed_write_is_committed_alone_with_a_message_or_by_drain(
     committer: Committer, store: FaultyStore
 ) -> None:
     told: list[Outcome] = []
@@ -231,7 +231,7 @@ async def test_a_participant_that_fails_does_not_stop_the_others(
     assert "bug" in caplog.text
 
 
-async def test_lazy_work_rides_along_with_the_next_batch(
+async def test_a_delayed_participant_joins_the_next_batch(
     committer: Committer, store: FaultyStore
 ) -> None:
     saver = Saver(committer)
@@ -245,7 +245,7 @@ async def test_lazy_work_rides_along_with_the_next_batch(
     assert saver.collected == 1
 
 
-async def test_lazy_work_goes_alone_after_a_moment(
+async def test_a_delayed_participant_is_committed_alone_after_its_delay(
     committer: Committer, store: FaultyStore
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -259,7 +259,7 @@ async def test_lazy_work_goes_alone_after_a_moment(
     assert len(store.batches) == 1
 
 
-async def test_lazy_work_behind_a_batch_in_flight_is_not_forgotten(
+async def test_a_delay_that_ends_during_a_commit_still_leads_to_a_commit(
     committer: Committer, store: FaultyStore
 ) -> None:
     gate = store.hang_submit()
@@ -299,7 +299,7 @@ async def test_a_batch_with_nothing_in_it_costs_no_commit(
 # ------------------------------------------------------------------------------ failures
 
 
-async def test_a_batch_that_the_store_cannot_take_is_tried_again_as_it_is(
+async def test_a_failed_batch_is_retried_unchanged(
     committer: Committer, store: FaultyStore
 ) -> None:
     store.fail_submit(StoreFull("no space"), times=2)
@@ -323,7 +323,7 @@ async def test_a_batch_that_the_store_cannot_take_is_tried_again_as_it_is(
     assert committer.failing_since is None
 
 
-async def test_the_log_says_once_that_the_store_fails_and_once_that_it_is_over(
+async def test_a_store_failure_and_its_recovery_are_each_logged_once(
     committer: Committer, store: FaultyStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -337,7 +337,7 @@ async def test_the_log_says_once_that_the_store_fails_and_once_that_it_is_over(
     assert "writes again" in text[1]
 
 
-async def test_a_batch_that_nobody_wants_any_more_does_not_prove_that_the_store_writes(
+async def test_an_abandoned_batch_does_not_count_as_recovery_of_the_store(
     committer: Committer, store: FaultyStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -357,7 +357,7 @@ async def test_a_batch_that_nobody_wants_any_more_does_not_prove_that_the_store_
     assert health == [StoreFull("no space"), None]
 
 
-async def test_who_waits_for_an_answer_is_told_at_once_and_leaves_the_batch(
+async def test_apply_fails_at_once_on_a_store_error_and_is_not_retried(
     committer: Committer, store: FaultyStore
 ) -> None:
     store.fail_submit(StoreUnavailable("I/O error"))
@@ -370,7 +370,7 @@ async def test_who_waits_for_an_answer_is_told_at_once_and_leaves_the_batch(
     assert await store.snapshot(b"dev") is None
 
 
-async def test_who_joins_the_line_behind_a_failing_batch_is_told_too(
+async def test_apply_also_fails_when_queued_behind_a_failing_batch(
     committer: Committer, store: FaultyStore
 ) -> None:
     gate = store.hang_submit()
@@ -388,7 +388,7 @@ async def test_who_joins_the_line_behind_a_failing_batch_is_told_too(
     assert await store.snapshot(b"dev") is None
 
 
-async def test_an_answer_waits_for_no_longer_than_one_try_while_the_store_fails(
+async def test_apply_waits_for_at_most_one_attempt_while_the_store_fails(
     committer: Committer, store: FaultyStore
 ) -> None:
     store.fail_submit(StoreUnavailable("I/O error"), times=3)
@@ -402,7 +402,7 @@ async def test_an_answer_waits_for_no_longer_than_one_try_while_the_store_fails(
     assert isinstance(await committer.apply(acquire()), Acquired)
 
 
-async def test_a_participant_that_rode_along_is_told_when_the_retry_lands(
+async def test_a_participant_gets_its_outcome_when_the_retry_succeeds(
     committer: Committer, store: FaultyStore
 ) -> None:
     store.fail_submit(StoreUnavailable("I/O error"), times=2)
@@ -413,7 +413,7 @@ async def test_a_participant_that_rode_along_is_told_when_the_retry_lands(
     assert saver.saved == [None]
 
 
-async def test_an_operation_that_is_poison_fails_alone(
+async def test_an_operation_that_raises_unexpectedly_fails_alone(
     committer: Committer, store: FaultyStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     told: list[Outcome] = []
@@ -434,7 +434,7 @@ async def test_an_operation_that_is_poison_fails_alone(
     assert "unexpected" in caplog.text
 
 
-async def test_a_poisoned_batch_meets_a_full_disk_too(
+async def test_a_split_batch_is_retried_after_a_full_disk(
     committer: Committer, store: FaultyStore
 ) -> None:
     told: list[Outcome] = []
@@ -449,7 +449,7 @@ async def test_a_poisoned_batch_meets_a_full_disk_too(
     assert committer.head == later.offset
 
 
-async def test_who_waits_for_an_answer_in_a_poisoned_batch_is_told_that_the_disk_is_full(
+async def test_apply_in_a_split_batch_fails_on_a_full_disk(
     committer: Committer, store: FaultyStore
 ) -> None:
     committer.append(b"t", b"", 1)
@@ -465,7 +465,7 @@ async def test_who_waits_for_an_answer_in_a_poisoned_batch_is_told_that_the_disk
     assert await store.snapshot(b"dev") is None
 
 
-async def test_who_waits_for_the_next_commit_is_told_of_one_that_was_taken_apart(
+async def test_next_commit_resolves_after_a_split_batch(
     committer: Committer,
 ) -> None:
     entry = committer.append(b"t", b"", 1)
@@ -477,7 +477,7 @@ async def test_who_waits_for_the_next_commit_is_told_of_one_that_was_taken_apart
 # -------------------------------------------------------------------------- back pressure
 
 
-async def test_who_feeds_is_stopped_above_the_limit_and_called_when_there_is_room(
+async def test_publishers_wait_above_the_byte_limit_and_are_woken_when_there_is_capacity(
     committer: Committer, store: FaultyStore
 ) -> None:
     gate = store.hang_submit()
@@ -496,7 +496,7 @@ async def test_who_feeds_is_stopped_above_the_limit_and_called_when_there_is_roo
     assert not committer.must_wait()
 
 
-async def test_pressure_stays_until_half_of_it_is_gone(
+async def test_back_pressure_lasts_until_half_of_the_limit_is_free(
     committer: Committer, store: FaultyStore
 ) -> None:
     first = store.hang_submit()
@@ -526,7 +526,7 @@ async def test_pressure_stays_until_half_of_it_is_gone(
     ],
     ids=["topics", "properties", "retained messages", "wills"],
 )
-async def test_everything_that_a_client_can_make_large_counts(
+async def test_topics_properties_retained_messages_and_wills_count_towards_back_pressure(
     committer: Committer, store: FaultyStore, feed: Callable[[Committer], object]
 ) -> None:
     gate = store.hang_submit()
@@ -543,7 +543,9 @@ async def test_everything_that_a_client_can_make_large_counts(
     assert committer._bytes == 0
 
 
-async def test_a_batch_that_fails_still_counts(committer: Committer, store: FaultyStore) -> None:
+async def test_back_pressure_is_released_after_a_failed_batch_is_retried(
+    committer: Committer, store: FaultyStore
+) -> None:
     store.fail_submit(StoreFull("no space"), times=2)
     committer.append(b"t", bytes(6000), 1)
     committer.submit(retain(b"r", bytes(6000)), lambda _: None, retry=False)
@@ -571,7 +573,7 @@ async def test_since_returns_everything_after_an_offset_committed_or_not(
     gate.release()
 
 
-async def test_what_is_wanted_since_an_offset_is_found_by_topic_in_order(
+async def test_since_returns_the_messages_of_the_requested_topics_in_order(
     store: FaultyStore,
 ) -> None:
     committer = Committer(store, ManualClock(), head=0)
@@ -609,7 +611,7 @@ async def test_what_is_wanted_since_an_offset_is_found_by_topic_in_order(
     committer.close()
 
 
-async def test_since_says_none_when_it_does_not_remember(store: FaultyStore) -> None:
+async def test_since_returns_none_for_messages_that_are_not_cached(store: FaultyStore) -> None:
     committer = Committer(store, ManualClock(), head=0)
     block = bytes(RECENT_BYTES_MAX // 4 - ENTRY_OVERHEAD_BYTES)
     for _ in range(8):
@@ -629,7 +631,7 @@ async def test_since_says_none_when_it_does_not_remember(store: FaultyStore) -> 
 # ------------------------------------------------------------------- draining and closing
 
 
-async def test_drain_waits_for_lazy_work_and_for_a_store_that_fails(
+async def test_drain_waits_for_delayed_writes_and_for_retries(
     committer: Committer, store: FaultyStore
 ) -> None:
     store.fail_submit(StoreFull("no space"), times=2)
@@ -640,7 +642,7 @@ async def test_drain_waits_for_lazy_work_and_for_a_store_that_fails(
     await committer.drain()
 
 
-async def test_drain_waits_for_what_completions_submit(
+async def test_drain_waits_for_writes_submitted_by_callbacks(
     committer: Committer, store: FaultyStore
 ) -> None:
     told: list[Outcome] = []
@@ -650,7 +652,7 @@ async def test_drain_waits_for_what_completions_submit(
     assert len(store.applied) == 2
 
 
-async def test_drain_waits_for_a_batch_that_is_taken_apart(committer: Committer) -> None:
+async def test_drain_waits_for_a_split_batch(committer: Committer) -> None:
     told: list[Outcome] = []
     committer.submit(Poison(), told.append)  # type: ignore[arg-type]
     committer.submit(retain(), told.append)
@@ -659,11 +661,11 @@ async def test_drain_waits_for_a_batch_that_is_taken_apart(committer: Committer)
     assert len(told) == 3
 
 
-async def test_drain_of_nothing_returns(committer: Committer) -> None:
+async def test_drain_returns_when_nothing_is_pending(committer: Committer) -> None:
     await committer.drain()
 
 
-async def test_who_still_waits_when_it_closes_is_told(
+async def test_closing_fails_queued_writes_and_lets_the_running_commit_finish(
     committer: Committer, store: FaultyStore
 ) -> None:
     gate = store.hang_submit()
@@ -696,7 +698,7 @@ async def test_closing_while_the_store_fails_leaves_nobody_waiting(
 
 
 @pytest.mark.parametrize("retry", [False, True])
-async def test_who_comes_when_it_is_closed_is_told(committer: Committer, *, retry: bool) -> None:
+async def test_apply_fails_after_close(committer: Committer, *, retry: bool) -> None:
     committer.close()
     with pytest.raises(StoreUnavailable, match="closed"):
         await asyncio.wait_for(committer.apply(retain(), retry=retry), 30)

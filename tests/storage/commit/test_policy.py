@@ -140,7 +140,9 @@ def test_qos0_is_committed_within_a_second(interval_s, size, commits):
 @pytest.mark.parametrize(
     ("gap_s", "silence_s", "delay_s"), [(0.005, 0.004, 0.003), (1, 0.004, 0), (0.005, 1, 0)]
 )
-def test_an_answer_waits_for_the_next_message_only_if_one_is_expected(gap_s, silence_s, delay_s):
+def test_a_write_waits_for_the_next_message_only_if_a_message_is_expected(
+    gap_s, silence_s, delay_s
+):
     policy = CommitPolicy(INTERVAL_S)
     policy.note_began(-gap_s)
     policy.note_began(0)

@@ -16,7 +16,7 @@ def names(*levels):
     ]
 
 
-def test_a_sieve_never_drops_a_matching_topic():
+def test_the_prefilter_never_drops_a_matching_topic():
     topics = names(b"a", b"aa", b"", b"$b")
     closed = names(b"a", b"", b"$b", b"+")
     for topic_filter in (b"#", b"/#", *closed, *(name + b"/#" for name in closed)):
@@ -31,7 +31,7 @@ def test_a_sieve_never_drops_a_matching_topic():
 @pytest.mark.parametrize(
     ("topic_filter", "after"), [(b"f/7000/#", 0), (b"+/7000/up", 0), (b"f/#", 6999)]
 )
-def test_only_the_topics_that_a_reader_takes_are_matched(topic_filter, after):
+def test_only_the_topics_of_returned_messages_are_matched(topic_filter, after):
     recent, asked = Recent(), []
     for first in range(1, 9000, 500):
         recent.add([Entry(n, b"f/%d/up" % n, b"", 1) for n in range(first, first + 500)], 500)
@@ -40,7 +40,7 @@ def test_only_the_topics_that_a_reader_takes_are_matched(topic_filter, after):
     assert asked == [b"f/7000/up"]
 
 
-def test_a_device_is_not_asked_about_other_topics_of_the_open_batch():
+def test_unrelated_topics_of_the_open_batch_are_not_matched():
     batch = [Entry(n, b"f/%d/cmd" % n, b"", 1) for n in range(1, 1000)]
     asked = []
     found = Recent().since(0, batch, lambda topic: asked.append(topic) or 1, [b"f/7/#"], 8)

@@ -10,7 +10,9 @@ from tests.storage.commit.harness import Saver, acquire, committer, store  # noq
 
 
 @pytest.mark.parametrize(("clients", "commits"), [(10, 1), (1, 2)])
-async def test_only_a_crowds_settlements_wait_for_some_turns(store, committer, clients, commits):
+async def test_settlements_wait_for_the_next_message_only_with_many_clients(
+    store, committer, clients, commits
+):
     await asyncio.gather(*(committer.begin(acquire(b"%d" % n)) for n in range(clients)))
     committer.join(Saver(committer))
     for _ in range(4):

@@ -13,7 +13,7 @@ async def payloads(db: Database, topic: bytes) -> list[bytes]:
     return [entry.payload for entry in await db.read_all(0, matching(topic))]
 
 
-async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
+async def test_backlog_owners_are_listed_in_order_and_in_pages(db: Database) -> None:
     slow = await db.subscriber(b"slow", b"a", b"b/#")
     await db.subscriber(b"nothing", b"a", qos=0)
     fast = await db.subscriber(b"fast", b"a")
@@ -37,7 +37,7 @@ async def test_holders_are_told_in_the_order_of_their_ids(db: Database) -> None:
 # ----------------------------------------------------------------------------------- erasing
 
 
-async def test_what_is_erased_is_gone_and_the_others_keep_their_offsets(db: Database) -> None:
+async def test_erasing_messages_keeps_the_offsets_of_the_others(db: Database) -> None:
     topics = (b"a", b"b", b"a", b"b", b"a")
     await db.append(*(message(topic, b"%d" % n) for n, topic in enumerate(topics, 1)))
     before = await db.store.log()
@@ -65,7 +65,7 @@ async def test_a_topic_that_is_erased_whole_leaves_nothing(db: Database) -> None
     assert await payloads(db, b"flood") == [b"again"]
 
 
-async def test_only_marked_topics_tell_that_they_lost_something(db: Database) -> None:
+async def test_only_a_marked_erase_is_reported_as_a_loss(db: Database) -> None:
     await db.subscriber(b"a", b"a")
     await db.subscriber(b"b", b"b")
     await db.append_each(message(b"a"), message(b"b"), message(b"b"))
@@ -75,7 +75,7 @@ async def test_only_marked_topics_tell_that_they_lost_something(db: Database) ->
     assert (await db.snapshot(b"b")).loss == Loss(b"b", 2)
 
 
-async def test_pruning_passes_what_was_erased(db: Database) -> None:
+async def test_pruning_skips_erased_messages(db: Database) -> None:
     await db.subscriber(b"late", b"a")
     await db.append(*(message(b"a") for _ in range(4)))
     await db.append_each(*(message(b"b") for _ in range(4)))

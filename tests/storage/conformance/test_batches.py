@@ -72,7 +72,7 @@ async def test_batches_are_applied_and_answered_in_the_order_they_were_submitted
     assert [entry.payload for entry in await db.history()] == [b"%d" % n for n in answered]
 
 
-async def test_what_was_submitted_is_visible_when_it_is_answered(db: Database) -> None:
+async def test_a_batch_is_visible_when_its_callback_runs(db: Database) -> None:
     entry = message()._replace(offset=1)
     seen: list[Entry] = []
     read = asyncio.Event()
@@ -141,7 +141,7 @@ async def test_a_refused_operation_does_not_fail_its_batch(db: Database) -> None
     assert len(await db.history()) == 1
 
 
-async def test_an_exception_in_the_middle_leaves_nothing(db: Database) -> None:
+async def test_an_exception_rolls_back_the_whole_batch(db: Database) -> None:
     kept, gone, idle = [await db.subscriber(name, b"t/#") for name in (b"kept", b"gone", b"idle")]
     entries = await db.append_each(message(b"t/1"), message(b"t/2"))
     claim = Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 1)))
@@ -187,7 +187,7 @@ async def test_an_exception_in_the_middle_leaves_nothing(db: Database) -> None:
     assert entries[1] in await db.history()
 
 
-async def test_a_batch_that_fails_does_not_take_its_neighbours_along(db: Database) -> None:
+async def test_a_failed_batch_does_not_fail_other_batches(db: Database) -> None:
     results: list[object] = []
     consumer = await db.subscriber(b"dev", b"t")
     for number in range(1, 6):

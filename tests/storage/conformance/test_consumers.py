@@ -87,7 +87,7 @@ async def test_acquire_makes_a_record_at_the_head(db: Database) -> None:
     assert await db.store.consumers() == [consumer]
 
 
-async def test_acquire_of_a_record_that_is_there_gives_all_of_it_to_the_new_owner(
+async def test_acquire_returns_the_whole_existing_record_to_the_new_incarnation(
     db: Database,
 ) -> None:
     await db.append(message(b"a/1"))
@@ -158,7 +158,7 @@ async def test_acquire_without_create_makes_no_record(db: Database) -> None:
     assert await db.store.snapshot(b"dev") is None
 
 
-async def test_acquire_without_create_takes_a_record_that_is_there(db: Database) -> None:
+async def test_acquire_without_create_takes_over_an_existing_record(db: Database) -> None:
     await db.acquire()
     acquired = await db.do(Acquire(b"dev", B, b"", NOW_MS, create=False))
     assert isinstance(acquired, Acquired)
@@ -179,21 +179,23 @@ async def test_acquire_by_another_user_is_refused_and_changes_nothing(
     assert await db.dump() == before
 
 
-async def test_an_anonymous_record_goes_to_the_user_that_it_named(db: Database) -> None:
+async def test_an_anonymous_record_passes_to_the_user_whose_name_it_claimed(db: Database) -> None:
     await db.do(Acquire(b"dev", A, b"", NOW_MS, login=b"bob"))
     await db.reopen()
     assert (await db.acquire(user=b"bob")).consumer.user == b"bob"
     assert await db.do(Acquire(b"dev", B, b"", NOW_MS, login=b"bob")) == NotOwner(1)
 
 
-async def test_an_anonymous_record_is_not_for_another_user_than_it_named(db: Database) -> None:
+async def test_an_anonymous_record_with_a_claimed_name_is_refused_to_other_users(
+    db: Database,
+) -> None:
     consumer = (await db.do(Acquire(b"dev", A, b"", NOW_MS, login=b"bob"))).snapshot.consumer
     assert await db.do(Acquire(b"dev", B, b"ann", NOW_MS)) == NotOwner(consumer.id)
     assert (await db.snapshot()).consumer.incarnation == A
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_a_record_that_nobody_has_claimed_belongs_to_the_first_who_comes(
+async def test_an_unclaimed_record_belongs_to_the_first_user_who_acquires_it(
     db: Database, *, clean: bool
 ) -> None:
     consumer = (await db.acquire(user=UNCLAIMED)).consumer
@@ -211,7 +213,7 @@ async def test_a_record_that_nobody_has_claimed_belongs_to_the_first_who_comes(
     assert (await db.acquire(user=b"ann")).consumer.user == b"ann"
 
 
-async def test_an_anonymous_user_may_claim_what_nobody_has_claimed(db: Database) -> None:
+async def test_an_anonymous_user_may_acquire_an_unclaimed_record(db: Database) -> None:
     await db.acquire(user=UNCLAIMED)
     consumer = (await db.acquire(user=b"")).consumer
     assert await db.do(Acquire(b"dev", B, UNCLAIMED, NOW_MS)) == NotOwner(consumer.id)
@@ -293,7 +295,7 @@ async def test_a_record_made_after_a_discard_has_nothing_of_the_old_one(db: Data
 # -------------------------------------------------------------------------- Detach, Expire
 
 
-async def test_detach_says_when_and_keeps_the_rest(db: Database) -> None:
+async def test_detach_stores_its_time_and_keeps_the_rest(db: Database) -> None:
     await db.append(message(b"a/1"))
     consumer = (await db.acquire(expiry_s=60)).consumer
     await fill(db, consumer)
@@ -314,7 +316,7 @@ async def test_detach_may_set_a_new_expiry(db: Database, expiry_s: int | None) -
     assert (await db.snapshot()).consumer.expiry_s == expiry_s
 
 
-async def test_who_leaves_says_what_it_was_given_with_qos_0(db: Database) -> None:
+async def test_detach_stores_the_qos0_position(db: Database) -> None:
     await db.append_each(*(message(b"a", qos=0) for _ in range(5)))
     consumer = (await db.acquire()).consumer
     assert consumer.qos0_after == 5  # a new record starts at the head
@@ -325,7 +327,7 @@ async def test_who_leaves_says_what_it_was_given_with_qos_0(db: Database) -> Non
 
 
 @pytest.mark.parametrize("dies", [False, True])
-async def test_an_owner_that_does_not_detach_leaves_the_qos_0_above_its_cursor(db, dies) -> None:
+async def test_qos0_after_the_cursor_stays_queued_if_the_owner_never_detached(db, dies) -> None:
     consumer = (await db.acquire()).consumer
     await db.append_each(*(message(b"a", qos=0) for _ in range(5)))
     await db.do(Advance(consumer.id, A, 3, unsent_after=1))
@@ -336,7 +338,7 @@ async def test_an_owner_that_does_not_detach_leaves_the_qos_0_above_its_cursor(d
 
 
 @pytest.mark.case("HK-11")
-async def test_detach_twice_is_as_once(db: Database) -> None:
+async def test_detach_is_idempotent(db: Database) -> None:
     consumer = (await db.acquire(expiry_s=60)).consumer
     await db.do(Detach(consumer.id, A, NOW_MS))
     before = await db.dump()
@@ -345,7 +347,7 @@ async def test_detach_twice_is_as_once(db: Database) -> None:
 
 
 @pytest.mark.case("HK-15")
-async def test_an_expired_consumer_goes_with_everything_it_has(db: Database) -> None:
+async def test_expiry_deletes_a_consumer_with_all_its_state(db: Database) -> None:
     await db.append(message(b"a/1"))
     empty = await db.dump()
     consumer = (await db.acquire(expiry_s=60)).consumer
@@ -361,7 +363,9 @@ async def test_an_expired_consumer_goes_with_everything_it_has(db: Database) -> 
 
 
 @pytest.mark.case("HK-15")
-async def test_a_record_that_expired_is_gone_before_it_is_swept(db: Database) -> None:
+async def test_acquire_treats_an_expired_record_as_absent_before_it_is_deleted(
+    db: Database,
+) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await db.do(Detach(consumer.id, A, NOW_MS, expiry_s=60))
     early = await db.do(Acquire(b"dev", B, b"", NOW_MS + 59_999, expiry_s=60))
@@ -386,7 +390,7 @@ async def test_the_deadline_counts_from_detach_and_holds_over_a_restart(db: Data
 
 
 @pytest.mark.case("HK-14")
-async def test_an_owner_that_died_with_the_broker_is_detached_when_it_opens_again(
+async def test_expiry_of_a_session_that_was_online_at_a_crash_counts_from_the_reopening(
     db: Database,
 ) -> None:
     await db.acquire(expiry_s=60)
@@ -397,7 +401,7 @@ async def test_an_owner_that_died_with_the_broker_is_detached_when_it_opens_agai
 
 
 @pytest.mark.parametrize("how", ["reset", "discarded", "expired", "expired and swept"])
-async def test_a_record_says_that_an_earlier_session_is_gone(db: Database, how: str) -> None:
+async def test_a_deleted_session_leaves_a_reset_notice(db: Database, how: str) -> None:
     """The notice stays until the record's owner clears it."""
     consumer = await db.subscriber(b"dev", b"t")
     later = NOW_MS + 60_000
@@ -423,7 +427,7 @@ async def test_a_record_says_that_an_earlier_session_is_gone(db: Database, how: 
     assert await db.store.pending_resets([b"dev"]) == set()
 
 
-async def test_what_says_that_a_session_has_expired_expires_too(db: Database) -> None:
+async def test_the_notice_of_an_expired_session_also_expires(db: Database) -> None:
     """The notice belongs to no user, because any user may take an expired client id."""
     consumer = (await db.acquire(expiry_s=60)).consumer
     await db.do(Detach(consumer.id, A, NOW_MS))
@@ -437,7 +441,7 @@ async def test_what_says_that_a_session_has_expired_expires_too(db: Database) ->
     assert await db.store.consumers() == []
 
 
-async def test_expire_says_which_durable_filters_went(db: Database) -> None:
+async def test_expire_returns_the_durable_filters_of_deleted_sessions(db: Database) -> None:
     for name in (b"one", b"two"):
         consumer = (await db.acquire(name, expiry_s=0)).consumer
         await fill(db, consumer)
@@ -464,7 +468,7 @@ async def test_the_longest_expiry_of_mqtt_does_not_overflow(db: Database) -> Non
     assert await expired(db, deadline_ms) == {b"dev"}
 
 
-async def test_neither_an_attached_owner_nor_one_without_expiry_ever_expires(
+async def test_online_sessions_and_sessions_without_expiry_never_expire(
     db: Database,
 ) -> None:
     forever = (await db.acquire(b"forever", expiry_s=None)).consumer
@@ -503,7 +507,7 @@ async def test_expire_deletes_no_more_than_its_limit(db: Database) -> None:
 # ----------------------------------------------------------------------------------- reads
 
 
-async def test_a_snapshot_of_nobody_is_none(db: Database) -> None:
+async def test_the_snapshot_of_an_unknown_client_is_none(db: Database) -> None:
     assert await db.store.snapshot(b"nobody") is None
 
 
@@ -522,7 +526,7 @@ async def test_reading_a_snapshot_does_not_take_the_consumer_over(db: Database) 
 
 
 @pytest.mark.parametrize("limit", [1, 3, 7, 100])
-async def test_consumers_come_a_page_at_a_time_each_once(db: Database, limit: int) -> None:
+async def test_paging_lists_each_consumer_once(db: Database, limit: int) -> None:
     names = {b"c%d" % n for n in range(7)}
     for name in names:
         await db.acquire(name, C)

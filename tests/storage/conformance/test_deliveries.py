@@ -47,7 +47,7 @@ async def test_claims_are_kept_with_the_cursor_that_made_them(
     assert snapshot.consumer.id == consumer_id
 
 
-async def test_a_delivery_comes_back_with_every_field(db: Database, consumer_id: int) -> None:
+async def test_a_stored_delivery_keeps_every_field(db: Database, consumer_id: int) -> None:
     claim = Claim(
         3,
         (
@@ -63,7 +63,9 @@ async def test_a_delivery_comes_back_with_every_field(db: Database, consumer_id:
     assert (await db.snapshot()).claims[-1] == claim
 
 
-async def test_a_claim_holds_as_many_deliveries_as_it_may(db: Database, consumer_id: int) -> None:
+async def test_a_claim_can_have_the_maximum_number_of_deliveries(
+    db: Database, consumer_id: int
+) -> None:
     deliveries = tuple(
         Delivery(10_000 - n * 3, 1000 + n, 1 + n % 2, attempts=n)
         for n in range(CLAIM_DELIVERIES_MAX)
@@ -83,7 +85,9 @@ async def test_many_claims_come_back_in_the_order_they_were_made(
     assert list((await db.snapshot()).claims) == [ONE, TWO, *made]
 
 
-async def test_a_replaced_claim_holds_what_is_left_of_it(db: Database, consumer_id: int) -> None:
+async def test_a_replaced_claim_has_only_the_remaining_deliveries(
+    db: Database, consumer_id: int
+) -> None:
     left = Claim(1, (Delivery(2, 12, 2, RECEIVED), Delivery(3, 13, 1, attempts=1)))
     assert await advance(db, consumer_id, claims=[left]) is None
     snapshot = await db.snapshot()
@@ -92,7 +96,7 @@ async def test_a_replaced_claim_holds_what_is_left_of_it(db: Database, consumer_
 
 
 @pytest.mark.case("HK-11")
-async def test_the_same_claim_applied_twice_is_as_once(db: Database, consumer_id: int) -> None:
+async def test_storing_a_claim_is_idempotent(db: Database, consumer_id: int) -> None:
     before = await db.snapshot()
     assert await advance(db, consumer_id, cursor=4, claims=[ONE, TWO]) is None
     assert await db.snapshot() == before
@@ -109,16 +113,14 @@ async def test_a_settled_claim_is_gone_and_its_number_is_not_used_again(
     assert (snapshot.claims, snapshot.consumer.next_claim) == ((), 3)
 
 
-async def test_a_new_claim_may_leave_numbers_out_and_they_are_never_made(
-    db: Database, consumer_id: int
-) -> None:
+async def test_a_skipped_claim_number_cannot_be_used_later(db: Database, consumer_id: int) -> None:
     assert await advance(db, consumer_id, claims=[Claim(9, (Delivery(5, 1, 1),))]) is None
     assert (await db.snapshot()).consumer.next_claim == 10
     late = Claim(7, (Delivery(5, 2, 1),))
     assert await advance(db, consumer_id, claims=[late]) == ClaimNotHeld(consumer_id, 7)
 
 
-async def test_settling_and_claiming_go_together(db: Database, consumer_id: int) -> None:
+async def test_one_advance_can_settle_and_claim(db: Database, consumer_id: int) -> None:
     three, left = Claim(3, (Delivery(5, 15, 1),)), Claim(1, ONE.deliveries[1:])
     assert await advance(db, consumer_id, cursor=5, claims=[left, three], settled=[2]) is None
     snapshot = await db.snapshot()
@@ -195,9 +197,7 @@ async def test_a_claim_made_earlier_in_the_batch_is_held(db: Database, consumer_
     assert (await db.snapshot()).claims == (ONE, TWO)
 
 
-async def test_claims_of_one_consumer_are_not_those_of_another(
-    db: Database, consumer_id: int
-) -> None:
+async def test_claims_are_separate_per_consumer(db: Database, consumer_id: int) -> None:
     other = await db.subscriber(b"other", b"t")
     assert await db.do(Advance(other.id, A, settled=[1])) == ClaimNotHeld(other.id, 1)
     mine = Claim(1, (Delivery(5, 11, 1),))
@@ -228,7 +228,7 @@ async def test_the_cursor_may_go_back(db: Database, consumer_id: int) -> None:
     ],
     ids=str,
 )
-async def test_what_is_not_named_does_not_change(
+async def test_an_advance_without_effect_changes_nothing(
     db: Database, consumer_id: int, fields: dict[str, Any]
 ) -> None:
     before = await db.dump()
@@ -245,7 +245,9 @@ async def test_the_next_packet_id_is_remembered(
     assert (await db.snapshot()).consumer.next_packet_id == packet_id
 
 
-async def test_retained_copies_come_and_go_by_number(db: Database, consumer_id: int) -> None:
+async def test_retained_copies_are_added_and_removed_by_number(
+    db: Database, consumer_id: int
+) -> None:
     first = message(b"r/1", b"", qos=2, flags=RETAINED, origin=b"p", expires_ms=9, properties=b"\1")
     second, third = message(b"r/2", bytes(300_000)), message(b"r/3")
     await advance(db, consumer_id, held=[(1, first), (2, second)])
@@ -259,7 +261,7 @@ async def test_retained_copies_come_and_go_by_number(db: Database, consumer_id: 
     assert (snapshot.copies, snapshot.consumer.next_copy) == ({}, 4)
 
 
-async def test_inbound_ids_come_and_go(db: Database, consumer_id: int) -> None:
+async def test_inbound_packet_ids_are_added_and_released(db: Database, consumer_id: int) -> None:
     await advance(db, consumer_id, received=[1, 65_535, 256, 255])
     await advance(db, consumer_id, received=[1, 2], released=[65_535, 9])
     assert (await db.snapshot()).inbound == {1, 2, 255, 256}
@@ -274,7 +276,9 @@ async def test_all_inbound_ids_fit(db: Database, consumer_id: int) -> None:
     assert (await db.snapshot()).inbound == {1}
 
 
-async def test_ids_of_one_consumer_are_not_those_of_another(db: Database, consumer_id: int) -> None:
+async def test_inbound_ids_and_retained_copies_are_separate_per_consumer(
+    db: Database, consumer_id: int
+) -> None:
     other = await db.subscriber(b"other", b"t")
     await db.write(
         Advance(consumer_id, A, received=[1, 2], held=[(1, message(b"mine"))]),
@@ -288,7 +292,9 @@ async def test_ids_of_one_consumer_are_not_those_of_another(db: Database, consum
     assert others.copies == {1: message(b"other")}
 
 
-async def test_a_retained_copy_outlives_it(db: Database, consumer_id: int) -> None:
+async def test_a_retained_copy_outlives_the_retained_message(
+    db: Database, consumer_id: int
+) -> None:
     other = (await db.acquire(b"other")).consumer
     big = message(b"r", b"big" * 1000, qos=2)._replace(offset=7)
     copy = big._replace(flags=RETAINED, properties=b"\x0b\x05")

@@ -79,7 +79,7 @@ async def test_an_older_incarnation_changes_nothing(
 
 
 @pytest.mark.case("HK-11")
-async def test_an_old_event_after_a_newer_owner_is_refused(db: Database, make: Make) -> None:
+async def test_a_late_operation_after_a_takeover_is_fenced(db: Database, make: Make) -> None:
     consumer_id = await someone(db)
     await db.write(make(consumer_id, C), Acquire(b"dev", B, b"", NOW_MS))
     before = await db.snapshot()
@@ -99,7 +99,7 @@ async def test_a_takeover_in_the_same_batch_fences_what_comes_after_it(
     assert await db.snapshot() == before
 
 
-async def test_a_consumer_that_never_was_is_fenced(db: Database, make: Make) -> None:
+async def test_an_unknown_consumer_is_fenced(db: Database, make: Make) -> None:
     consumer_id = await someone(db)
     before = await db.dump()
     for nobody in (consumer_id + 1, 1 << 40, 0):
@@ -123,9 +123,7 @@ async def test_a_clean_start_fences_the_owner_before_it(db: Database, make: Make
     assert await db.dump() == before
 
 
-async def test_the_incarnation_of_another_consumer_is_no_credential(
-    db: Database, make: Make
-) -> None:
+async def test_the_incarnation_of_another_consumer_is_fenced(db: Database, make: Make) -> None:
     consumer_id = await someone(db)
     await db.acquire(b"other", B)
     before = await db.dump()

@@ -45,7 +45,7 @@ async def claims(db: Database) -> tuple[Claim, ...]:
     return (await db.snapshot(GROUP + b"g/t")).claims
 
 
-async def test_a_claim_says_whom_it_is_with(db: Database, group_id: int) -> None:
+async def test_a_claim_stores_its_member(db: Database, group_id: int) -> None:
     one, two = await member(db), await member(db, b"other")
     made = (
         Claim(1, (Delivery(1, 7, 1), Delivery(2, 8, 2, RECEIVED, 3)), one),
@@ -69,7 +69,9 @@ async def test_a_delivery_goes_from_one_member_to_another_in_one_write(
     assert await claims(db) == (Claim(1, (second,), one), handed)
 
 
-async def test_members_whose_record_is_gone_are_told(db: Database, group_id: int) -> None:
+async def test_a_snapshot_lists_members_whose_record_was_deleted(
+    db: Database, group_id: int
+) -> None:
     one, two = await member(db), await member(db, b"other")
     made = [
         Claim(1, (Delivery(1, 7, 1),), one),
@@ -87,14 +89,14 @@ async def test_members_whose_record_is_gone_are_told(db: Database, group_id: int
     assert acquired.snapshot.gone == {one}
 
 
-async def test_a_record_that_is_made_again_is_another_member(db: Database, group_id: int) -> None:
+async def test_a_recreated_record_is_a_different_member(db: Database, group_id: int) -> None:
     old = await member(db)
     await db.do(Advance(group_id, A, cursor=1, claims=[Claim(1, (Delivery(1, 7, 1),), old)]))
     await db.acquire(b"dev", A, clean=True)
     assert (await db.snapshot(GROUP + b"g/t")).gone == {old}
 
 
-async def test_what_matches_a_shared_filter_is_needed_by_the_group_alone(
+async def test_members_do_not_keep_the_messages_of_their_group_in_the_history(
     db: Database, group_id: int
 ) -> None:
     number = await member(db)
@@ -106,7 +108,7 @@ async def test_what_matches_a_shared_filter_is_needed_by_the_group_alone(
     assert (await db.snapshot(b"dev")).loss is None
 
 
-async def test_the_group_holds_back_what_it_needs(db: Database, group_id: int) -> None:
+async def test_messages_that_a_group_needs_are_not_pruned(db: Database, group_id: int) -> None:
     await member(db)
     claim = Claim(1, (Delivery(2, 0, 1),), UNRECORDED)
     await db.do(Advance(group_id, A, cursor=3, claims=[claim], checkpoint=True))
@@ -115,7 +117,7 @@ async def test_the_group_holds_back_what_it_needs(db: Database, group_id: int) -
     assert (await db.prune(before_ms=NOW_MS + 1)).floor == 3
 
 
-async def test_a_group_that_lost_something_is_told(db: Database, group_id: int) -> None:
+async def test_the_snapshot_of_a_group_reports_pruned_messages(db: Database, group_id: int) -> None:
     del group_id
     await db.prune(through=2)
     loss = (await db.snapshot(GROUP + b"g/t")).loss
@@ -133,7 +135,9 @@ async def test_members_are_counted_under_the_whole_filter(db: Database, group_id
     assert counts(await db.reopen()) == {b"t": 1, SHARED: 1}
 
 
-async def test_a_record_that_ends_is_told_by_its_number(db: Database, group_id: int) -> None:
+async def test_clean_start_and_expiry_return_the_id_of_the_deleted_record(
+    db: Database, group_id: int
+) -> None:
     del group_id
     one = await member(db, expiry_s=1)
     acquired = await db.do(Acquire(b"dev", A, b"", NOW_MS, clean=True, expiry_s=1))
