@@ -1,4 +1,4 @@
-"""History: what is appended, and how it is read."""
+"""Appending messages to the history, reading them by position and fetching them by offset."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A consumer that starts in the past of a filter costs its other subscribers nothing."""
+"""A new consumer that starts at an old offset causes no loss for a filter's other subscribers."""
 
 from storage.api import SINK_PREFIX
 from tests.storage.conformance.steps import compact, latest, offline_session, offsets

@@ -1,4 +1,8 @@
-"""Names come from strangers: up to 65,535 bytes of any Unicode, different in a single byte."""
+"""The store keeps similar client ids, user names, filters and topics apart.
+
+Clients choose these names. They can have up to 65,535 bytes of any Unicode, and may differ in a
+single byte.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ ALIKE: dict[str, tuple[bytes, ...]] = {
 
 @pytest.fixture(params=ALIKE)
 def names(request: pytest.FixtureRequest) -> tuple[bytes, ...]:
-    """Names that somebody might take for each other."""
+    """Names that a database might wrongly treat as equal."""
     return ALIKE[request.param]
 
 

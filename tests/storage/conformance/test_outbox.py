@@ -1,4 +1,4 @@
-"""The outbox, operation by operation."""
+"""The store operations of the outbox, a durable queue with leases, retries and dead letters."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.storage.outbox.harness import HOOK, Outbox
 
 @pytest.fixture
 def outbox(db: Database) -> Outbox:
-    """Of each backend."""
+    """An outbox on each kind of database."""
     return Outbox(db)
 
 
@@ -311,7 +311,7 @@ def test_a_worker_cannot_report_what_others_find_out(failure: Failure) -> None:
         Settle(Credential(1, 1), NOW_MS, failure)
 
 
-# ------------------------------------------------------------------------------- by the clock
+# ------------------------------------------------------------------------- leases and cleanup
 
 
 async def test_an_ended_lease_is_an_attempt_and_the_message_keeps_its_place(outbox: Outbox) -> None:
@@ -409,7 +409,7 @@ async def test_trim_of_all_queues_takes_the_oldest_wherever_it_is(outbox: Outbox
     assert (await outbox.counts()).dead == 1
 
 
-# -------------------------------------------------------------------------------- operating
+# ------------------------------------------------------------------------- admin operations
 
 
 async def test_dead_letters_are_told_in_pages_in_the_order_they_died(outbox: Outbox) -> None:

@@ -1,4 +1,8 @@
-"""Fenced claims: who no longer holds a message changes nothing, and goes on."""
+"""A worker that has lost its claim on an outbox message can no longer change the message.
+
+A worker proves its claim with a credential: the message id and the claim number. A claim is lost
+when its lease lapses, and ``Reap`` then returns the message to the queue.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,7 @@ from tests.support.clock import ManualClock
 
 @pytest.fixture(params=BACKENDS)
 async def db(request: pytest.FixtureRequest) -> AsyncIterator[Database]:
-    """A new, open database of each backend. Not encrypted besides: a seal is on bodies, and claims
-    are of rows; test_outbox has both."""
+    """A new, open database of each kind. Encryption is left out: it does not affect claims."""
     with scratch() as path:
         database = Database(BACKENDS[request.param](path))
         await database.open()
@@ -44,18 +47,18 @@ async def db(request: pytest.FixtureRequest) -> AsyncIterator[Database]:
 
 @pytest.fixture
 def outbox(db: Database) -> Outbox:
-    """Of each backend."""
+    """An outbox on each kind of database."""
     return Outbox(db)
 
 
 @pytest.fixture(params=ACTS)
 def act(request: pytest.FixtureRequest) -> Any:
-    """One of the operations that state a credential."""
+    """One of the operations that require a credential."""
     return ACTS[request.param]
 
 
 async def refuses(outbox: Outbox, act: Any, leased: Credential, found: str) -> None:
-    """Refused, and not a byte is different."""
+    """Assert that the operation is refused, and that the stored outbox is unchanged."""
     before = await outbox.stored()
     refused = ClaimNotHeld(0, leased.claim or 0, leased.message_id or 0, found)
     assert await outbox.db.do(act(leased, outbox.now_ms)) == refused
@@ -188,7 +191,7 @@ async def test_a_lease_is_extended_for_one_acquisition_not_for_a_worker(outbox: 
 async def test_of_extension_and_reap_the_first_that_commits_wins(
     outbox: Outbox, *, is_extended_first: bool
 ) -> None:
-    """The store did not answer for longer than the lease; both were waiting for it."""
+    """Both operations were queued while the store stalled for longer than the lease."""
     await outbox.enqueue()
     one = await outbox.claim_one()
     extend = Extend(one.credential, NOW_MS + 1, NOW_MS + 3 * LEASE_MS)
@@ -217,7 +220,7 @@ async def test_claims_hold_over_a_restart(outbox: Outbox) -> None:
 @pytest.mark.case("HK-13")
 @pytest.mark.parametrize("years", [-1, 1])
 async def test_a_clock_that_jumped_blocks_nothing_for_ever(outbox: Outbox, years: int) -> None:
-    """Over a restart; within a run the clock does not jump (storage.system.clock)."""
+    """The clock jumps during a restart. It cannot jump within a run (storage.system.clock)."""
     await outbox.enqueue()
     one = await outbox.claim_one()
     outbox.now_ms += years * 365 * 24 * 3600 * 1000
@@ -229,7 +232,7 @@ async def test_a_clock_that_jumped_blocks_nothing_for_ever(outbox: Outbox, years
     assert (await outbox.claim_one()).id == one.id
 
 
-# ------------------------------------------------------------------------- the table of moves
+# -------------------------------------------------------------------------- state transitions
 
 
 DOES: Final[dict[MessageEvent, Callable[[Outbox, Message], Awaitable[Any]]]] = {
@@ -278,10 +281,10 @@ async def test_a_message_moves_as_the_table_says_and_not_otherwise(
 
 
 class Node:
-    """A dispatcher: claims, sends, settles; with a clock of its own.
+    """A minimal dispatcher with its own clock, which claims, sends and settles messages.
 
-    sent: (message id, attempts before it), in the order they left. fate: what the receiver does
-    with a message: a failure, None = it takes it, or raises; it may take its time.
+    sent: (message id, earlier attempts) of each message, in the order of sending.
+    fate: plays the receiver. It returns a Failure, or None for success, and may raise or hang.
     """
 
     def __init__(self, db: Database, clock: ManualClock | None = None) -> None:
@@ -295,7 +298,7 @@ class Node:
         return None
 
     async def turn(self) -> None:
-        """Whatever is due."""
+        """Deliver all messages that are due."""
         more = True
         while more:
             claimed = await self.worker.claim()
@@ -407,7 +410,7 @@ async def test_a_refused_ack_ends_nothing_but_itself(db: Database) -> None:
 
 @pytest.mark.case("HK-06")
 async def test_a_cancelled_delivery_is_left_to_its_lease(db: Database) -> None:
-    """Between the send and the ack: it comes once more, after the lease, and not before."""
+    """The dispatcher is cancelled between sending and acknowledging."""
     outbox = Outbox(db)
     await outbox.enqueue()
     node, other = Node(db), Node(db)

@@ -1,4 +1,8 @@
-"""What a consumer is owed, and that compaction frees everything else."""
+"""Which messages count towards a consumer's backlog, and that compaction deletes all others.
+
+"Own messages" are those that a client published to its own No Local subscription. A message with
+the LATEST flag (``keep_latest``) is superseded by a newer message on its topic.
+"""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Producer and worker of a queue."""
+"""``Producer`` and ``Worker``, the asynchronous interface of an outbox queue."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.clock import ManualClock
 
 @pytest.fixture
 def clock() -> ManualClock:
-    """Begins where the database was opened."""
+    """A clock that starts at the time when the database was opened."""
     return ManualClock(NOW_MS)
 
 

@@ -1,4 +1,4 @@
-"""What is there after a restart: everything, under the same identity, with owners detached."""
+"""A reopened store has the same contents and identity, and all its sessions are offline."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Retained messages, by topic; wills, by incarnation."""
+"""Storing retained messages by topic, wills by incarnation, and states by key."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_a_retained_message_comes_back_with_every_field(db: Database) -> N
         expires_ms=1 << 44,
         properties=b"\1",
     )
-    full = full._replace(offset=(7 << 40) + 3)  # its number
+    full = full._replace(offset=(7 << 40) + 3)  # a retained message's own number
     plain = message(b"r/2", bytes(300_000), qos=0)
     assert await db.write(Retain(plain), Retain(full)) == [None, None]
     assert sorted(await db.store.retained()) == [plain, full]

@@ -1,4 +1,9 @@
-"""Prune: what may go, what goes, and what every consumer is told it has lost."""
+"""Which messages ``Prune`` deletes, and which consumers then see a loss.
+
+``before_ms`` deletes only messages that no consumer needs. ``through`` and ``older_than_ms`` force
+the deletion, as a limit does. For each topic, a watermark records the last deleted offset. Beyond
+``marks_max``, the lowest watermarks are folded into one offset for all topics, the coarse floor.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ async def loss(db: Database, client_id: bytes) -> Loss | None:
 
 
 async def ten(db: Database, topic: bytes = b"t") -> None:
-    """Ten entries, each in a block of its own."""
+    """Append ten entries, each in its own block."""
     await db.append_each(*(message(topic, b"%d" % n) for n in range(1, 11)))
 
 
@@ -389,10 +394,10 @@ async def test_what_had_expired_when_it_was_pruned_is_no_loss(db: Database) -> N
     assert await loss(db, b"mixed") == Loss(b"mixed", 1)
     assert await loss(db, b"both") == Loss(b"kept", 4)
     await db.append(short, short)
-    await db.prune(through=7, now_ms=NOW_MS - 1)  # these had not
+    await db.prune(through=7, now_ms=NOW_MS - 1)  # these messages have not expired yet
     assert await loss(db, b"short") == Loss(b"short", 7)
     await db.append(*(message(b"short/%d" % n, expires_ms=NOW_MS) for n in range(50)))
-    await db.prune(through=57, now_ms=NOW_MS)  # and leave no topics behind
+    await db.prune(through=57, now_ms=NOW_MS)  # expired messages leave no watermarks
     assert await loss(db, b"both") == Loss(b"short", 7)
 
 
@@ -407,7 +412,7 @@ async def test_what_has_qos_0_is_no_loss_when_it_is_pruned(db: Database) -> None
         assert await loss(db, b"mixed") == Loss(b"mixed", 1)
         assert await loss(db, b"both") == Loss(b"kept", 4)
     await db.append(*(message(b"never/%d" % n, qos=0) for n in range(50)))
-    await db.prune(through=56)  # and leave no topics behind
+    await db.prune(through=56)  # QoS 0 messages leave no watermarks
     assert await loss(db, b"both") == Loss(b"kept", 4)
 
 
@@ -558,7 +563,7 @@ async def test_pruning_while_a_replay_runs_is_told_in_the_next_range(db: Databas
     assert chunk.loss == Loss(b"t", 8)
 
 
-# ------------------------------------------------------------------------------ marks fold
+# ------------------------------------------------------------------------------ watermarks
 
 
 async def test_marks_beyond_the_maximum_fold_into_the_coarse_floor(db: Database) -> None:

@@ -1,4 +1,4 @@
-"""Subscriptions of a consumer, and the filters that all consumers share."""
+"""A consumer's stored subscriptions, and the count of subscribers for each filter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the databases and the file system do that could cost acknowledged messages."""
+"""Behaviour of LMDB, SQLite and the file system that could lose acknowledged messages."""
 
 import errno
 import json

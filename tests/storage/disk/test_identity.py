@@ -1,4 +1,8 @@
-"""When a database is taken for the one that was closed, and when a new generation is minted."""
+"""When opening a database starts a new generation.
+
+The store compares the database with its sidecar file. ``minted`` is the reason for a new
+generation, or "" if the generation is kept. ``boot`` counts how often the database was opened.
+"""
 
 from __future__ import annotations
 
@@ -163,7 +167,7 @@ async def test_crashes_between_the_commit_of_a_boot_and_the_sidecar_mint_nothing
     write = Sidecar.write
 
     def write_unless_new(self: Sidecar, path: Path) -> None:
-        """The disk says no to the sidecar of a boot that was committed just now."""
+        """Fail to write the sidecar for the boot that was just committed."""
         if self.boot == boot + 1:
             raise OSError(ENOSPC, "died", str(path))
         write(self, path)

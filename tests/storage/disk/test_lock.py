@@ -1,4 +1,4 @@
-"""One process at a time."""
+"""The data directory is locked against a second store, and its files are private."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_nobody_else_can_open_a_file_of_a_directory_that_was_there(
     files.directory.chmod(directory)
     before = os.umask(0)
     try:
-        for _ in range(2):  # and what an earlier version left open
+        for _ in range(2):  # the second round finds files that everybody may open
             db = files.database()
             await db.open()
             modes = {path.name: path.stat().st_mode & 0o777 for path in files.directory.iterdir()}

@@ -1,4 +1,4 @@
-"""What is found in the data directory: opened, created, or refused with a text that helps."""
+"""Opening a store refuses damaged, foreign and missing databases with a helpful error."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.storage.harness import NOW_MS, message
 
 
 async def refused(files: Files) -> StoreCorrupt:
-    """The refusal, after which nothing has changed."""
+    """Assert that opening fails and leaves the database unchanged. Return the error."""
     before = files.file.read_bytes() if files.file.exists() else None
     with pytest.raises(StoreCorrupt) as error:
         await files.start().open(now_ms=NOW_MS)
@@ -97,7 +97,7 @@ async def test_another_format_is_refused_by_name(files: Files, number: int) -> N
         txn.put(Space.META, _FORMAT_KEY, with_crc(_FORMAT.pack(number)))
 
     files.alter(work)
-    if files.kind == "sqlite":  # it has more than this version knows, or less
+    if files.kind == "sqlite":  # another format may have other tables
         connection = sqlite3.connect(files.file)
         connection.execute(f"ALTER TABLE {later} RENAME TO another")
         connection.close()

@@ -1,4 +1,4 @@
-"""A busy event loop makes way for a job, and goes on beside its disk."""
+"""A busy event loop pauses while the store's thread computes, and resumes when it waits for I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def worker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StoreThread]:
 
 
 async def follow_with(worker: StoreThread, job: Callable[[Any], None]) -> None:
-    """Post a job as a busy loop does: when the one before it is done."""
+    """Post a job from the callback of the previous job, as a busy event loop does."""
     posted = asyncio.get_running_loop().create_future()
 
     def post(_: object) -> None:

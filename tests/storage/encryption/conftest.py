@@ -1,4 +1,4 @@
-"""What the tests of sealing share: a scratch data directory of each kind, and keys."""
+"""Keys, and a scratch data directory of each kind, for the encryption tests."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ def raw_bytes(files: Files) -> bytes:
 
 
 async def everything_once(files: Files) -> None:
-    """A message in each place where one may be; then most of it is deleted again."""
+    """Store secrets as messages, retained messages, retained copies and wills, and delete some."""
     store = files.store()
     await store.open()
     dev = await store.subscriber(b"dev", TOPIC, b"plans/#")

@@ -83,7 +83,7 @@ async def test_a_repair_needs_the_keys_and_leaves_out_what_does_not_open(files: 
     await populate(files)
     for first in (3, 10, 90):
         files.flip_block(first, 40)
-    # found without a key, so that there is something to repair
+    # This fault is visible without a key, so that the first repair has work to do.
     files.write(lambda txn: txn.put(Space.CLIENT, b"nobody", bytes(8)))
     with pytest.raises(StoreUnusable, match="give its keys"):
         repair(files.data, keep_in=files.path / "kept")

@@ -1,4 +1,4 @@
-"""Keys: where they may come from, and that nothing of them is ever told."""
+"""Key files, key variables and the cipher. No error or repr may reveal a key."""
 
 from __future__ import annotations
 

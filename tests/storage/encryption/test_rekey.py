@@ -1,5 +1,4 @@
-"""Rotation: everything is encrypted with the new key beside traffic, and the old one is not
-needed."""
+"""Key rotation re-encrypts a store while it is in use, so that the old key is no longer needed."""
 
 from __future__ import annotations
 
@@ -140,7 +139,7 @@ async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> N
 
 
 async def test_a_key_that_comes_during_a_rekey_seals_everything(files: Files) -> None:
-    """What was encrypted with the second key by then must not be forgotten with it."""
+    """Rows that already have the second key must be re-encrypted before that key is dropped."""
     before = await populate(files)
     files.keyring = BOTH
     store = files.store()
@@ -246,7 +245,7 @@ async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: F
 
 
 async def test_sealing_a_store_later_leaves_nothing_in_clear_in_sqlite(files: Files) -> None:
-    """A free page of LMDB keeps what was in it until the page is used again."""
+    """LMDB is exempt, because a free page keeps its contents until the page is reused."""
     keyring, files.keyring = files.keyring, None
     secret = b"launch at dawn"
     store = files.store()

@@ -1,4 +1,4 @@
-"""Encrypted rows on disk: nothing can be read, moved, changed or put in their place."""
+"""Encrypted rows cannot be read without the key, and moved, changed or forged rows are rejected."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_no_payload_is_anywhere_in_the_files(files: Files) -> None:
 
 
 async def test_without_keys_the_files_have_it_in_clear(files: Files) -> None:
-    """The search above finds what it looks for."""
+    """This control shows that the search in the previous test can find a payload."""
     files.keyring = None
     await everything_once_unsealed(files)
     assert SECRET in raw_bytes(files)
@@ -123,7 +123,7 @@ async def test_a_database_from_before_encryption_stays_readable(files: Files) ->
     assert SECRET not in raw_bytes(files)
 
 
-# ------------------------------------------------------------------------- what does not open
+# ------------------------------------------------------------------ rows that fail to decrypt
 
 
 def rows(files: Files, space: Space) -> dict[bytes, bytes]:
@@ -258,7 +258,7 @@ async def test_a_row_of_another_database_does_not_open(files: Files) -> None:
 async def test_a_row_that_is_not_encrypted_is_not_taken_for_one_of_ours(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Who can write to the file cannot put a message of his own into an encrypted database."""
+    """Write access to the file is not enough to insert a message."""
     plain = Files(files.path / "plain", files.kind)
     for some in (plain, files):
         store = some.store()
@@ -292,7 +292,7 @@ async def test_what_is_logged_has_no_payload_and_no_key(
 
 
 def test_a_reader_takes_a_database_as_it_is(files: Files) -> None:
-    """``unlock`` for those who only look: nothing is written, whatever keys they have."""
+    """A plain database stays plain, even if the reader has keys."""
     database = open_database(files.path / files.database.name, files.kind, create=True)
     try:
         assert unlock(database, BOTH, path="x", is_readonly=True) is None

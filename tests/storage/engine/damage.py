@@ -10,7 +10,7 @@ Corruption = Callable[[WriteTxn], object]
 
 
 def drop(space: Space, *, last: bool = False) -> Corruption:
-    """Delete the first or the last row of a space."""
+    """Return a function that deletes the first or the last row of a key space."""
 
     def work(txn: WriteTxn) -> None:
         (key, _), *_ = list(txn.scan(space, reverse=last))
@@ -20,7 +20,7 @@ def drop(space: Space, *, last: bool = False) -> Corruption:
 
 
 def flip(space: Space, at: int) -> Corruption:
-    """Flip a bit in the first row of a space."""
+    """Return a function that flips a bit in the first row of a key space."""
 
     def work(txn: WriteTxn) -> None:
         (key, value), *_ = list(txn.scan(space))

@@ -21,7 +21,7 @@ async def db(files):
 
 @pytest.fixture
 def calls(monkeypatch):
-    """(method, space) -> how often a transaction was called so."""
+    """Count the calls on database transactions, by (method, key space)."""
     counts = Counter()
 
     def count(kind, name):
@@ -40,7 +40,7 @@ def calls(monkeypatch):
 
 
 async def devices(db, count, topic_filter, *, offline=False):
-    """The first consumers of a store: device n has the id n."""
+    """Create subscribed devices in an empty store, so that device n has the consumer id n."""
     for_each = [
         [
             Acquire(b"%d" % n, A, b"", NOW_MS),

@@ -1,4 +1,4 @@
-"""The durable stores from below: their files, and the rows in them."""
+"""Direct access to the files and rows of a store on disk."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KINDS: Final[tuple[Kind, ...]] = ("lmdb", "sqlite")
 
 
 class Files:
-    """A data directory; a Backend of the harness, to be looked into while it is closed."""
+    """A data directory. It is a Backend of the harness, and can alter a closed database."""
 
     def __init__(self, kind: Kind, directory: Path, *, map_bytes_max: int | None = None) -> None:
         self.kind = kind

@@ -13,7 +13,7 @@ from tests.storage.harness import Database, matching, message
 
 
 class Counting:
-    """A ReadTxn that counts blocks of history and steps in all spaces."""
+    """A ReadTxn that counts the history blocks read (``blocks``) and all rows read (``steps``)."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
@@ -49,7 +49,8 @@ async def as_subscriber(db, after, *filters, most=1000):
 
 
 async def two_topics(files: Files) -> None:
-    """Blocks 1-3, 4-6 of a, b, a each, in a database whose index is up to date but for block 7."""
+    """Store two indexed blocks (1-3, 4-6) with the topics a, b, a, and an unindexed block 7 on
+    c."""
     db = files.database()
     await db.open()
     for topic in (b"a", b"b", b"c", b"none"):
@@ -62,7 +63,7 @@ async def two_topics(files: Files) -> None:
 
 
 async def damaged(db: Database, *topics: bytes) -> int:
-    """Where a read of topics is refused; 0 = it is not."""
+    """Read these topics to the end. Return the offset of the first damaged entry, or 0."""
     try:
         after = 0
         while found := await as_subscriber(db, after, *topics):

@@ -1,4 +1,7 @@
-"""A backlog costs what is delivered or found, counted in rows and decoded blocks."""
+"""Reading, counting and compacting a backlog does no work for unrelated messages or sessions.
+
+The tests count database calls and decoded blocks instead of measuring time.
+"""
 
 import asyncio
 
@@ -53,7 +56,7 @@ async def read(db, *filters):
 
 
 async def in_turn(db, count, rounds):
-    """Queue a message for each of so many offline devices, again and again."""
+    """Create ``count`` offline devices, and queue one message for each device in each round."""
     ids = await devices(db, count, b"f/%d/#", offline=True)
     sent = []
     for _ in range(rounds):
@@ -78,7 +81,7 @@ async def test_returns_one_by_one_do_not_rewrite_their_blocks_each_time(db, call
         await db.do(Detach(n, A, NOW_MS, cursor=8000))
         await compact(db, topics_max=2048)
     assert calls["put", Space.HISTORY] <= 5 * 8
-    for _ in range(8):  # the runs of some seconds
+    for _ in range(8):  # as many runs as a broker makes in a few seconds
         await compact(db, topics_max=2048)
     assert (await db.store.log()).messages == 195 * 40
 

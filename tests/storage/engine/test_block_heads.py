@@ -1,4 +1,7 @@
-"""Compaction reads the payloads of a large block only if it needs them."""
+"""Compaction reads the payloads of a large block only if it needs them.
+
+The writer caches the head of such a block, which is the part before the payloads.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""``check`` finds what is wrong: one row of a sound database is spoiled at a time."""
+"""``check`` reports each kind of damage. Each case corrupts one row of a healthy database."""
 
 from __future__ import annotations
 
@@ -72,12 +72,12 @@ def put(space: Space, key: bytes, value: bytes = b"") -> Corruption:
 
 
 def claim(claim: Claim) -> Corruption:
-    """In the place of the first consumer's."""
+    """Replace a claim of the first consumer."""
     return put(Space.CLAIM, U64_U64.pack(1, claim.number), encode_claim(1, claim))
 
 
 def row(message_id: int, **changes: Any) -> Corruption:
-    """Change a row of the outbox and nothing that leads to it."""
+    """Change a row of the outbox without updating its indexes."""
 
     def work(txn: WriteTxn) -> None:
         raw = txn.get(Space.OUTBOX, U64.pack(message_id))
@@ -194,7 +194,7 @@ async def test_a_spoiled_row_is_told(
     if sentence.startswith("the database"):  # it cannot be opened
         found = files.alter(check)
     else:
-        # the opening would put some of it right
+        # Opening the store would repair some of the damage.
         monkeypatch.setattr("storage.engine.consumers.operations.detach_all", lambda *_: None)
         db = files.database()
         await db.open()

@@ -1,4 +1,4 @@
-"""Processes that are killed, and disks that are full or held by somebody else."""
+"""The store with killed processes, full disks and locks held by other programs."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_what_was_reported_is_there_after_a_kill(files: Files, batches: in
 async def test_what_was_reported_of_the_outbox_is_there_after_a_kill(
     files: Files, lines: int
 ) -> None:
-    """Each role on a connection of its own, beside the writer of the history."""
+    """A producer and a worker run alongside the writer of the history."""
     with writer(files, "outbox") as process:
         assert process.stdout is not None
         reported = [process.stdout.readline() for _ in range(lines)]
@@ -98,7 +98,7 @@ async def test_a_full_disk_refuses_batches_whole_and_goes_on_when_there_is_room(
 
 @pytest.mark.case("HK-19")
 def test_a_disk_that_is_full_has_room_again_when_history_is_pruned(files: Files) -> None:
-    """On a file system of its own, 48 MiB, where this process may make one."""
+    """The test mounts a file system of 48 MiB, and is skipped if that is not allowed."""
     files.directory.mkdir()
     what = f"mount -t tmpfs -o size=48m tmpfs {files.directory} && exec "
     if subprocess.call([*IN_MOUNT_NAMESPACE, f"{what} true"], stderr=subprocess.DEVNULL):
@@ -130,7 +130,7 @@ async def test_what_is_pruned_is_given_back_to_the_disk(tmp_path: Path) -> None:
 
 
 async def test_commits_write_over_what_is_in_the_file_already(files: Files) -> None:
-    """A sync then has no new length of the file to write down."""
+    """A sync then does not have to record a new file length."""
     db = files.database()
     await db.open()
     await db.append(message())
@@ -162,7 +162,7 @@ async def test_a_map_that_was_opened_on_a_full_disk_grows_when_that_has_room(
 async def test_a_map_that_could_not_be_opened_again_is_opened_by_a_later_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A meta page could not be written, and the disk fails on."""
+    """LMDB could not write a meta page, and the disk keeps failing for a while."""
     db = Files("lmdb", tmp_path).database()
     await db.open()
     await db.append(message(payload=b"before"))
@@ -182,7 +182,7 @@ async def test_a_map_that_could_not_be_opened_again_is_opened_by_a_later_write(
 
 
 async def test_a_backup_that_was_killed_does_not_keep_the_file_growing(tmp_path: Path) -> None:
-    """Who reads an LMDB file keeps the pages of that moment from being used again."""
+    """An LMDB reader prevents the reuse of the pages in its snapshot."""
     files = Files("lmdb", tmp_path)
     db = files.database()
     await db.open()

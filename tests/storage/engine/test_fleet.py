@@ -1,4 +1,7 @@
-"""What a fleet costs the store, counted in rows: journal, compaction and the index by filter."""
+"""The journal, compaction and the filter index stay correct and cheap with many devices.
+
+Costs are measured in database calls and stored bytes.
+"""
 
 import random
 from shutil import copytree
@@ -297,12 +300,13 @@ async def test_long_topics_do_not_grow_the_marks_beyond_their_limit(db):
 
 
 async def test_a_writer_that_reloads_its_memory_writes_the_same_rows(db, files, monkeypatch):
-    """As a replica that restarts does. A failed batch makes it reload."""
+    """A restarted replica reloads its state. Here a failed batch forces each reload."""
     monkeypatch.setattr(journal, "CAPACITY_BYTES_MIN", 2000)
     twin = Files(files.kind, files.directory / "twin").database()
     await twin.open()
     commit = db.commit
-    spaces = [space for space in Space if space not in {Space.META, Space.CONSUMER}]  # identity
+    # the excluded spaces contain the database's identity
+    spaces = [space for space in Space if space not in {Space.META, Space.CONSUMER}]
 
     def rows(txn):
         return [list(txn.scan(space)) for space in spaces]

@@ -1,4 +1,4 @@
-"""A message that cannot be read holds up nobody, and is told."""
+"""A damaged outbox message is reported, and does not block other messages."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.storage.outbox.harness import HOOK, Outbox
 
 
 async def damaged(files: Files, space: Space, message_id: int, **claim: Any) -> Database:
-    """Three messages, of which one is spoiled."""
+    """Open a store with three outbox messages, one of which is damaged."""
     db = files.database()
     await db.open()
     await Outbox(db).some(3, body=message(expires_ms=NOW_MS + 1000))

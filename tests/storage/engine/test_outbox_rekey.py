@@ -1,4 +1,4 @@
-"""The outbox is written to while keys are rotated: the old key is done with."""
+"""Outbox messages that are written during a key rotation do not need the old key."""
 
 from __future__ import annotations
 

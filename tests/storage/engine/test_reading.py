@@ -1,4 +1,7 @@
-"""What a read costs, and what damage does to it: told to who may miss something, to nobody else."""
+"""The cost of a read, and that damage is reported only to readers that may miss a message.
+
+The "tail" is the newest blocks, which are not yet in the filter index.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ TAIL = 20
 
 
 async def filled(files: Files) -> Database:
-    """Blocks of ten entries: nine of busy topics, and one in a hundred of them of a rare one."""
+    """Store blocks of nine entries on busy topics. Every hundredth block also has a rare topic."""
     db = files.database()
     await db.open()
     await db.subscriber(b"dev", b"rare/1", b"rare/+", b"rare/#", b"busy/#", b"#")
@@ -33,7 +36,7 @@ async def filled(files: Files) -> Database:
 
 
 def cost(files: Files, after: int, *filters: bytes) -> tuple[list[Entry], Counting]:
-    """A whole read of a closed database, and what it did."""
+    """Read a closed database to its head. Return the entries and the counts of rows."""
 
     def work(txn: WriteTxn) -> tuple[list[Entry], Counting]:
         counting = Counting(txn)

@@ -1,4 +1,4 @@
-"""A device that wakes and leaves costs few rows, and what the writer remembers for that is true."""
+"""A reconnect accesses few rows, and the record that the writer caches for it is never stale."""
 
 from __future__ import annotations
 
