@@ -23,9 +23,7 @@ async def test_offsets_run_on_from_one_batch_to_the_next(db: Database) -> None:
 
 
 @pytest.mark.parametrize("offset", [0, 2, 4, 5], ids=["zero", "again", "gap", "far"])
-async def test_an_entry_that_leaves_a_gap_or_comes_again_is_a_bug(
-    db: Database, offset: int
-) -> None:
+async def test_appending_with_a_skipped_or_repeated_offset_fails(db: Database, offset: int) -> None:
     await db.append(message(), message())
     with pytest.raises(AssertionError):
         await db.write(entries=[message()._replace(offset=offset)])
@@ -38,7 +36,7 @@ async def test_a_gap_inside_a_batch_is_a_bug_and_appends_nothing(db: Database) -
     assert await db.history() == []
 
 
-async def test_entries_come_back_with_every_field(db: Database) -> None:
+async def test_stored_entries_keep_every_field(db: Database) -> None:
     appended = await db.append(
         message(b"a/b", b"\x00\xff\x00", qos=1),
         message(b"a", b"p", qos=2, flags=RETAINED, origin=b"publisher"),
@@ -54,7 +52,7 @@ async def test_entries_come_back_with_every_field(db: Database) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 65_536, 262_144, 1 << 20])
-async def test_a_payload_of_any_size_comes_back_as_it_was(db: Database, size: int) -> None:
+async def test_a_payload_of_any_size_is_read_back_unchanged(db: Database, size: int) -> None:
     payload = (bytes(range(251)) * (size // 251 + 1))[:size]
     appended = await db.append(
         message(payload=b"before"), message(payload=payload), message(payload=b"after")
@@ -65,13 +63,13 @@ async def test_a_payload_of_any_size_comes_back_as_it_was(db: Database, size: in
     assert await db.store.fetch([3, 2, 1]) == appended[::-1]
 
 
-async def test_a_batch_of_thousands_is_one_history(db: Database) -> None:
+async def test_a_batch_of_thousands_of_messages_is_read_back_in_order(db: Database) -> None:
     appended = await db.append(*(message(b"t/%d" % (n % 7), b"%d" % n) for n in range(3000)))
     assert await db.history() == appended
     assert await db.read_all(0, matching(b"t/3"), filters=[b"t/3"]) == appended[3::7]
 
 
-async def test_many_small_batches_are_one_history(db: Database) -> None:
+async def test_many_small_batches_are_read_back_in_order(db: Database) -> None:
     appended = await db.append_each(*(message(b"t/%d" % (n % 3), b"%d" % n) for n in range(200)))
     assert await db.history() == appended
     assert await db.read_all(30, matching(b"t/1")) == appended[31::3]
@@ -87,7 +85,7 @@ async def test_read_gives_what_comes_after_a_position(db: Database) -> None:
     assert (await db.read(5)).through == 5
 
 
-async def test_read_takes_what_is_accepted_with_the_qos_it_is_accepted_at(db: Database) -> None:
+async def test_read_returns_accepted_topics_with_their_accepted_qos(db: Database) -> None:
     first, _, third = await db.append(message(b"a"), message(b"b"), message(b"c"))
     qos = {b"a": 1, b"b": 0, b"c": 2}
     chunk = await db.read(accept=lambda topic: qos[topic])
@@ -117,7 +115,7 @@ async def test_read_ends_a_range_when_it_has_enough_bytes(db: Database) -> None:
     assert await db.read_all(0, everything, bytes_max=10_000) == appended
 
 
-async def test_a_range_has_an_entry_however_large_it_is(db: Database) -> None:
+async def test_a_read_returns_one_entry_even_above_the_byte_limit(db: Database) -> None:
     small, large, other = await db.append_each(
         message(b"no"), message(payload=bytes(400_000)), message(payload=bytes(400_000))
     )
@@ -127,7 +125,7 @@ async def test_a_range_has_an_entry_however_large_it_is(db: Database) -> None:
     assert await db.read_all(0, everything, bytes_max=1) == [small, large, other]
 
 
-async def test_a_range_has_an_entry_however_far_away_it_is(db: Database) -> None:
+async def test_a_read_finds_its_entry_behind_many_unrelated_entries(db: Database) -> None:
     await db.append(*(message(b"other", bytes(1000)) for _ in range(700)))
     (wanted,) = await db.append(message(b"t"))
     chunk = await db.read(0, matching(b"t"), entries_max=1, bytes_max=1)
@@ -172,7 +170,7 @@ async def test_reading_by_topic_and_by_scan_give_the_same(db: Database) -> None:
                 assert scanned == expected, (filters, after)
 
 
-async def test_reading_by_topic_goes_on_after_pruning_and_a_restart(db: Database) -> None:
+async def test_reading_by_topic_works_after_pruning_and_a_restart(db: Database) -> None:
     history = await db.append_each(*(message(TOPICS[n % len(TOPICS)]) for n in range(300)))
     for through in (3, 64, 65, 130, 299):
         await db.prune(through=through)
@@ -231,7 +229,7 @@ async def test_fetch_of_a_pruned_entry_says_which_one_is_gone(db: Database) -> N
     assert gone.value == EntryGone(2)
 
 
-async def test_it_is_known_when_an_entry_was_stored(db: Database) -> None:
+async def test_stored_ms_returns_the_time_when_an_entry_was_stored(db: Database) -> None:
     for now_ms in (1_000, 2_000, 3_000):
         await db.append(message(), message(), stored_ms=now_ms)
     found = [await db.store.stored_ms(offset) for offset in range(8)]

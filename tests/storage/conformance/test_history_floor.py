@@ -9,7 +9,7 @@ from tests.storage.harness import NOW_MS, message
 
 
 @pytest.mark.parametrize("how", ["erased", "forced"])
-async def test_the_floor_passes_what_the_next_block_has_lost_before(db, how):
+async def test_the_floor_skips_entries_already_erased_from_the_next_block(db, how):
     await db.subscriber(b"dev", b"#")
     await db.append(message(b"a"))
     await db.append(message(b"a"), message(b"a"))

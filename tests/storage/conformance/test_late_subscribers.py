@@ -5,7 +5,7 @@ from tests.storage.conformance.steps import compact, latest, offline_session, of
 from tests.storage.harness import message
 
 
-async def test_what_was_superseded_stays_no_loss_when_another_consumer_starts_before_it(db):
+async def test_a_superseded_message_is_a_loss_only_to_a_sink_that_starts_before_it(db):
     await db.append(message(b"t/other"))
     await offline_session(db, b"dev", b"t/#")
     await db.append_each(latest(b"t/1"), latest(b"t/1"))

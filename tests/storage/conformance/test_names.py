@@ -110,7 +110,7 @@ async def test_topics_that_look_alike_are_different_topics(
     assert await db.history() == [entry for entries in appended for entry in entries]
 
 
-async def test_topics_that_look_alike_are_lost_one_by_one(
+async def test_losses_of_topics_that_look_alike_are_tracked_separately(
     db: Database, names: tuple[bytes, ...]
 ) -> None:
     consumers = [await db.subscriber(b"c%d" % n, name) for n, name in enumerate(names)]
@@ -136,7 +136,7 @@ async def test_retained_messages_of_topics_that_look_alike_are_kept_apart(
     assert {entry.topic for entry in await db.store.retained()} == set(names[1:])
 
 
-async def test_names_in_a_will_come_back(db: Database, names: tuple[bytes, ...]) -> None:
+async def test_names_in_a_will_are_stored_unchanged(db: Database, names: tuple[bytes, ...]) -> None:
     left = {
         bytes([n]) * 16: Will(name, bytes([n]) * 16, name, message(name, origin=name))
         for n, name in enumerate(names)
@@ -145,7 +145,7 @@ async def test_names_in_a_will_come_back(db: Database, names: tuple[bytes, ...])
     assert await db.wills(await db.reopen()) == left
 
 
-async def test_the_longest_names_all_at_once(db: Database) -> None:
+async def test_all_names_can_have_the_maximum_length_at_once(db: Database) -> None:
     consumer = (await db.acquire(LONG, user=LONG)).consumer
     await db.subscriber(b"other", LONG)
     appended = await db.append(message(LONG, b"", origin=LONG, properties=LONG))

@@ -77,7 +77,7 @@ async def test_a_message_comes_back_as_it_was_enqueued(outbox: Outbox) -> None:
     assert await outbox.counts() == Backlog(HOOK, waiting=1, oldest_due_ms=NOW_MS)
 
 
-async def test_a_key_that_is_known_enqueues_nothing_whatever_became_of_it(outbox: Outbox) -> None:
+async def test_a_known_key_prevents_a_duplicate_even_after_failed_attempts(outbox: Outbox) -> None:
     first = await outbox.enqueue(key=b"k")
     for verdict in (None, Failure.UNAVAILABLE, Failure.REJECTED):
         before = await outbox.stored()
@@ -102,7 +102,7 @@ async def test_a_key_is_free_again_when_its_message_is_purged(outbox: Outbox) ->
     assert again.id > first.id
 
 
-async def test_not_before_is_not_due_before(outbox: Outbox) -> None:
+async def test_a_message_cannot_be_claimed_before_its_not_before_time(outbox: Outbox) -> None:
     await outbox.enqueue(not_before_ms=NOW_MS + 10)
     await outbox.enqueue(not_before_ms=NOW_MS - 10)
     assert ids(await outbox.claim()) == [2]
@@ -113,7 +113,9 @@ async def test_not_before_is_not_due_before(outbox: Outbox) -> None:
     assert ids(await outbox.claim()) == [1]
 
 
-async def test_a_newer_message_supersedes_those_that_wait(outbox: Outbox) -> None:
+async def test_a_newer_message_supersedes_a_waiting_message_with_the_same_key(
+    outbox: Outbox,
+) -> None:
     first = await outbox.enqueue(supersede_key=b"room")
     await outbox.enqueue(supersede_key=b"hall")
     await outbox.enqueue(supersede_key=b"room", queue=b"other")
@@ -164,7 +166,7 @@ async def test_claims_are_disjoint(outbox: Outbox) -> None:
     assert await outbox.claim(queue=b"never") == Claimed(())
 
 
-async def test_each_claim_has_a_number_of_its_own_for_ever(outbox: Outbox) -> None:
+async def test_claim_numbers_are_not_reused_after_a_restart(outbox: Outbox) -> None:
     await outbox.some(3)
     numbers = [(await outbox.claim_one(limit=1)).claim for _ in range(2)]
     await outbox.claim(queue=b"never")
@@ -173,7 +175,9 @@ async def test_each_claim_has_a_number_of_its_own_for_ever(outbox: Outbox) -> No
     assert numbers == [1, 2, 3]
 
 
-async def test_a_claim_is_bounded_in_bytes_but_takes_one(outbox: Outbox) -> None:
+async def test_a_claim_respects_its_byte_limit_but_takes_at_least_one_message(
+    outbox: Outbox,
+) -> None:
     for size in (100, 10, 10):
         await outbox.enqueue(message(payload=bytes(size)))
     first = await outbox.claim(bytes_max=50)
@@ -182,7 +186,7 @@ async def test_a_claim_is_bounded_in_bytes_but_takes_one(outbox: Outbox) -> None
     assert (ids(second), second.more) == ([2], True)
 
 
-async def test_what_lapsed_is_claimed_alone(outbox: Outbox) -> None:
+async def test_a_message_whose_lease_lapsed_is_claimed_alone(outbox: Outbox) -> None:
     await outbox.some(2)
     await outbox.claim(until_ms=NOW_MS + 1)
     await outbox.db.do(Reap(NOW_MS + 1, 10))
@@ -207,7 +211,7 @@ async def test_what_expired_is_not_claimed(outbox: Outbox) -> None:
     assert gone.attempts == 0
 
 
-async def test_counts_say_when_to_come_back(outbox: Outbox) -> None:
+async def test_the_backlog_reports_the_earliest_due_time(outbox: Outbox) -> None:
     assert await outbox.db.store.outbox.backlog() == []
     await outbox.some(2, not_before_ms=NOW_MS + 50)
     await outbox.enqueue(not_before_ms=NOW_MS + 20)
@@ -220,7 +224,7 @@ async def test_counts_say_when_to_come_back(outbox: Outbox) -> None:
 # --------------------------------------------------------------------------------- settling
 
 
-async def test_done_keeps_the_tale_and_not_the_body(outbox: Outbox) -> None:
+async def test_a_done_message_keeps_its_metadata_but_not_its_body(outbox: Outbox) -> None:
     await outbox.enqueue()
     one = await outbox.claim_one()
     outbox.now_ms += 5
@@ -262,7 +266,7 @@ async def test_the_last_attempt_that_fails_makes_a_dead_letter(outbox: Outbox) -
     assert await outbox.counts() == Backlog(HOOK, dead=1, dead_bytes=2)
 
 
-async def test_without_a_limit_it_is_tried_for_ever(outbox: Outbox) -> None:
+async def test_a_message_without_an_attempt_limit_is_retried_for_ever(outbox: Outbox) -> None:
     await outbox.enqueue(attempts_max=0)
     for _ in range(10):
         assert await outbox.settle(await outbox.claim_one(), Failure.UNAVAILABLE) is State.WAITING
@@ -276,7 +280,7 @@ async def test_a_dead_letter_keeps_its_body(outbox: Outbox) -> None:
     assert (dead.failure, dead.attempts, dead.message) == (Failure.UNREADABLE, 1, message())
 
 
-async def test_expired_before_it_was_sent_is_no_attempt(outbox: Outbox) -> None:
+async def test_an_expiry_before_sending_does_not_count_as_an_attempt(outbox: Outbox) -> None:
     await outbox.enqueue()
     one = await outbox.claim_one()
     assert await outbox.settle(one, Failure.EXPIRED) is State.EXPIRED
@@ -306,7 +310,7 @@ async def test_an_extension_moves_the_lease_on_and_never_back(outbox: Outbox) ->
 
 
 @pytest.mark.parametrize("failure", set(Failure) - set(SETTLED_BY))
-def test_a_worker_cannot_report_what_others_find_out(failure: Failure) -> None:
+def test_settle_rejects_failures_that_workers_may_not_report(failure: Failure) -> None:
     with pytest.raises(ValueError, match="a worker does not report"):
         Settle(Credential(1, 1), NOW_MS, failure)
 
@@ -325,7 +329,7 @@ async def test_an_ended_lease_is_an_attempt_and_the_message_keeps_its_place(outb
     assert lapsed.due_ms == NOW_MS
 
 
-async def test_reaping_goes_by_the_end_of_the_lease_in_steps(outbox: Outbox) -> None:
+async def test_reap_works_in_limited_steps_in_order_of_lease_end(outbox: Outbox) -> None:
     await outbox.some(4, attempts_max=1)
     for ahead_ms in (40, 10, 30, 20):
         await outbox.claim(limit=1, until_ms=NOW_MS + ahead_ms)
@@ -333,7 +337,7 @@ async def test_reaping_goes_by_the_end_of_the_lease_in_steps(outbox: Outbox) -> 
     assert await outbox.db.do(Reap(NOW_MS + 30, 2)) == Reaped((), (3,), more=False)
 
 
-async def test_at_an_opening_every_lease_ends(outbox: Outbox) -> None:
+async def test_reap_with_all_leases_also_ends_unexpired_leases(outbox: Outbox) -> None:
     await outbox.some(4)
     await outbox.claim(limit=3, until_ms=NOW_MS + 60_000)
     at_opening = Reap(NOW_MS + 5, 2, all_leases=True)
@@ -390,7 +394,7 @@ async def test_trim_deletes_the_oldest_dead_letters_of_a_queue_that_has_too_many
     assert await outbox.db.do(Trim(2, 999, 9, 999, 9)) == Trimmed((), more=False)
 
 
-async def test_trim_goes_by_the_bytes_of_bodies_too(outbox: Outbox) -> None:
+async def test_trim_also_limits_the_bytes_of_dead_letters(outbox: Outbox) -> None:
     for size in (100, 10, 10, 10):
         await outbox.dead(body=message(payload=bytes(size), topic=b"t"))
         outbox.now_ms += 1
@@ -400,7 +404,7 @@ async def test_trim_goes_by_the_bytes_of_bodies_too(outbox: Outbox) -> None:
     assert (await outbox.counts()).dead_bytes == 22
 
 
-async def test_trim_of_all_queues_takes_the_oldest_wherever_it_is(outbox: Outbox) -> None:
+async def test_the_total_limit_trims_the_oldest_dead_letters_of_any_queue(outbox: Outbox) -> None:
     for queue in (HOOK, b"hoo", b"hoo", HOOK):
         await outbox.dead(queue=queue)
         outbox.now_ms += 1
@@ -412,7 +416,7 @@ async def test_trim_of_all_queues_takes_the_oldest_wherever_it_is(outbox: Outbox
 # ------------------------------------------------------------------------- admin operations
 
 
-async def test_dead_letters_are_told_in_pages_in_the_order_they_died(outbox: Outbox) -> None:
+async def test_dead_letters_are_listed_in_pages_in_order_of_failure(outbox: Outbox) -> None:
     await outbox.some(5)
     await outbox.some(1, queue=b"hoo")
     leased = (await outbox.claim()).messages
@@ -450,7 +454,7 @@ async def test_a_reissue_is_a_fresh_message_and_is_recorded(outbox: Outbox) -> N
     assert await outbox.db.store.outbox.audit(after=1) == []
 
 
-async def test_a_reissue_is_refused_while_a_newer_one_lives(outbox: Outbox) -> None:
+async def test_a_reissue_is_refused_while_a_superseding_message_is_pending(outbox: Outbox) -> None:
     old = await outbox.dead(supersede_key=b"room")
     newer = await outbox.enqueue(supersede_key=b"room")
     refused = ReissueRefused(old.id, "live", newer.id)
@@ -476,7 +480,7 @@ async def test_only_a_dead_letter_with_a_body_is_reissued_and_once(outbox: Outbo
         assert await outbox.stored() == before
 
 
-async def test_a_reissue_does_not_die_of_the_deadline_that_is_over(outbox: Outbox) -> None:
+async def test_a_reissue_clears_an_expiry_time_that_has_passed(outbox: Outbox) -> None:
     old = await outbox.dead(body=message(expires_ms=NOW_MS + 5))
     outbox.now_ms += 5
     fresh = await outbox.db.do(Reissue(old.id, outbox.now_ms, b"ann"))
@@ -486,7 +490,7 @@ async def test_a_reissue_does_not_die_of_the_deadline_that_is_over(outbox: Outbo
     assert one.message.expires_ms == 0
 
 
-async def test_the_audit_is_purged_by_itself(outbox: Outbox) -> None:
+async def test_audit_records_have_their_own_purge_time(outbox: Outbox) -> None:
     for _ in range(3):
         old = await outbox.dead()
         await outbox.db.do(Reissue(old.id, outbox.now_ms, b"ann"))
@@ -554,7 +558,7 @@ async def test_a_session_gives_a_delivery_up_as_a_dead_letter(db: Database, outb
     assert refused == ReissueRefused(erased.id, "erased")
 
 
-async def test_a_dead_letter_keeps_what_its_receiver_said(outbox: Outbox) -> None:
+async def test_a_dead_letter_keeps_the_response_of_its_receiver(outbox: Outbox) -> None:
     said = b"HTTP 422: field 'temp' is missing"
     ids = await outbox.some(3)
     for message_id in ids:

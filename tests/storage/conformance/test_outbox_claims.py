@@ -88,7 +88,7 @@ async def test_a_claim_that_was_taken_by_another_worker_settles_nothing(
     assert await outbox.settle(mine) is State.DONE
 
 
-async def test_a_claim_that_was_made_again_refuses_the_older_one(outbox: Outbox, act: Any) -> None:
+async def test_reclaiming_a_message_invalidates_the_older_claim(outbox: Outbox, act: Any) -> None:
     await outbox.enqueue()
     old = await outbox.claim_one()
     await outbox.db.do(Release(old.credential, NOW_MS))
@@ -115,14 +115,16 @@ async def test_a_claim_that_was_reaped_is_refused(outbox: Outbox, act: Any) -> N
 
 
 @pytest.mark.parametrize("failure", [Failure.NONE, Failure.REJECTED, Failure.EXPIRED])
-async def test_what_has_ended_is_refused(outbox: Outbox, act: Any, failure: Failure) -> None:
+async def test_a_claim_on_a_finished_message_is_refused(
+    outbox: Outbox, act: Any, failure: Failure
+) -> None:
     await outbox.enqueue()
     one = await outbox.claim_one()
     state = await outbox.settle(one, failure)
     await refuses(outbox, act, one.credential, state.name.lower())
 
 
-async def test_what_was_superseded_is_refused(outbox: Outbox, act: Any) -> None:
+async def test_a_claim_on_a_superseded_message_is_refused(outbox: Outbox, act: Any) -> None:
     await outbox.enqueue(supersede_key=b"k")
     one = await outbox.claim_one()
     await outbox.enqueue(supersede_key=b"k")
@@ -178,7 +180,7 @@ async def test_a_late_retry_leaves_the_new_claim_its_lease(outbox: Outbox) -> No
     assert (kept.claim, kept.until_ms) == (new.claim, new.until_ms)
 
 
-async def test_a_lease_is_extended_for_one_acquisition_not_for_a_worker(outbox: Outbox) -> None:
+async def test_extending_a_lease_does_not_extend_other_claims(outbox: Outbox) -> None:
     await outbox.some(2)
     first = await outbox.claim_one(limit=1)
     second = await outbox.claim_one(limit=1)
@@ -219,7 +221,7 @@ async def test_claims_hold_over_a_restart(outbox: Outbox) -> None:
 
 @pytest.mark.case("HK-13")
 @pytest.mark.parametrize("years", [-1, 1])
-async def test_a_clock_that_jumped_blocks_nothing_for_ever(outbox: Outbox, years: int) -> None:
+async def test_a_lease_still_ends_after_the_wall_clock_jumped(outbox: Outbox, years: int) -> None:
     """The clock jumps during a restart. It cannot jump within a run (storage.system.clock)."""
     await outbox.enqueue()
     one = await outbox.claim_one()
@@ -259,7 +261,7 @@ REACHED: Final[dict[State, tuple[MessageEvent, ...]]] = {
 
 @pytest.mark.parametrize("state", REACHED)
 @pytest.mark.parametrize("event", DOES)
-async def test_a_message_moves_as_the_table_says_and_not_otherwise(
+async def test_a_message_changes_state_only_as_the_transition_table_allows(
     outbox: Outbox, state: State, event: MessageEvent
 ) -> None:
     first = await outbox.enqueue(supersede_key=b"k")
@@ -337,7 +339,7 @@ LATE: Final[dict[str, Callable[[Worker, Message], Awaitable[Any]]]] = {
     "taken_by", ["another node", "the same node", "nobody", "no reaper either"]
 )
 @pytest.mark.promise("P16")
-async def test_two_dispatchers_replay(
+async def test_a_late_report_from_a_slow_dispatcher_is_refused_and_logged(
     db: Database, caplog: pytest.LogCaptureFixture, late: str, taken_by: str
 ) -> None:
     outbox = Outbox(db)
@@ -386,7 +388,7 @@ async def test_success_after_dead_is_refused(db: Database) -> None:
 
 
 @pytest.mark.case("HK-07")
-async def test_a_refused_ack_ends_nothing_but_itself(db: Database) -> None:
+async def test_a_dispatcher_keeps_working_after_a_refused_acknowledgement(db: Database) -> None:
     outbox = Outbox(db)
     await outbox.some(3)
     node, other = Node(db), Node(db)
@@ -409,7 +411,7 @@ async def test_a_refused_ack_ends_nothing_but_itself(db: Database) -> None:
 
 
 @pytest.mark.case("HK-06")
-async def test_a_cancelled_delivery_is_left_to_its_lease(db: Database) -> None:
+async def test_a_cancelled_delivery_is_retried_only_after_its_lease(db: Database) -> None:
     """The dispatcher is cancelled between sending and acknowledging."""
     outbox = Outbox(db)
     await outbox.enqueue()
@@ -441,7 +443,7 @@ async def test_a_cancelled_delivery_is_left_to_its_lease(db: Database) -> None:
 @pytest.mark.case("HK-09")
 @pytest.mark.parametrize("kills", [False, True], ids=["raises", "kills its process"])
 @pytest.mark.promise("P16")
-async def test_poison_becomes_a_dead_letter_and_the_others_go_on(
+async def test_a_poison_message_becomes_a_dead_letter_without_blocking_others(
     db: Database, *, kills: bool
 ) -> None:
     outbox = Outbox(db)
@@ -474,7 +476,7 @@ async def test_poison_becomes_a_dead_letter_and_the_others_go_on(
 
 
 @pytest.mark.case("HK-10")
-async def test_what_is_refused_again_and_again_is_tried_less_and_less_and_ends(
+async def test_retries_back_off_and_end_in_a_dead_letter(
     db: Database,
 ) -> None:
     outbox = Outbox(db)

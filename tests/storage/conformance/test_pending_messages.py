@@ -85,7 +85,7 @@ def sent_by(*origins):
 
 
 @pytest.mark.parametrize("is_online", [False, True])
-async def test_own_messages_go_as_the_other_subscribers_pass_them(db, is_online):
+async def test_own_messages_are_deleted_once_other_subscribers_have_passed_them(db, is_online):
     await gateway(db, is_online=is_online)
     other = await db.subscriber(b"other", b"t")
     await db.append_each(*sent_by(b"p", b"gateway", b"gateway", b"p", b"gateway"))
@@ -99,7 +99,7 @@ async def test_own_messages_go_as_the_other_subscribers_pass_them(db, is_online)
     assert (await db.snapshot(b"gateway")).loss is None
 
 
-async def test_who_goes_back_to_own_messages_of_another_is_told_alone(db):
+async def test_rewinding_to_deleted_messages_is_no_loss_for_their_no_local_publisher(db):
     await gateway(db)
     other = await db.subscriber(b"other", b"t")
     await db.append_each(*sent_by(b"p", b"gateway"))
@@ -143,7 +143,7 @@ async def test_qos0_is_superseded_by_all_and_supersedes_only_qos0(db):
         assert await offsets(db) == left
 
 
-async def test_a_delivery_keeps_its_own_message_and_no_later_one(db):
+async def test_an_unsettled_delivery_keeps_only_its_own_message_in_the_history(db):
     consumer = await db.subscriber(b"dev", b"t")
     await db.append_each(*[message(b"t")] * 5)
     claims = [Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 2, RECEIVED)))]
@@ -170,7 +170,7 @@ async def test_the_cursor_goes_back_to_unsent_deliveries_without_a_loss(db):
     assert ([entry for entry, _ in found.entries], found.loss) == ([sent[1], sent[3]], None)
 
 
-async def test_messages_go_when_they_expire_and_are_no_loss(db):
+async def test_expired_messages_are_deleted_without_a_loss(db):
     await offline_session(db, b"dev", b"t")
     await db.append(*(message(b"t")._replace(expires_ms=ms and NOW_MS + ms) for ms in (9, 0, 5)))
     for after_ms, left in ((4, [1, 2, 3]), (5, [1, 2]), (9, [2])):
@@ -182,7 +182,7 @@ async def test_messages_go_when_they_expire_and_are_no_loss(db):
     assert not gone.value.is_loss
 
 
-async def test_superseded_messages_go_and_only_a_follower_is_told(db):
+async def test_superseded_messages_are_deleted_and_are_a_loss_only_to_a_follower(db):
     await offline_session(db, b"dev", b"t/#")
     follower = await db.subscriber(HISTORY_CLIENT_ID, b"t/#")
     for number in range(1, 4):
@@ -217,14 +217,14 @@ async def test_the_oldest_qos0_messages_are_dropped_and_no_others(db, client_id)
     assert (await db.snapshot(b"dev")).loss is None
 
 
-async def test_only_what_no_other_subscription_has_is_counted_for_some(db):
+async def test_the_backlog_of_chosen_filters_excludes_messages_that_other_filters_match(db):
     await db.subscriber(b"dev", b"a/#", b"+/1")
     await db.append_each(*map(message, (b"a/1", b"a/2", b"b/1", b"a/3")))
     assert (await db.store.backlog(b"dev", only=[b"a/#"])).messages == 2
     assert (await db.store.backlog(b"dev", only=[b"a/#"], through=3)).messages == 1
 
 
-async def test_a_large_backlog_is_a_candidate_whatever_makes_it_large(db):
+async def test_the_search_for_large_backlogs_finds_long_queues_many_filters_and_many_deliveries(db):
     for number in range(20):
         await offline_session(db, b"%d" % number, b"small/%d" % number)
         await db.append(*[message(b"small/%d" % number)] * 3)
@@ -245,7 +245,7 @@ FILTERS = (b"a/1", b"a/2", b"a/+", b"+/2", b"b/#", b"#")
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_backlogs_are_those_of_the_model_whatever_is_compacted(db, seed, monkeypatch):
+async def test_backlogs_match_the_model_under_random_compaction(db, seed, monkeypatch):
     """The model is compacted only at the end, and must then have the same messages left."""
     monkeypatch.setattr(index, "OPEN_ENTRIES_MAX", 2)
     monkeypatch.setattr(index, "ROW_ENTRIES_MAX", 3)

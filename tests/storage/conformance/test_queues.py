@@ -33,7 +33,7 @@ async def handles(db: Database, clock: ManualClock) -> AsyncIterator[Handles]:
     made.close()
 
 
-async def test_handles_carry_a_message_from_enqueue_to_reissue(
+async def test_producer_and_worker_take_a_message_from_enqueue_to_reissue(
     handles: Handles, clock: ManualClock
 ) -> None:
     producer, worker = handles.producer(b"hook"), handles.worker(b"hook")

@@ -31,12 +31,12 @@ async def test_identity_stays_and_boots_are_counted(db: Database) -> None:
         assert opened.minted == ""
 
 
-async def test_two_databases_are_not_the_same(db: Database) -> None:
+async def test_the_database_id_differs_from_the_generation(db: Database) -> None:
     log = await db.store.log()
     assert log.db_id != log.generation
 
 
-async def test_everything_is_there_again(db: Database) -> None:
+async def test_all_contents_survive_reopening(db: Database) -> None:
     await someone(db)
     await db.subscriber(b"other", b"t", b"u/#", b"v", qos=2)
     await db.write(
@@ -54,7 +54,7 @@ async def test_everything_is_there_again(db: Database) -> None:
         assert await db.dump() == before
 
 
-async def test_an_owner_that_was_attached_is_detached_now_and_one_that_had_left_then(
+async def test_reopening_detaches_online_sessions_and_keeps_earlier_detach_times(
     db: Database,
 ) -> None:
     left = await db.subscriber(b"left", b"t")
@@ -68,7 +68,7 @@ async def test_an_owner_that_was_attached_is_detached_now_and_one_that_had_left_
     assert (await db.snapshot(b"here")).consumer.detached_ms == NOW_MS + 1000
 
 
-async def test_appending_goes_on_where_it_ended(db: Database) -> None:
+async def test_offsets_continue_after_reopening(db: Database) -> None:
     await db.append(message(), message())
     await db.reopen()
     (third,) = await db.append(message())
@@ -142,7 +142,7 @@ async def test_a_store_that_is_open_is_not_opened_again(db: Database) -> None:
     assert (await db.store.log()).boot == 1
 
 
-async def test_a_store_that_is_closed_says_so(db: Database) -> None:
+async def test_a_closed_store_refuses_reads_and_writes(db: Database) -> None:
     await db.store.close()
     with pytest.raises(StoreUnavailable):
         await db.write(entries=[message()._replace(offset=1)])

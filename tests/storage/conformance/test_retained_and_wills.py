@@ -74,7 +74,7 @@ async def test_retained_messages_come_in_a_stable_order_a_page_at_a_time(
     assert all(entry.payload == entry.topic for entry in retained)
 
 
-async def test_a_page_goes_on_after_a_topic_that_was_removed_meanwhile(db: Database) -> None:
+async def test_paging_continues_after_a_topic_that_was_removed_meanwhile(db: Database) -> None:
     await db.write(*(Retain(message(topic)) for topic in (b"a", b"b", b"c")))
     _, second, third = [entry.topic for entry in await db.store.retained()]
     await db.do(Retain(message(second, b"")))
@@ -124,7 +124,7 @@ async def test_a_will_is_delayed_by_its_own_incarnation_only(db: Database) -> No
     assert await db.wills(await db.reopen()) == {A: one, B: replace(other, due_ms=NOW_MS)}
 
 
-async def test_the_opening_tells_of_wills_without_their_messages(db: Database) -> None:
+async def test_open_lists_wills_without_their_messages(db: Database) -> None:
     await db.do(StoreWill(Will(b"dev", A, b"ann", message(b"w", bytes(1000)), 7, NOW_MS, 3)))
     (header,) = (await db.reopen()).wills
     assert header == (b"dev", A, b"ann", 7, NOW_MS, 3, 1001)

@@ -54,7 +54,7 @@ async def test_what_nobody_subscribes_to_is_pruned(db: Database) -> None:
     assert await db.history() == []
 
 
-async def test_what_a_consumer_has_not_had_is_kept(db: Database) -> None:
+async def test_messages_are_kept_until_the_slowest_consumer_has_passed_them(db: Database) -> None:
     slow = await db.subscriber(b"slow", b"t")
     fast = await db.subscriber(b"fast", b"t")
     await ten(db)
@@ -70,7 +70,7 @@ async def test_what_a_consumer_has_not_had_is_kept(db: Database) -> None:
     assert await loss(db, b"fast") is None
 
 
-async def test_a_consumer_that_is_offline_holds_history_as_one_that_is_here(db: Database) -> None:
+async def test_messages_are_kept_for_an_offline_consumer(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     await db.move(consumer, 3)
@@ -136,7 +136,7 @@ async def test_a_claim_of_older_entries_holds_history_at_once(db: Database) -> N
     assert (await db.prune(before_ms=LATER_MS)).floor == 4
 
 
-async def test_a_position_that_is_not_checkpointed_only_holds_back(db: Database) -> None:
+async def test_pruning_may_lag_behind_a_cursor_until_its_checkpoint(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     await db.do(Advance(consumer.id, A, cursor=7))
@@ -153,14 +153,14 @@ async def test_binding_to_an_older_position_holds_history_at_once(db: Database) 
     assert (await db.prune(before_ms=LATER_MS)).floor == 6
 
 
-async def test_a_new_consumer_holds_history_from_its_head_on(db: Database) -> None:
+async def test_a_new_consumer_keeps_only_later_messages(db: Database) -> None:
     await ten(db)
     await db.subscriber(b"new", b"t")
     await ten(db)
     assert (await db.prune(before_ms=LATER_MS)).floor == 10
 
 
-async def test_taking_a_consumer_over_holds_what_it_held(db: Database) -> None:
+async def test_a_takeover_keeps_the_backlog(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     await db.move(consumer, 2)
@@ -168,7 +168,7 @@ async def test_taking_a_consumer_over_holds_what_it_held(db: Database) -> None:
     assert (await db.prune(before_ms=LATER_MS)).floor == 2
 
 
-async def test_a_refused_write_does_not_let_history_go(db: Database) -> None:
+async def test_a_fenced_cursor_move_frees_no_history(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await ten(db)
     await db.move(consumer, 2)
@@ -193,7 +193,7 @@ async def test_a_consumer_that_ended_holds_nothing(db: Database, how: str) -> No
     assert (await db.prune(before_ms=LATER_MS)).floor == 10
 
 
-async def test_an_entry_is_pruned_whole(db: Database) -> None:
+async def test_a_pruned_entry_can_neither_be_fetched_nor_read(db: Database) -> None:
     await ten(db)
     await db.prune(through=4)
     assert [entry.offset for entry in await db.history()] == [5, 6, 7, 8, 9, 10]
@@ -205,7 +205,7 @@ async def test_an_entry_is_pruned_whole(db: Database) -> None:
         assert [entry.offset for entry, _ in chunk.entries] == [5, 6, 7, 8, 9, 10]
 
 
-async def test_a_batch_that_is_needed_in_part_is_kept_in_the_part_that_is_needed(
+async def test_the_needed_part_of_a_batch_is_kept(
     db: Database,
 ) -> None:
     consumer = await db.subscriber(b"dev", b"t")
@@ -243,7 +243,7 @@ async def test_what_is_old_but_needed_is_kept_unless_it_is_forced(db: Database) 
     assert await loss(db, b"dev") == Loss(b"t", 4)
 
 
-async def test_what_is_forced_goes_though_it_is_young_and_what_nobody_needs_goes_with_it(
+async def test_a_forced_prune_deletes_recent_messages_and_also_unneeded_messages(
     db: Database,
 ) -> None:
     consumer = await db.subscriber(b"dev", b"t")
@@ -264,7 +264,7 @@ async def test_one_call_touches_a_bounded_number_of_topics(db: Database) -> None
     assert await db.prune(through=9, topics_max=1) == Pruned(8, 2, True)
 
 
-async def test_what_is_older_than_a_time_is_forced_though_it_is_needed(db: Database) -> None:
+async def test_an_age_limit_deletes_even_needed_messages(db: Database) -> None:
     await db.subscriber(b"dev", b"t")
     for n in range(5):
         await db.append(message(), stored_ms=NOW_MS + n)
@@ -276,7 +276,7 @@ async def test_what_is_older_than_a_time_is_forced_though_it_is_needed(db: Datab
     assert (await db.prune(through=1, older_than_ms=NOW_MS + 100)).floor == 5
 
 
-async def test_the_log_tells_its_bytes_which_grow_and_shrink(db: Database) -> None:
+async def test_the_byte_count_of_the_history_follows_appends_and_prunes(db: Database) -> None:
     assert (await db.store.log()).bytes == 0
     await db.append(message(payload=bytes(1000)))
     first = (await db.store.log()).bytes
@@ -338,7 +338,7 @@ async def test_large_entries_are_pruned(db: Database) -> None:
 
 
 @pytest.mark.case("HK-17")
-async def test_a_consumer_that_missed_a_pruned_entry_is_told_which(db: Database) -> None:
+async def test_a_loss_names_the_topic_and_offset_of_the_pruned_entry(db: Database) -> None:
     await db.subscriber(b"dev", b"t")
     await ten(db)
     assert await loss(db, b"dev") is None
@@ -468,7 +468,7 @@ async def test_a_qos_0_subscription_loses_nothing(db: Database) -> None:
     assert await loss(db, b"dev") is None
 
 
-async def test_the_loss_is_the_highest_one(db: Database) -> None:
+async def test_a_loss_names_the_highest_pruned_offset(db: Database) -> None:
     await db.subscriber(b"dev", b"#")
     await db.append_each(message(b"c"), message(b"a"), message(b"b"), message(b"a"), message(b"c"))
     for through, expected in ((1, (b"c", 1)), (3, (b"b", 3)), (4, (b"a", 4)), (5, (b"c", 5))):
@@ -486,7 +486,7 @@ async def test_a_loss_follows_the_subscriptions(db: Database) -> None:
     assert await loss(db, b"dev") == Loss(b"t", 5)
 
 
-async def test_a_topic_that_comes_back_keeps_its_mark(db: Database) -> None:
+async def test_a_topic_keeps_its_watermark_after_a_new_message(db: Database) -> None:
     await db.subscriber(b"dev", b"a")
     await db.append_each(message(b"a"), message(b"b"))
     await db.prune(through=1)
@@ -496,7 +496,7 @@ async def test_a_topic_that_comes_back_keeps_its_mark(db: Database) -> None:
     assert (await db.read(0, matching(b"a"), filters=[b"a"])).loss == Loss(b"a", 1)
 
 
-async def test_a_range_tells_what_is_lost_after_its_start(db: Database) -> None:
+async def test_a_read_reports_losses_after_its_start(db: Database) -> None:
     await db.append_each(message(b"a"), message(b"b"), message(b"a"), message(b"b"), message(b"a"))
     await db.prune(through=3)
     for topic_filter, after, expected in (
@@ -519,7 +519,7 @@ async def test_a_range_tells_what_is_lost_after_its_start(db: Database) -> None:
             assert (chunk.through, chunk.head) == (5, 5)
 
 
-async def test_a_reader_may_say_which_pruned_entries_it_missed(db: Database) -> None:
+async def test_the_missed_callback_decides_which_pruned_entries_are_a_loss(db: Database) -> None:
     await db.append_each(message(b"a"), message(b"b"), message(b"a"), message(b"b"))
     await db.prune(through=3)
     for filters in ((b"a", b"b"), (b"+",)):
@@ -538,7 +538,7 @@ async def test_a_reader_may_say_which_pruned_entries_it_missed(db: Database) -> 
         assert chunk.loss is None
 
 
-async def test_a_reader_is_asked_about_topics_that_were_forgotten(db: Database) -> None:
+async def test_the_missed_callback_gets_the_coarse_floor_with_an_empty_topic(db: Database) -> None:
     await db.append_each(message(b"a"), message(b"b"))
     await db.prune(through=2, marks_max=0)
     asked = []
@@ -552,7 +552,7 @@ async def test_a_reader_is_asked_about_topics_that_were_forgotten(db: Database) 
     assert asked == [(b"", 2)]
 
 
-async def test_pruning_while_a_replay_runs_is_told_in_the_next_range(db: Database) -> None:
+async def test_pruning_during_a_replay_is_reported_by_the_next_read(db: Database) -> None:
     await ten(db)
     chunk = await db.read(0, matching(b"t"), filters=[b"t"], entries_max=3)
     assert (chunk.through, chunk.loss) == (3, None)
@@ -566,7 +566,7 @@ async def test_pruning_while_a_replay_runs_is_told_in_the_next_range(db: Databas
 # ------------------------------------------------------------------------------ watermarks
 
 
-async def test_marks_beyond_the_maximum_fold_into_the_coarse_floor(db: Database) -> None:
+async def test_watermarks_beyond_the_maximum_fold_into_the_coarse_floor(db: Database) -> None:
     await db.subscriber(b"dev", b"t/4")
     await db.subscriber(b"nothing", b"never/published")
     await db.append_each(*(message(b"t/%d" % n) for n in range(1, 7)))
@@ -595,7 +595,7 @@ async def test_a_position_at_or_above_the_coarse_floor_is_judged_precisely(db: D
     assert found[5] is None
 
 
-async def test_the_lowest_marks_fold_first(db: Database) -> None:
+async def test_the_lowest_watermarks_fold_first(db: Database) -> None:
     await db.subscriber(b"dev", b"t/3", b"t/1")
     await db.append_each(*(message(b"t/%d" % n) for n in (1, 2, 3, 1)))
     await db.prune(through=4, marks_max=2)
@@ -605,7 +605,7 @@ async def test_the_lowest_marks_fold_first(db: Database) -> None:
     assert (await db.read(2, matching(b"t/2"), filters=[b"t/2"])).loss is None
 
 
-async def test_a_topic_whose_mark_was_folded_keeps_its_entries(db: Database) -> None:
+async def test_a_topic_whose_watermark_was_folded_keeps_its_entries(db: Database) -> None:
     await db.subscriber(b"dev", b"t/+")
     await db.append_each(*(message(b"t/%d" % n) for n in range(1, 4)))
     left = await db.append(*(message(b"t/%d" % n) for n in range(1, 4)))
@@ -625,7 +625,7 @@ async def test_a_topic_whose_mark_was_folded_keeps_its_entries(db: Database) -> 
     assert await loss(db, b"dev") == found
 
 
-async def test_marks_are_kept_through_a_restart(db: Database) -> None:
+async def test_watermarks_survive_a_restart(db: Database) -> None:
     await db.append_each(*(message(b"t/%d" % n) for n in range(1, 4)))
     await db.prune(through=2)
     await db.reopen()
@@ -635,7 +635,7 @@ async def test_marks_are_kept_through_a_restart(db: Database) -> None:
         assert (await db.read(0, matching(topic), filters=[topic])).loss == Loss(topic, mark)
 
 
-async def test_a_range_tells_of_the_coarse_floor_too(db: Database) -> None:
+async def test_a_read_from_below_the_coarse_floor_reports_a_loss(db: Database) -> None:
     await db.append_each(*(message(b"t/%d" % n) for n in range(1, 4)))
     await db.prune(through=3, marks_max=0)
     for after, is_lost in ((0, True), (2, True), (3, False)):
@@ -645,7 +645,7 @@ async def test_a_range_tells_of_the_coarse_floor_too(db: Database) -> None:
             assert chunk.loss.pruned_through == 3
 
 
-async def test_a_topic_that_was_forgotten_and_comes_back_is_still_lost(db: Database) -> None:
+async def test_a_new_message_does_not_hide_a_loss_whose_watermark_was_folded(db: Database) -> None:
     await db.subscriber(b"dev", b"a")
     await db.append_each(message(b"a"), message(b"b"))
     await db.prune(through=2, marks_max=0)

@@ -54,7 +54,7 @@ async def test_subscriptions_are_added_to_those_that_are_there(
     assert [sub.filter for sub in (await db.snapshot()).subscriptions] == [b"a", b"b", b"c"]
 
 
-async def test_what_is_due_of_retained_messages_is_set_with_the_deliveries(
+async def test_advance_updates_the_pending_retained_messages_of_a_subscription(
     db: Database, consumer_id: int
 ) -> None:
     due = RetainedDue(3, 9)
@@ -104,7 +104,7 @@ async def test_a_filter_named_twice_in_one_subscribe_is_subscribed_in_order(
     assert await filters(db) == {b"a": 1}
 
 
-async def test_unsubscribing_ends_the_offset_too(db: Database, consumer_id: int) -> None:
+async def test_unsubscribing_forgets_the_start_offset(db: Database, consumer_id: int) -> None:
     await subscribe(db, consumer_id, Subscription(b"a", 1, 5))
     await db.do(Unsubscribe(consumer_id, A, (b"a",)))
     await subscribe(db, consumer_id, Subscription(b"a", 1, 9))
@@ -121,7 +121,7 @@ async def test_unsubscribe_says_of_each_filter_whether_it_was_there(
     assert await db.do(Unsubscribe(consumer_id, A, ())) == ()
 
 
-async def test_hundreds_of_subscriptions_are_each_themselves(
+async def test_hundreds_of_subscriptions_are_stored_and_counted(
     db: Database, consumer_id: int
 ) -> None:
     wanted = tuple(Subscription(b"f/%03d" % n, n % 3, n) for n in range(500))
@@ -156,7 +156,7 @@ async def test_a_qos_0_filter_does_not_count(db: Database, consumer_id: int) -> 
     assert await filters(db) == {}
 
 
-async def test_a_qos_0_filter_of_one_does_not_count_down_that_of_another(
+async def test_removing_a_qos0_subscription_does_not_lower_the_filter_count(
     db: Database, consumer_id: int
 ) -> None:
     await db.subscriber(b"other", b"a")
@@ -165,14 +165,14 @@ async def test_a_qos_0_filter_of_one_does_not_count_down_that_of_another(
     assert await filters(db) == {b"a": 1}
 
 
-async def test_unsubscribe_counts_down(db: Database, consumer_id: int) -> None:
+async def test_unsubscribe_lowers_the_filter_count(db: Database, consumer_id: int) -> None:
     await db.subscriber(b"other", b"a")
     await subscribe(db, consumer_id, Subscription(b"a", 1, 0), Subscription(b"b", 1, 0))
     await db.do(Unsubscribe(consumer_id, A, (b"a", b"b", b"a", b"never")))
     assert await filters(db) == {b"a": 1}
 
 
-async def test_the_end_of_a_consumer_counts_down(db: Database) -> None:
+async def test_deleting_a_consumer_lowers_its_filter_counts(db: Database) -> None:
     discarded = await db.subscriber(b"discarded", b"a", b"b")
     expired = await db.subscriber(b"expired", b"a", b"c")
     await db.subscriber(b"cleaned", b"a", b"d")

@@ -90,7 +90,9 @@ def test_lmdb_without_address_space_reads_deletes_and_recovers(tmp_path, how, to
 # ---------------------------------------------------------------------------------- SQLite
 
 
-async def test_sqlite_checkpoints_only_where_it_commits_and_bounds_its_wal(tmp_path, monkeypatch):
+async def test_sqlite_checkpoints_only_in_the_commit_thread_and_bounds_its_wal(
+    tmp_path, monkeypatch
+):
     """Then no checkpoint can start while a commit resets the WAL."""
     files, statements = Files("sqlite", tmp_path), []
     init = SqliteDatabase.__init__

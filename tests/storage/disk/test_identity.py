@@ -43,13 +43,15 @@ SIDECAR = Sidecar("d" * 32, "a" * 32, 7, 100, "machine", "/data/history.mdb", 42
         (replace(SIDECAR, path="/elsewhere/history.mdb"), "moved"),
     ],
 )
-def test_the_decision_table(sidecar: Sidecar | None, finding: str) -> None:
+def test_each_sidecar_mismatch_gives_its_reason_for_a_new_generation(
+    sidecar: Sidecar | None, finding: str
+) -> None:
     found = changed(sidecar, SIDECAR)
     assert found.startswith(finding)
     assert bool(found) == bool(finding)
 
 
-async def test_a_new_database_is_created_and_the_next_opening_mints_nothing(files: Files) -> None:
+async def test_a_new_database_keeps_its_generation_when_reopened(files: Files) -> None:
     db = files.database()
     assert (await db.open()).minted == "created"
     opened = await db.reopen()
@@ -71,7 +73,7 @@ async def test_without_its_sidecar_a_database_gets_a_new_generation_once(files: 
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"boot": 1}', "\x00" * 100])
-async def test_a_damaged_sidecar_is_no_sidecar(files: Files, text: str) -> None:
+async def test_a_damaged_sidecar_starts_a_new_generation(files: Files, text: str) -> None:
     db = files.database()
     await db.open()
     await db.store.close()
@@ -96,7 +98,7 @@ async def test_an_older_file_put_back_in_place_is_a_restore(files: Files) -> Non
     await db.stop()
 
 
-async def test_a_backup_since_the_last_opening_is_told_by_its_head(files: Files) -> None:
+async def test_a_restored_backup_of_the_same_run_is_detected_by_its_head(files: Files) -> None:
     db = files.database()
     await db.open()
     await db.append(message())
@@ -158,7 +160,7 @@ async def test_a_crash_in_the_first_opening_does_not_look_like_a_restore(
     await db.stop()
 
 
-async def test_crashes_between_the_commit_of_a_boot_and_the_sidecar_mint_nothing(
+async def test_crashes_between_the_boot_commit_and_the_sidecar_keep_the_generation(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     db = files.database()

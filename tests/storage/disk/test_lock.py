@@ -30,7 +30,7 @@ asyncio.run(main())
 """
 
 
-async def test_another_process_gets_the_pid_of_the_one_that_has_it(files: Files) -> None:
+async def test_the_lock_error_names_the_pid_of_the_holder(files: Files) -> None:
     with subprocess.Popen(  # noqa: ASYNC220 - nothing else runs in this loop
         [sys.executable, "-c", HOLD, files.kind, str(files.directory)],
         stdin=subprocess.PIPE,
@@ -49,7 +49,7 @@ async def test_another_process_gets_the_pid_of_the_one_that_has_it(files: Files)
     await db.stop()
 
 
-async def test_a_second_store_in_this_process_is_refused_and_the_first_goes_on(
+async def test_a_second_store_in_this_process_is_refused_and_the_first_keeps_working(
     files: Files,
 ) -> None:
     db = files.database()
@@ -64,7 +64,7 @@ async def test_a_second_store_in_this_process_is_refused_and_the_first_goes_on(
 @pytest.mark.parametrize(
     ("directory", "file"), [(0o755, 0o600), (0o777, 0o600), (0o750, 0o640), (0o770, 0o660)]
 )
-async def test_nobody_else_can_open_a_file_of_a_directory_that_was_there(
+async def test_files_in_an_existing_directory_are_closed_to_other_users(
     files: Files, directory: int, file: int
 ) -> None:
     files.directory.mkdir()
@@ -84,7 +84,7 @@ async def test_nobody_else_can_open_a_file_of_a_directory_that_was_there(
         os.umask(before)
 
 
-def test_a_lock_that_somebody_holds_who_left_no_pid_names_no_dead_process(tmp_path: Path) -> None:
+def test_the_lock_error_does_not_name_a_stale_pid(tmp_path: Path) -> None:
     dead = subprocess.Popen(["true"])
     dead.wait()
     with (tmp_path / "lock").open("w") as stranger:
@@ -105,7 +105,7 @@ async def test_a_store_that_could_not_be_opened_leaves_no_lock(files: Files) -> 
     DirectoryLock(files.directory).acquire()
 
 
-def test_a_lock_file_without_a_pid_is_told_as_nobody(tmp_path: Path) -> None:
+def test_an_empty_lock_file_is_reported_with_pid_zero(tmp_path: Path) -> None:
     first = DirectoryLock(tmp_path)
     first.acquire()
     (tmp_path / "lock").write_text("")

@@ -59,7 +59,7 @@ async def test_a_first_page_of_zeros_is_refused(files: Files) -> None:
     await refused(files)
 
 
-async def test_a_database_of_somebody_else_is_refused(files: Files) -> None:
+async def test_a_database_of_another_program_is_refused(files: Files) -> None:
     files.directory.mkdir()
     if files.kind == "sqlite":
         with sqlite3.connect(files.file) as connection:
@@ -80,7 +80,7 @@ async def test_a_space_with_another_order_of_keys_is_refused(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("key", [b"format", b"identity", b"ends"])
-async def test_a_damaged_row_about_the_database_itself_is_refused(files: Files, key: bytes) -> None:
+async def test_a_damaged_or_missing_metadata_row_is_refused(files: Files, key: bytes) -> None:
     await made(files)
     files.flip(Space.META, key, 3)
     assert f"its {key.decode()} is damaged" in str(await refused(files))
@@ -111,7 +111,7 @@ async def test_another_format_is_refused_by_name(files: Files, number: int) -> N
         await files.start().open(now_ms=NOW_MS)
 
 
-async def test_a_log_without_its_database_is_refused(tmp_path: Path) -> None:
+async def test_a_wal_without_its_database_is_refused(tmp_path: Path) -> None:
     (tmp_path / "history.sqlite-wal").write_bytes(b"frames")
     with pytest.raises(StoreCorrupt, match="it is missing, but"):
         await open_store("sqlite", tmp_path).open(now_ms=NOW_MS)
@@ -131,7 +131,7 @@ async def test_a_database_that_is_missing_beside_its_sidecar_is_not_made_again(
         await other.open(now_ms=NOW_MS)
 
 
-async def test_the_other_kind_of_store_is_not_passed_over(files: Files) -> None:
+async def test_a_directory_with_the_other_kind_of_store_is_refused(files: Files) -> None:
     await made(files)
     other = open_store("lmdb" if files.kind == "sqlite" else "sqlite", files.directory)
     with pytest.raises(StoreUnusable, match=f"holds a store of kind '{files.kind}'"):

@@ -40,7 +40,7 @@ async def follow_with(worker: StoreThread, job: Callable[[Any], None]) -> None:
     await posted
 
 
-async def test_a_busy_loop_rests_until_the_job_begins_to_wait(worker: StoreThread) -> None:
+async def test_a_busy_loop_pauses_until_the_job_waits_for_the_disk(worker: StoreThread) -> None:
     seen: list[str] = []
     disk = threading.Event()
 
@@ -60,7 +60,7 @@ async def test_a_busy_loop_rests_until_the_job_begins_to_wait(worker: StoreThrea
         assert seen == ["computed", "written"]
 
 
-async def test_a_busy_loop_goes_on_when_the_job_has_failed(worker: StoreThread) -> None:
+async def test_a_busy_loop_resumes_when_the_job_fails(worker: StoreThread) -> None:
     def job(_: Any) -> None:
         raise ValueError
 
@@ -79,7 +79,7 @@ async def test_a_busy_loop_goes_on_when_the_job_has_failed(worker: StoreThread) 
     assert woken == [True], "the worker ends the rest, not the timeout"
 
 
-async def test_an_idle_loop_does_not_rest(worker: StoreThread) -> None:
+async def test_an_idle_loop_does_not_pause(worker: StoreThread) -> None:
     went_on = threading.Event()
     ended = asyncio.get_running_loop().create_future()
     worker.post(lambda _: went_on.wait(10), ended.set_result)
@@ -87,13 +87,13 @@ async def test_an_idle_loop_does_not_rest(worker: StoreThread) -> None:
     assert await ended
 
 
-async def test_an_idle_loop_rests_for_a_large_job(worker):
+async def test_an_idle_loop_pauses_for_a_large_job(worker):
     applied = []
     worker.post(applied.append, lambda _: None, is_large=True)
     assert applied
 
 
-async def test_an_urgent_job_passes_those_that_wait(worker):
+async def test_an_urgent_job_runs_before_queued_jobs(worker):
     order, busy = [], threading.Event()
     worker.post(lambda _: busy.wait(10), lambda _: None)
     asyncio.get_running_loop().call_later(0, busy.set)

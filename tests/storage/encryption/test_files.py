@@ -23,7 +23,7 @@ def same(one: Dump, other: Dump) -> bool:
     return in_order(one) == in_order(other)
 
 
-async def test_check_without_keys_says_what_it_did_not_see(files: Files) -> None:
+async def test_check_without_keys_counts_the_rows_that_it_could_not_verify(files: Files) -> None:
     await populate(files)
     seen = inspect(files.data, files.keyring)
     assert (seen.violations, seen.unseen, seen.key_ids) == ([], 0, ["2025"])
@@ -44,7 +44,7 @@ async def test_check_finds_a_flipped_bit_with_the_key_only(files: Files) -> None
     assert inspect(files.data, files.keyring).violations == ["the block of 3 is damaged"]
 
 
-async def test_check_without_keys_finds_what_is_not_encrypted(files: Files) -> None:
+async def test_check_without_keys_finds_faults_in_unencrypted_rows(files: Files) -> None:
     await populate(files)
     files.write(lambda txn: txn.put(Space.CLIENT, b"nobody", bytes(8)))
     assert inspect(files.data).violations == ["6 rows of kind client, consumers have 5"]
@@ -79,7 +79,7 @@ async def test_a_migration_moves_encrypted_rows_as_they_are(
     assert same(await files.dump(files.other), before)
 
 
-async def test_a_repair_needs_the_keys_and_leaves_out_what_does_not_open(files: Files) -> None:
+async def test_a_repair_needs_the_keys_and_omits_undecryptable_blocks(files: Files) -> None:
     await populate(files)
     for first in (3, 10, 90):
         files.flip_block(first, 40)
@@ -124,7 +124,7 @@ async def test_a_body_in_the_outbox_is_encrypted_and_erased_when_it_is_done(file
     assert bodies == []
 
 
-async def test_a_body_that_does_not_open_is_unreadable(
+async def test_an_undecryptable_outbox_body_is_reported_as_unreadable(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = files.store()

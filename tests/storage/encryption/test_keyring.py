@@ -34,7 +34,7 @@ def test_the_first_key_of_a_file_is_the_current_one(tmp_path: Path) -> None:
     assert ring.get("2024") is None
 
 
-def test_a_variable_has_keys_behind_commas() -> None:
+def test_an_environment_variable_has_comma_separated_keys() -> None:
     ring = read_keys(variable="KEYS", environment={"KEYS": f"a {ONE}, b {TWO}"})
     assert ring is not None
     assert ring.current.id == "a"
@@ -73,7 +73,7 @@ def test_a_key_file_may_be_read_by_its_group(tmp_path: Path, mode: int) -> None:
     ],
 )
 @pytest.mark.promise("P13")
-def test_a_file_that_is_no_key_file_is_refused_without_a_word_of_it(
+def test_a_malformed_key_file_is_refused_without_quoting_a_key(
     tmp_path: Path, text: str, why: str
 ) -> None:
     with pytest.raises(KeysUnusable) as caught:
@@ -82,7 +82,7 @@ def test_a_file_that_is_no_key_file_is_refused_without_a_word_of_it(
     assert ONE[:8] not in f"{caught.value} {caught.value!r} {caught.value.__cause__!r}"
 
 
-def test_what_is_not_there_is_told(tmp_path: Path) -> None:
+def test_a_missing_key_file_or_variable_gives_a_clear_error(tmp_path: Path) -> None:
     with pytest.raises(KeysUnusable, match="No such file"):
         read_keys(file=tmp_path / "nothing")
     with pytest.raises(KeysUnusable, match="Is a directory"):
@@ -125,7 +125,7 @@ def test_a_new_key_is_put_first_and_the_others_stay(tmp_path: Path) -> None:
         add_key(file, "a b")
 
 
-def test_what_looks_like_a_key_is_known() -> None:
+def test_looks_like_a_key_distinguishes_keys_from_paths_and_names() -> None:
     assert looks_like_a_key(ONE)
     assert looks_like_a_key(ONE.rstrip("="))
     assert looks_like_a_key(f"2026-11 {TWO}")
@@ -157,7 +157,7 @@ def test_the_cipher_is_xaes_256_gcm(key: bytes, nonce: bytes, bound: bytes, encr
     assert Xaes(Key("vector", key), 1).decrypt(value, bound) == b"XAES-256-GCM"
 
 
-def test_no_two_rows_have_one_nonce() -> None:
+def test_nonces_are_unique_across_rows() -> None:
     key = Key("a", bytes(32))
     nonces = {Xaes(key, 1).encrypt(b"x", b"")[4:28] for _ in range(5)}
     xaes = Xaes(key, 1)
@@ -166,7 +166,7 @@ def test_no_two_rows_have_one_nonce() -> None:
     assert len({nonce[:12] for nonce in nonces}) == 5 + 1
 
 
-def test_no_two_threads_take_one_nonce() -> None:
+def test_nonces_are_unique_across_threads() -> None:
     xaes = Xaes(Key("a", bytes(32)), 1)
     with ThreadPoolExecutor(4) as pool:
         found = list(

@@ -61,7 +61,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.encryption.rekey.STEP_ROWS", 7)
 
 
-async def test_what_is_encrypted_with_a_key_that_comes_just_before_it_is_read_is_no_damage(
+async def test_a_read_that_races_with_a_key_rotation_uses_the_new_key(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = files.store()
@@ -105,7 +105,7 @@ async def test_after_a_rekey_the_old_key_is_not_needed(files: Files) -> None:
         await files.dump()
 
 
-async def test_until_it_is_over_the_old_key_is_needed(files: Files) -> None:
+async def test_the_old_key_is_needed_until_the_rekey_finishes(files: Files) -> None:
     await populate(files)
     files.keyring = BOTH
     store = files.store()
@@ -138,7 +138,7 @@ async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> N
     assert in_order(await files.dump()) == in_order(before)
 
 
-async def test_a_key_that_comes_during_a_rekey_seals_everything(files: Files) -> None:
+async def test_a_key_added_during_a_rekey_ends_up_encrypting_every_row(files: Files) -> None:
     """Rows that already have the second key must be re-encrypted before that key is dropped."""
     before = await populate(files)
     files.keyring = BOTH
@@ -194,7 +194,7 @@ async def test_a_rekey_beside_writes_and_reads_loses_nothing(files: Files) -> No
     await store.stop()
 
 
-async def test_a_ring_without_the_old_key_is_not_taken_over(files: Files) -> None:
+async def test_a_keyring_without_the_old_key_is_refused(files: Files) -> None:
     await populate(files)
     store = files.store()
     await store.open()
@@ -209,7 +209,7 @@ async def test_a_ring_without_the_old_key_is_not_taken_over(files: Files) -> Non
     assert ids(files) == ["2025"]
 
 
-async def test_a_row_that_does_not_open_is_counted_and_stays_damaged(files: Files) -> None:
+async def test_an_undecryptable_row_is_counted_and_stays_damaged(files: Files) -> None:
     await populate(files)
     files.flip_block(3, 40)
     files.keyring = BOTH
@@ -226,7 +226,7 @@ async def test_a_row_that_does_not_open_is_counted_and_stays_damaged(files: File
     await store.store.close()
 
 
-async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: Files) -> None:
+async def test_a_third_key_may_be_added_before_the_rekey_to_the_second(files: Files) -> None:
     before = await populate(files)
     files.keyring = BOTH
     store = files.store()
@@ -244,7 +244,7 @@ async def test_a_third_key_may_come_before_the_second_one_is_everywhere(files: F
     assert content(after).consumers == content(before).consumers
 
 
-async def test_sealing_a_store_later_leaves_nothing_in_clear_in_sqlite(files: Files) -> None:
+async def test_encrypting_a_store_later_leaves_no_plaintext_in_sqlite(files: Files) -> None:
     """LMDB is exempt, because a free page keeps its contents until the page is reused."""
     keyring, files.keyring = files.keyring, None
     secret = b"launch at dawn"

@@ -43,7 +43,7 @@ async def test_no_payload_is_anywhere_in_the_files(files: Files) -> None:
         assert key not in raw
 
 
-async def test_without_keys_the_files_have_it_in_clear(files: Files) -> None:
+async def test_without_keys_the_files_contain_the_plaintext(files: Files) -> None:
     """This control shows that the search in the previous test can find a payload."""
     files.keyring = None
     await everything_once_unsealed(files)
@@ -57,7 +57,7 @@ async def everything_once_unsealed(files: Files) -> None:
     await store.stop()
 
 
-async def test_everything_comes_back(files: Files) -> None:
+async def test_an_encrypted_store_returns_the_same_contents_as_a_plain_store(files: Files) -> None:
     plain = Files(files.path / "plain", files.kind)
     before = await populate(plain)
     encrypted = await populate(files)
@@ -144,7 +144,7 @@ def told(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [r.getMessage() for r in caplog.records if r.name == "amqtt_durable.security"]
 
 
-async def test_a_block_that_was_moved_does_not_open(
+async def test_a_moved_block_does_not_decrypt(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = files.store()
@@ -185,7 +185,7 @@ async def test_a_flipped_bit_damages_the_block(
     await store.store.close()
 
 
-async def test_a_retained_message_opens_only_under_its_topic(
+async def test_a_retained_message_decrypts_only_under_its_topic(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = files.store()
@@ -203,7 +203,7 @@ async def test_a_retained_message_opens_only_under_its_topic(
     await store.store.close()
 
 
-async def test_a_will_opens_only_under_its_incarnation(files: Files) -> None:
+async def test_a_will_decrypts_only_under_its_incarnation(files: Files) -> None:
     store = files.store()
     await store.open()
     await store.do(StoreWill(Will(b"dev", A, b"", message(b"w", b"gone"))))
@@ -217,7 +217,7 @@ async def test_a_will_opens_only_under_its_incarnation(files: Files) -> None:
     await store.store.close()
 
 
-async def test_a_retained_copy_opens_only_for_its_consumer(files: Files) -> None:
+async def test_a_retained_copy_decrypts_only_for_its_consumer(files: Files) -> None:
     store = files.store()
     await store.open()
     for client_id in (b"one", b"two"):
@@ -236,7 +236,7 @@ async def test_a_retained_copy_opens_only_for_its_consumer(files: Files) -> None
     await store.store.close()
 
 
-async def test_a_row_of_another_database_does_not_open(files: Files) -> None:
+async def test_a_row_of_another_database_does_not_decrypt(files: Files) -> None:
     for data in ("other", files.kind):
         store = files.store(data=files.path / data)
         await store.open()
@@ -255,7 +255,7 @@ async def test_a_row_of_another_database_does_not_open(files: Files) -> None:
     await store.store.close()
 
 
-async def test_a_row_that_is_not_encrypted_is_not_taken_for_one_of_ours(
+async def test_a_plaintext_row_in_an_encrypted_database_is_rejected(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Write access to the file is not enough to insert a message."""
@@ -291,7 +291,7 @@ async def test_what_is_logged_has_no_payload_and_no_key(
     assert OLD.secret.hex() not in text
 
 
-def test_a_reader_takes_a_database_as_it_is(files: Files) -> None:
+def test_a_read_only_unlock_writes_nothing(files: Files) -> None:
     """A plain database stays plain, even if the reader has keys."""
     database = open_database(files.path / files.database.name, files.kind, create=True)
     try:
@@ -315,7 +315,9 @@ async def test_every_value_of_an_encrypted_space_is_encrypted(files: Files) -> N
     files.read(work)
 
 
-def test_a_value_opens_only_in_its_space_under_its_key_in_its_database(files: Files) -> None:
+def test_a_value_decrypts_only_unchanged_and_with_its_own_space_row_key_and_database(
+    files: Files,
+) -> None:
     database = open_database(files.path / files.database.name, files.kind, create=True)
     try:
         database.write(new_identity().write)

@@ -216,7 +216,7 @@ def test_keys_are_rotated_under_traffic_and_the_old_one_is_not_needed(
 
 
 @pytest.mark.campaign
-def test_a_rekey_that_was_killed_goes_on(tmp_path: Path, kind: Kind, keys: Path) -> None:
+def test_a_rekey_can_be_finished_after_a_kill(tmp_path: Path, kind: Kind, keys: Path) -> None:
     data = tmp_path / "data"
     with broker(data, kind, "--key-file", str(keys)) as process:
         with Device(process.port, "sleeper") as client:

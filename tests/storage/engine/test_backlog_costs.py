@@ -65,7 +65,7 @@ async def in_turn(db, count, rounds):
     return sent
 
 
-async def test_a_return_decodes_none_of_its_neighbours_messages(db, calls, monkeypatch):
+async def test_a_resume_decodes_no_messages_of_other_devices(db, calls, monkeypatch):
     sent = await in_turn(db, 100, 40)
     count_calls(monkeypatch, calls, Block, "_decoded")
     calls.clear()
@@ -74,7 +74,7 @@ async def test_a_return_decodes_none_of_its_neighbours_messages(db, calls, monke
     assert calls.total() <= 40 + 3
 
 
-async def test_returns_one_by_one_do_not_rewrite_their_blocks_each_time(db, calls):
+async def test_successive_resumes_do_not_each_rewrite_all_shared_blocks(db, calls):
     await in_turn(db, 200, 40)
     calls.clear()
     for n in range(1, 6):
@@ -114,7 +114,7 @@ async def test_online_devices_cost_compaction_nothing_until_they_change(
     assert (await db.store.log()).messages == 99 * 5
 
 
-async def test_deliveries_that_only_wait_cost_compaction_nothing(db, calls, monkeypatch):
+async def test_unchanged_deliveries_cost_compaction_nothing(db, calls, monkeypatch):
     await in_turn(db, 10, 300)
     for n in range(1, 11):
         deliveries = tuple(Delivery(n + 10 * turn, turn + 1, 1) for turn in range(250))
@@ -196,7 +196,7 @@ async def test_queued_qos0_is_not_counted_message_by_message(db, calls, monkeypa
 
 
 @pytest.mark.parametrize("filters", [(b"t/#", b"t/+", b"t/1"), (b"t/#", b"u/+/x", b"u/1/#")])
-async def test_filters_that_overlap_in_vain_are_not_counted_message_by_message(
+async def test_nested_or_empty_overlapping_filters_are_not_counted_message_by_message(
     db, calls, monkeypatch, filters
 ):
     await fleet_with_one_backlog(db, 1, [message(b"t/1")] * 2000, *filters)
@@ -268,7 +268,7 @@ async def test_a_batch_that_deletes_many_long_backlogs_counts_only_some(db, call
 
 
 @pytest.mark.parametrize("order", BacklogOrder)
-async def test_a_search_for_the_first_backlogs_does_not_look_at_the_others(db, calls, order):
+async def test_a_search_for_the_top_backlogs_does_not_read_the_others(db, calls, order):
     await in_turn(db, 300, 2)
     await db.append(*[message(b"f/7/x")] * 50)
     await compact(db)

@@ -27,7 +27,9 @@ async def db(files):
 
 
 @pytest.mark.parametrize(("memory_bytes", "expected"), [(1 << 20, []), (500, [1, 4])])
-async def test_only_blocks_with_a_forgotten_head_are_read(db, monkeypatch, memory_bytes, expected):
+async def test_only_blocks_whose_head_is_not_cached_are_read(
+    db, monkeypatch, memory_bytes, expected
+):
     read = []
 
     def decode(first, raw):

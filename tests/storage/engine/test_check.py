@@ -186,7 +186,7 @@ def counters(**values: int) -> Corruption:
         (flip(Space.AUDIT, 5), "audit record 1 is damaged"),
     ],
 )
-async def test_a_spoiled_row_is_told(
+async def test_check_reports_a_corrupted_row(
     files: Files, spoil: Corruption, sentence: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sound(files)

@@ -34,7 +34,7 @@ def writer(files: Files, what: str) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.parametrize("batches", [1, 5, 60])
-async def test_what_was_reported_is_there_after_a_kill(files: Files, batches: int) -> None:
+async def test_confirmed_batches_survive_a_kill(files: Files, batches: int) -> None:
     with writer(files, "kill") as process:
         assert process.stdout is not None
         reported = [int(process.stdout.readline()) for _ in range(batches)]
@@ -57,9 +57,7 @@ async def test_what_was_reported_is_there_after_a_kill(files: Files, batches: in
 
 
 @pytest.mark.parametrize("lines", [1, 30, 300])
-async def test_what_was_reported_of_the_outbox_is_there_after_a_kill(
-    files: Files, lines: int
-) -> None:
+async def test_confirmed_outbox_changes_survive_a_kill(files: Files, lines: int) -> None:
     """A producer and a worker run alongside the writer of the history."""
     with writer(files, "outbox") as process:
         assert process.stdout is not None
@@ -81,7 +79,7 @@ async def test_what_was_reported_of_the_outbox_is_there_after_a_kill(
 
 
 @pytest.mark.case("HK-19")
-async def test_a_full_disk_refuses_batches_whole_and_goes_on_when_there_is_room(
+async def test_a_full_disk_fails_whole_batches_and_writing_resumes_when_space_is_free(
     files: Files,
 ) -> None:
     with writer(files, "full") as process:
@@ -111,7 +109,7 @@ def test_a_disk_that_is_full_has_room_again_when_history_is_pruned(files: Files)
     assert head > 40 << 20 >> 13
 
 
-async def test_what_is_pruned_is_given_back_to_the_disk(tmp_path: Path) -> None:
+async def test_pruning_shrinks_the_sqlite_file(tmp_path: Path) -> None:
     files = Files("sqlite", tmp_path)
     db = files.database()
     await db.open()
@@ -129,7 +127,7 @@ async def test_what_is_pruned_is_given_back_to_the_disk(tmp_path: Path) -> None:
         assert connection.execute("PRAGMA freelist_count").fetchone() == (0,)
 
 
-async def test_commits_write_over_what_is_in_the_file_already(files: Files) -> None:
+async def test_commits_write_into_preallocated_space(files: Files) -> None:
     """A sync then does not have to record a new file length."""
     db = files.database()
     await db.open()
@@ -144,7 +142,7 @@ async def test_commits_write_over_what_is_in_the_file_already(files: Files) -> N
     await db.stop()
 
 
-async def test_a_map_that_was_opened_on_a_full_disk_grows_when_that_has_room(
+async def test_an_lmdb_map_opened_on_a_full_disk_grows_when_space_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = 0
@@ -240,7 +238,7 @@ async def test_at_the_maximum_of_the_map_the_store_is_full_until_history_is_prun
 
 
 @pytest.mark.case("HK-24")
-async def test_a_write_lock_held_by_somebody_else_makes_commits_late_and_nothing_else(
+async def test_a_foreign_write_lock_only_delays_commits(
     files: Files,
 ) -> None:
     db = files.database()

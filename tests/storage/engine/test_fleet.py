@@ -99,7 +99,7 @@ async def test_messages_that_are_acknowledged_soon_cost_no_row_of_their_own(db, 
     assert calls.total() < 30
 
 
-async def test_a_wake_costs_few_rows_and_the_same_subscription_is_not_written(db, calls):
+async def test_a_reconnect_costs_few_rows_and_an_unchanged_subscription_is_not_written(db, calls):
     await devices(db, 200, b"f/%d/cmd", offline=True)
     calls.clear()
     await db.acquire(b"7", B)
@@ -147,7 +147,7 @@ async def test_the_snapshot_of_a_fleet_has_short_rows_and_survives_a_crash(db, f
 
 
 @pytest.mark.parametrize("spoil", [flip(Space.JOURNAL, 5), drop(Space.JOURNAL, last=True)])
-async def test_a_damaged_journal_is_refused_and_costs_connected_sessions_only(
+async def test_a_damaged_journal_is_refused_and_its_repair_resets_only_online_sessions(
     db, files, tmp_path, spoil
 ):
     await deliver_round(db, await devices(db, 2, b"f/%d/+"), 1)
@@ -168,7 +168,9 @@ async def test_a_damaged_journal_is_refused_and_costs_connected_sessions_only(
 
 
 @pytest.mark.parametrize("topic_filter", [b"f/%d/cmd", b"f/%d/cmd/#", b"+/%d/cmd"])
-async def test_sleepers_pin_nothing_lose_nothing_and_return_cheaply(db, calls, topic_filter):
+async def test_offline_sessions_keep_only_their_own_messages_and_resume_cheaply(
+    db, calls, topic_filter
+):
     ids = await devices(db, 50, topic_filter, offline=True)
     backend = await db.subscriber(b"backend", b"f/+/up")
     sent = await db.append(
@@ -190,7 +192,7 @@ async def test_sleepers_pin_nothing_lose_nothing_and_return_cheaply(db, calls, t
     assert calls.total() < 10, "waiting costs nothing"
 
 
-async def test_returning_devices_pass_over_the_tail_without_reading_or_matching(db, calls):
+async def test_returning_devices_skip_unrelated_unindexed_blocks(db, calls):
     await devices(db, 2, b"+/%d/cmd/#", offline=True)
     for block in range(20):
         await db.append(*(message(b"f/%d/up" % (100 * block + n)) for n in range(100)))
@@ -243,7 +245,9 @@ async def test_new_topics_elsewhere_are_no_loss_to_a_reader_of_history_filters(d
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed, monkeypatch):
+async def test_compaction_keeps_needed_messages_and_finally_deletes_everything(
+    db, seed, monkeypatch
+):
     """Devices with overlapping filters come and go, beside small steps of compaction."""
     monkeypatch.setattr(watermarks, "ROW_WATERMARKS", 2)
     monkeypatch.setattr(watermarks, "MERGE_WATERMARKS", 2)
@@ -282,7 +286,7 @@ async def test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, seed,
     assert await stored_bytes(db, Space.HISTORY, Space.FILTER_INDEX, Space.CHORE) == 0
 
 
-async def test_the_marks_of_a_fleet_have_short_rows_before_and_after_a_merge(db):
+async def test_the_watermarks_of_a_fleet_have_short_rows_before_and_after_a_merge(db):
     topics = [b"f/%d/up" % n for n in range(3000)]
     for _ in range(8):
         sent = await db.append(*map(message, topics))
@@ -292,7 +296,7 @@ async def test_the_marks_of_a_fleet_have_short_rows_before_and_after_a_merge(db)
         assert found == {entry.topic: entry.offset for entry in sent}
 
 
-async def test_long_topics_do_not_grow_the_marks_beyond_their_limit(db):
+async def test_long_topics_do_not_grow_the_watermarks_beyond_their_limit(db):
     for number in range(20):
         await db.append(message(b"%d" % number + b"x" * 6400))
         await compact(db, marks_max=500)
@@ -320,7 +324,7 @@ async def test_a_writer_that_reloads_its_memory_writes_the_same_rows(db, files, 
         return outcomes
 
     db.commit = commit_both
-    await test_compaction_keeps_all_that_is_needed_and_at_last_nothing(db, 9, monkeypatch)
+    await test_compaction_keeps_needed_messages_and_finally_deletes_everything(db, 9, monkeypatch)
     await twin.stop()
 
 
@@ -337,7 +341,7 @@ async def test_the_newest_losses_survive_a_restart_with_a_bounded_size(db, monke
     assert await db.store.losses() == [gap._replace(filters=gap.filters[:1]), lost]
 
 
-async def test_a_resume_passes_over_thousands_of_small_new_blocks(db, calls, monkeypatch):
+async def test_a_resume_skips_thousands_of_small_unindexed_blocks(db, calls, monkeypatch):
     """A broker that is not busy commits each message alone, and indexes it seconds later."""
     count, blocks = 1000, 2500
     await devices(db, count, b"f/%d/#", offline=True)
@@ -366,7 +370,7 @@ async def test_a_resume_passes_over_thousands_of_small_new_blocks(db, calls, mon
         assert calls["sift"] < blocks / 5
 
 
-async def test_compaction_leaves_the_index_to_a_returning_fleet_and_then_drops_whole_rows(
+async def test_compaction_defers_index_updates_while_a_fleet_returns_and_then_drops_whole_rows(
     db, calls, monkeypatch
 ):
     monkeypatch.setattr("storage.engine.deletion.compaction.RELEASE_MAX", 2)

@@ -48,7 +48,7 @@ async def test_a_body_that_cannot_be_read_is_a_dead_letter_at_once(files: Files)
     await db.store.close()
 
 
-async def test_a_row_that_is_damaged_leaves_the_line_and_check_tells(files: Files) -> None:
+async def test_a_damaged_row_is_skipped_by_claims_and_reported_by_check(files: Files) -> None:
     db = await damaged(files, Space.OUTBOX, 1)
     claimed = await Outbox(db).claim()
     assert [one.id for one in claimed.messages] == [2, 3]
@@ -58,7 +58,7 @@ async def test_a_row_that_is_damaged_leaves_the_line_and_check_tells(files: File
     await db.store.close()
 
 
-async def test_sweeps_pass_a_row_that_is_damaged(files: Files) -> None:
+async def test_reap_skips_a_damaged_row(files: Files) -> None:
     db = await damaged(files, Space.OUTBOX, 2, is_claimed=True)
     credential = Credential(2, 1)
     settle = Settle(credential, NOW_MS)  # type: ignore[arg-type]
@@ -67,7 +67,7 @@ async def test_sweeps_pass_a_row_that_is_damaged(files: Files) -> None:
     await db.store.close()
 
 
-async def test_a_key_of_a_message_that_is_damaged_goes_on(files: Files) -> None:
+async def test_the_key_of_a_damaged_message_can_be_reused(files: Files) -> None:
     db = files.database()
     await db.open()
     first = await Outbox(db).enqueue(key=b"k", supersede_key=b"s")

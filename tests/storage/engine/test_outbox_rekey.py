@@ -19,7 +19,7 @@ NEW = Key("new", b"2" * 32)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "lmdb"])
-async def test_what_is_written_while_keys_are_rotated_opens_with_the_new_one(
+async def test_messages_written_during_a_key_rotation_decrypt_with_the_new_key(
     kind: Literal["sqlite", "lmdb"],
 ) -> None:
     with scratch() as path:

@@ -25,7 +25,7 @@ LOCAL = PLAIN._replace(options=NO_LOCAL)
         ([DENIED, LOCAL], [11, 12], range(6, 13)),
     ],
 )
-def test_the_offsets_that_are_owed(subscriptions, of_others, own):
+def test_owed_offsets_follow_the_subscription_options(subscriptions, of_others, own):
     matching = at_cursor(subscriptions, 10)
     for is_own, expected in ((False, of_others), (True, own)):
         assert [at for at in range(1, 13) if is_owed(matching, at, is_own=is_own)] == list(expected)

@@ -90,7 +90,7 @@ async def test_a_read_by_index_begins_and_ends_anywhere(files: Files) -> None:
     await db.stop()
 
 
-async def test_a_batch_that_fails_after_it_indexed_the_tail_leaves_the_tail(files: Files) -> None:
+async def test_a_failed_batch_rolls_back_its_indexing(files: Files) -> None:
     db = files.database()
     await db.open()
     consumer = await db.subscriber(b"dev", b"t/3")
@@ -125,7 +125,7 @@ async def test_a_damaged_body_is_told_to_readers_of_its_topic_only(files: Files)
     await db.store.close()
 
 
-async def test_a_damaged_message_with_qos_0_was_promised_to_nobody(files: Files) -> None:
+async def test_a_damaged_qos0_message_is_skipped(files: Files) -> None:
     db = files.database()
     await db.open()
     await db.append(message(b"a", b"aa"), message(b"a", b"bb", qos=0), message(b"a", b"cc"))
@@ -147,7 +147,7 @@ async def test_a_damaged_table_is_told_to_readers_of_any_topic_in_the_block(file
     await db.store.close()
 
 
-async def test_of_a_damaged_block_the_index_knows_the_topics(files: Files) -> None:
+async def test_a_damaged_indexed_block_fails_only_readers_of_its_topics(files: Files) -> None:
     await two_topics(files)
     files.flip_block(4, 5)  # stored_ms
     db = files.database()
@@ -160,7 +160,7 @@ async def test_of_a_damaged_block_the_index_knows_the_topics(files: Files) -> No
     await db.store.close()
 
 
-async def test_a_damaged_block_that_is_not_indexed_yet_may_be_anybodys(files: Files) -> None:
+async def test_a_damaged_unindexed_block_fails_every_reader(files: Files) -> None:
     await two_topics(files)
     files.flip_block(7, 5)
     db = files.database()
@@ -222,6 +222,6 @@ async def test_a_prune_of_a_damaged_block_is_a_loss_to_the_filters_that_the_inde
     await db.stop()
 
 
-def test_a_block_of_nothing_is_damage() -> None:
+def test_an_empty_block_is_damaged() -> None:
     with pytest.raises(Damage):
         Block(1, b"")

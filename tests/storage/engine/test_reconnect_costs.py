@@ -36,7 +36,9 @@ async def asleep(files: Files):
     return db, consumer.id
 
 
-async def test_a_wake_reads_its_rows_once_and_no_empty_space(files: Files, monkeypatch) -> None:
+async def test_a_reconnect_reads_its_rows_once_and_skips_empty_key_spaces(
+    files: Files, monkeypatch
+) -> None:
     db, number = await asleep(files)
     uses, outcomes = Counter(), batch._outcomes
     monkeypatch.setattr(batch, "_outcomes", lambda txn, *rest: outcomes(Noting(txn, uses), *rest))
