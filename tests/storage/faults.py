@@ -1,10 +1,10 @@
-"""Faults on demand: a Store that wraps another one, and damage done to a MemoryStore.
+"""Fault injection: a Store that wraps another store, and functions that damage a MemoryStore.
 
-The fault model: the disk is full or does not answer (a batch fails whole, before anything of it
-was applied), answers late, or not at all until it is released; a read fails or hangs. A batch
-that was applied is never reported as failed: the contract rules it out, so it is no fault here.
-Batches stay in order whatever is injected: one that hangs holds up those behind it, as a writer
-thread would.
+A batch can fail before anything is applied, be delayed, or hang until the test releases it. A read
+can fail or hang. An applied batch is never reported as failed, because the store's contract rules
+that out.
+
+Batches always stay in order: a hanging batch blocks later batches, as in a writer thread.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ def _has_deleted(outcome: Outcome) -> bool:
 
 
 class Gate:
-    """Something that hangs until the test lets it go on.
+    """Blocks a batch or a read until the test calls ``release``.
 
-    reached: set when a batch or a read stands before the gate.
+    reached: set when a batch or a read is waiting at the gate.
     """
 
     def __init__(self) -> None:
@@ -62,11 +62,11 @@ class Gate:
 
     @property
     def is_open(self) -> bool:
-        """Whether what stood before the gate may go on."""
+        """Whether the gate has been released."""
         return self._opened.is_set()
 
     def release(self, error: BaseException | None = None) -> None:
-        """Let it go on, or fail with ``error`` without having been applied."""
+        """Let the batch or read continue, or fail it with ``error`` before it is applied."""
         self.error = error
         self._opened.set()
 
@@ -80,7 +80,7 @@ class Gate:
 
 @dataclass(slots=True)
 class _Waiting:
-    """A batch on its way. gate: hangs there first. error: fails with it then."""
+    """A submitted batch. It first waits at ``gate``, and then fails with ``error``, if given."""
 
     batch: Batch
     done: Callable[[Result], None]
@@ -124,7 +124,7 @@ class FaultyStore:
         self._errors.update((number, error) for number in range(first, first + times))
 
     def fill(self) -> None:
-        """Have every batch fail that does not only delete, until one of those has deleted."""
+        """Simulate a full disk: only deleting batches succeed, until a batch has freed space."""
         self._is_full = True
 
     def hang_submit(self, *, nth: int = 1) -> Gate:
@@ -353,7 +353,7 @@ def crash(store: MemoryStore) -> None:
 
 
 def restore(store: MemoryStore, generation: str | None = None) -> None:
-    """Swap the database of a closed store for a backup: its next opening mints a generation."""
+    """Give a closed store a new generation, as a restore does."""
     store._generation = generation or uuid.uuid4().hex
     store._minted = "the database was replaced"
 

@@ -1,4 +1,4 @@
-"""What the tests of the store use: backends, a database that can be reopened, and its dump."""
+"""Helpers for the store's tests: backends, a database that can be reopened, and its dump."""
 
 from __future__ import annotations
 
@@ -68,14 +68,14 @@ SMALL: Final = {
     "storage.engine.deletion.watermarks.OPEN_BYTES": 10,
     "storage.disk.lmdb.MAP_BYTES": 1 << 17,
 }
-"""Limits of the engine, so small that a history of some ten entries goes beyond each of them."""
+"""Engine limits that are so small that a history of a few dozen entries exceeds each of them."""
 
 
 # -------------------------------------------------------------------------------- backends
 
 
 class Backend(Protocol):
-    """How a database of one kind is started, and what can be done to its files while it is off."""
+    """Creates stores of one kind, and backs up or restores their data while they are closed."""
 
     def start(self) -> Store:
         """A store over the disk as it is, not yet open."""
@@ -91,7 +91,7 @@ class Backend(Protocol):
 
 
 class Memory:
-    """The store itself is the disk."""
+    """A Backend for the in-memory model. Each start returns the same MemoryStore."""
 
     def __init__(self, _: Path) -> None:
         self._store = MemoryStore()
@@ -109,7 +109,7 @@ class Memory:
 
 @contextmanager
 def scratch() -> Iterator[Path]:
-    """A directory that may be made outside of a test, where ``tmp_path`` is."""
+    """Create a temporary directory beside ``tmp_path``, without needing that fixture."""
     with TemporaryDirectory(dir=os.environ.get("PYTEST_DEBUG_TEMPROOT")) as path:
         yield Path(path)
 
@@ -167,7 +167,7 @@ ENCRYPTED: Final[dict[str, Callable[[Path], Backend]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Dump:
-    """Everything that a store tells of itself, in a form that compares. boot is left out."""
+    """The whole contents of a store, except the boot count, in a form that can be compared."""
 
     log: tuple[str, str, int, int]
     filters: dict[bytes, int]
@@ -186,7 +186,7 @@ def in_order(snapshot: Snapshot) -> Snapshot:
 
 
 class Database:
-    """A store, opened, with the calls that tests make again and again."""
+    """A store with shortcuts for the operations and reads that tests use most."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
@@ -280,7 +280,7 @@ class Database:
         return consumer
 
     async def move(self, consumer: Consumer, cursor: int) -> None:
-        """Everything through ``cursor`` is settled, and the retention index knows."""
+        """Move a consumer's cursor with a checkpoint, so that earlier messages can be pruned."""
         op = Advance(consumer.id, consumer.incarnation, cursor=cursor, checkpoint=True)
         assert await self.do(op) is None
 
@@ -381,7 +381,7 @@ class Database:
         return consumers, retained
 
     async def dump(self, now_ms: int = NOW_MS) -> Dump:
-        """Reopen, which detaches owners at ``now_ms``, and tell everything."""
+        """Reopen the store, which detaches all sessions at ``now_ms``, and return its contents."""
         opened = await self.reopen(now_ms)
         consumers, retained = await self.pages(1000)
         snapshots = {c.client_id: await self.snapshot(c.client_id) for c in consumers}
@@ -411,7 +411,7 @@ class Database:
         return found
 
     async def messages(self) -> list[Message]:
-        """All of the outbox, by id: as many as its figures say, and purged ones leave gaps."""
+        """Return all outbox messages in id order, and check their number against the counters."""
         left = sum(sum(one[1:8]) for one in await self.store.outbox.backlog())
         found: list[Message] = []
         number = 0
@@ -424,7 +424,7 @@ class Database:
         return found
 
     async def _shown(self, ids: range) -> list[Message | None]:
-        """A store on disk is read once for all: a change of threads costs more than a message."""
+        """Read these outbox messages. A store on disk needs only one slow thread switch for all."""
         if isinstance(self.store, DurableStore):
             return await self.store._read(lambda txn: [show(txn, number) for number in ids])
         return [await self.store.outbox.show(number) for number in ids]
@@ -464,7 +464,7 @@ def everything(_: bytes) -> int:
 
 
 def matching(*filters: bytes, qos: int = 1) -> Accept:
-    """Accept what one of the MQTT topic filters matches: a second opinion, by regex."""
+    """Return an ``Accept`` for these filters. It uses regexes, not the store's own matching."""
     patterns = [re.compile(_pattern(topic_filter), re.DOTALL) for topic_filter in filters]
     return lambda topic: qos if any(pattern.fullmatch(topic) for pattern in patterns) else 0
 

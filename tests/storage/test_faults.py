@@ -1,4 +1,4 @@
-"""The faults do what they say: the tests of the broker stand on them."""
+"""Tests of the fault injection in ``faults.py``, on which the broker's tests rely."""
 
 from __future__ import annotations
 

@@ -214,7 +214,7 @@ class Machine(RuleBasedStateMachine):
             self.submit()
 
     def someone(self, data: st.DataObject, incarnations: Any = None) -> tuple[Snapshot, bytes]:
-        """A consumer, and its incarnation or, sometimes, one that is not."""
+        """Draw a consumer and its incarnation, or sometimes a wrong incarnation."""
         snapshot = self.known[data.draw(st.sampled_from(sorted(self.known)), label="client")]
         is_stale = data.draw(st.integers(0, 5), label="stale if 0") == 0
         stale = data.draw(incarnations or st.sampled_from(INCARNATIONS), label="incarnation")
@@ -259,7 +259,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.known)
     @rule(data=st.data(), size=st.integers(1, 4), checkpoint=st.booleans())
     def claim(self, data: st.DataObject, size: int, *, checkpoint: bool) -> None:
-        """The next window of the backlog."""
+        """Claim the next few messages after a consumer's cursor."""
         snapshot, incarnation = self.someone(data)
         consumer = snapshot.consumer
         offsets = range(consumer.cursor + 1, min(consumer.cursor + size, self.appended) + 1)
@@ -281,7 +281,7 @@ class Machine(RuleBasedStateMachine):
     def claimed(
         self, data: st.DataObject, consumer: Consumer, offsets: list[tuple[int, int]]
     ) -> Claim:
-        """Deliveries of a consumer; those of a group are with somebody, who may be gone."""
+        """Build a claim. A group's claim gets a random member, whose record may not exist."""
         member = 0
         if consumer.client_id == TEAM:
             member = data.draw(st.sampled_from([0, 1, 2, 9, UNRECORDED]), label="member")
@@ -335,7 +335,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.known)
     @rule(data=st.data(), entry=entries)
     def hold(self, data: st.DataObject, entry: Entry) -> None:
-        """A message of its own, or a copy of one that is retained, or was."""
+        """Claim a retained copy, of a new message or of a current or former retained message."""
         if self.retained and data.draw(st.booleans(), label="retained"):
             retained = data.draw(st.sampled_from(self.retained[-4:]), label="of")
             entry = retained._replace(flags=0x04, properties=b"\x0b\x01" + retained.properties)
@@ -380,7 +380,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.known)
     @rule(data=st.data(), checkpoint=st.booleans())
     def move(self, data: st.DataObject, *, checkpoint: bool) -> None:
-        """The cursor, forwards or back."""
+        """Move a consumer's cursor forwards or backwards."""
         snapshot, incarnation = self.someone(data)
         cursors = st.just(self.appended) | st.integers(0, self.appended)
         cursor = data.draw(cursors, label="cursor")
@@ -468,7 +468,7 @@ class Machine(RuleBasedStateMachine):
         )
     )
     def aside(self, op: Op) -> None:
-        """What has nothing to do with consumers."""
+        """Store, delay or drop a will."""
         self.add(op)
 
     @rule(ms=st.sampled_from([1, 999, 1000, 5000]))
@@ -483,7 +483,7 @@ class Machine(RuleBasedStateMachine):
         self.compare()
 
     def commit(self) -> None:
-        """Every store applies the batch, and says the same of each operation."""
+        """Commit the batch to every store, and compare the outcomes."""
         batch, self.batch = replace(self.batch, stored_ms=self.now_ms), Batch()
         self.submitted += 1
         expected = [_told(outcome) for outcome in self.run(self.model.commit(batch))]
@@ -492,7 +492,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def poison(self) -> None:
-        """A batch that cannot be applied to its end leaves nothing, and is submitted without."""
+        """Submit the open batch with an invalid operation added. Nothing may be applied."""
         ops = [*self.batch.ops, object()]
         bad = Batch(list(self.batch.entries), ops, self.now_ms)  # type: ignore[arg-type]
         for database in (self.model, *self.others.values()):
@@ -530,12 +530,12 @@ class Machine(RuleBasedStateMachine):
 
     @rule(offsets=st.sets(st.integers(1, 20), min_size=1), is_marked=st.booleans())
     def erase(self, offsets: set[int], is_marked: bool) -> None:
-        """Whoever needs them: it is for who erases to know that nobody does."""
+        """Erase random offsets. ``Erase`` does not check whether a consumer needs them."""
         self.batch.ops.append(Erase(tuple(sorted(offsets)), is_marked))
 
     @rule()
     def reopen(self) -> None:
-        """Everybody starts again; what was not submitted is lost."""
+        """Reopen all stores, and discard the open batch."""
         self.batch = Batch()
         openings = self.open_or_reopen(self.model)
         for name, database in self.others.items():
@@ -552,7 +552,7 @@ class Machine(RuleBasedStateMachine):
     # ------------------------------------------------------------------------- comparing
 
     def compare(self) -> None:
-        """Everything that can be read without reopening. Each step that writes ends with this."""
+        """Compare everything that can be read without reopening. Every write ends with this."""
         expected = self.run(_state(self.model))
         assert self.run(self.model.store.check()) == []
         for name, state in self.in_others(_state).items():
@@ -593,7 +593,7 @@ class Machine(RuleBasedStateMachine):
         for name, database in self.others.items():
             for topic, told, right in zip(
                 topics, self.run(database.store.newest(topics)), newest, strict=True
-            ):  # one with QoS 0 may hide it
+            ):  # a later QoS 0 message may hide the offset
                 assert told == right or (told == 0 and last[topic] == 0), name
 
 
@@ -609,7 +609,7 @@ async def _state(database: Database) -> tuple[tuple[int, ...], list[Snapshot], l
 
 
 async def _queue(database, snapshot):
-    """What each subscription reads through the index, and how much is counted for all."""
+    """Return each subscription's first read through the index, and the consumer's backlog."""
     found = []
     for sub in _needing(snapshot):
         chunk = await database.store.read(
@@ -629,7 +629,7 @@ def _ends(log: LogState) -> tuple[int, int, int]:
 
 
 def _anonymous(snapshot: Snapshot) -> Snapshot:
-    """Without the generation, which is random."""
+    """Return the snapshot without its generation, which is random."""
     return replace(in_order(snapshot), consumer=replace(snapshot.consumer, generation=""))
 
 

@@ -1,5 +1,4 @@
-"""A refusal is an answer: whatever is damaged, an operation that is refused changed nothing, and
-the rest of its batch is committed with it."""
+"""An operation that is refused because of damage changes nothing, and its batch still commits."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ from tests.storage.harness import NOW_MS, A, B, Database, message
 Rows = dict[Space, dict[bytes, bytes]]
 
 DAMAGED: Final = (Space.CONSUMER, Space.SUBSCRIPTION, Space.CLAIM, Space.HELD)
-"""Each has rows of a consumer with a checksum."""
+"""The key spaces that contain checksummed rows of a consumer."""
 
 LATER_MS: Final = NOW_MS + 3_600_000
 
@@ -66,8 +65,10 @@ async def rows(db: Database) -> Rows:
 
 
 async def populated(db: Database) -> int:
-    """Three offline consumers that expire, ``dev`` in the middle with something in every space; its
-    number."""
+    """Create three expiring offline consumers, and return the id of the second, ``dev``.
+
+    ``dev`` has a row in each of the DAMAGED key spaces.
+    """
     await db.open()
     numbers = []
     for client_id in (b"before", b"dev", b"behind"):

@@ -1,4 +1,4 @@
-"""Payloads of retained messages that are in flight to many."""
+"""A large retained payload is stored and read once, however many sessions have it in flight."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads that share a pass over the history: each finds what it would find alone, at less cost."""
+"""Concurrent reads share one scan of the history, and each finds what it would find alone.
+
+These tests also check the limits of a scan, and that many returning devices (a "fleet") do not
+delay other readers.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ async def after_an_outage(files: Files, before=None, *, indexes=True) -> Databas
 
 @pytest.fixture
 def passes_made(monkeypatch):
-    """The answers of each pass."""
+    """Record the results of each shared scan."""
     made, read = [], shared_scans.read
 
     def noting(*args, **options):
@@ -141,7 +145,7 @@ async def test_a_pass_has_a_limit_of_reads_and_of_filters(files, monkeypatch, pa
 
 async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) -> None:
     db = await after_an_outage(files)
-    monkeypatch.setattr(readers, "CROWD_MIN", len(DEVICES))  # one lane: each has its own turns
+    monkeypatch.setattr(readers, "CROWD_MIN", len(DEVICES))  # all reads get the same priority
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 4 * (ROUNDS + 2))
     monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
     reads = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
@@ -149,7 +153,7 @@ async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) 
         await reads[answered - 1]
         await db.store.log()
         assert sum(read.done() for read in reads) == answered
-        if answered == 8:  # without commits, the others follow by the clock
+        if answered == 8:  # without commits, a timer releases the remaining results
             monkeypatch.setattr(readers, "TURN_S_MAX", 0.001)
         await db.append(message(b"live"))
     await asyncio.gather(*reads)
@@ -220,7 +224,7 @@ async def test_each_of_a_crowd_has_its_first_entries_before_the_fleet_has_all(fi
         return db.store.read(0, matching(topic), filters=[topic], **limits)
 
     whole = (await first_read(DEVICES[0])).entries
-    assert len(whole) == ROUNDS + 2  # alone
+    assert len(whole) == ROUNDS + 2  # without other readers, a first read is not shortened
     fleet = [asyncio.ensure_future(as_subscriber(db, 0, topic)) for topic in DEVICES]
     await fleet[0]
     for _ in range(3):  # it reconnects

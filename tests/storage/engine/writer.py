@@ -1,12 +1,13 @@
-"""A process of its own that writes, for tests that let its disk fill up or kill it.
+"""A child process that writes to a store, for tests that kill the process or fill its disk.
 
-    writer.py KIND DIRECTORY kill      append for ever, tell each head that was committed
-    writer.py KIND DIRECTORY full      append until the disk is full, then with room again
-    writer.py KIND DIRECTORY prune     on a small disk: append until it is full, prune, append
-    writer.py KIND DIRECTORY outbox    enqueue, claim and settle for ever, through the handles of
-                                       roles, while it appends; tell what became of which message
+Usage: ``writer.py KIND DIRECTORY MODE``, with one of these modes:
 
-What it prints is what it was told; whoever started it compares that with what is on the disk.
+* ``kill`` appends for ever, and prints the head after each commit.
+* ``full`` appends until the disk is full, and again after space is available.
+* ``prune`` fills a small disk, prunes, and appends again.
+* ``outbox`` also enqueues, claims and settles for ever, and prints each message's outcome.
+
+The process prints only what the store has confirmed. The test compares that with the database.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Writer:
         await self.submit(Batch(ops=[subscribe]))
 
     async def step(self, payload_bytes: int = 100) -> None:
-        """One batch; nothing of ours moves if it fails."""
+        """Commit one batch. If the commit fails, ``head`` and ``claim`` stay unchanged."""
         head = self.head + PER_BATCH
         entries = [
             Entry(

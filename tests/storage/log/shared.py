@@ -1,4 +1,4 @@
-"""A log in memory that loses answers, and nodes that share it."""
+"""An in-memory replicated log with network faults, and cluster nodes that share the log."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MOMENT_S: Final = 0.001
 
 
 class SharedLog:
-    """What the majority has. lost: how many of the oldest records were deleted."""
+    """The committed records. ``lost`` is the number of oldest records that count as deleted."""
 
     def __init__(self) -> None:
         self.records: list[bytes] = []
@@ -40,7 +40,11 @@ class SharedLog:
 
 
 class Member:
-    """storage.log.api.Log. is_cut: nothing gets through. faults: how often an append goes wrong."""
+    """One node's connection to the SharedLog. It implements storage.log.api.Log.
+
+    is_cut: whether the node is cut off from the log and the other nodes.
+    faults: the probability that an append is lost, unanswered, late or duplicated.
+    """
 
     record_bytes_max = 4096
 
@@ -101,10 +105,10 @@ class Member:
 
 
 class Host:
-    """A node with its directory. ``start`` and ``crash`` it as often as you like.
+    """A cluster node with its data directory. It can be started and crashed repeatedly.
 
-    It beats when it is told to, so nobody takes over by himself. heartbeat_s: but by time, if it is
-    low.
+    By default, a node sends a heartbeat only when the test calls ``heartbeat``, so no node takes
+    over by itself. Lower ``heartbeat_s`` for automatic heartbeats.
     """
 
     def __init__(
@@ -124,7 +128,10 @@ class Host:
         self.keyring: Keyring | None = None
 
     def start(self, log: Log | None = None) -> asyncio.Task[Opened]:
-        """Begin to follow; done when it is the owner. log: a real one."""
+        """Start as a standby, and return a task that ends when the node becomes the owner.
+
+        log: a real log to use instead of the in-memory log.
+        """
         self.leadership_lost = []
         self.member = Member(self.shared, self.chance, self.faults)
         self.replica = ReplicatedStore(
@@ -139,7 +146,8 @@ class Host:
         return self.opening
 
     async def listens(self) -> None:
-        """Wait until it hears beats: one that was sent earlier is not repeated."""
+        """Wait until the node listens for heartbeats, because earlier heartbeats are not
+        repeated."""
         while self.member not in self.shared.listeners:
             assert not self.opening.done(), self.opening
             await asyncio.sleep(MOMENT_S)
@@ -150,13 +158,13 @@ class Host:
         await asyncio.sleep(MOMENT_S)
 
     async def take_over(self) -> Opened:
-        """Hear nobody else until it owns the log."""
+        """Send heartbeats, while the other nodes are silent, until this node is the owner."""
         while not self.opening.done():
             await self.heartbeat()
         return self.opening.result()
 
     async def crash(self) -> None:
-        """Let go of everything without a word."""
+        """Stop without notifying the other nodes."""
         self.member.is_cut = True
         await self.stop()
 
@@ -170,7 +178,7 @@ class Host:
 
     @property
     def database(self) -> Database:
-        """The calls that tests make again and again."""
+        """The node's store, with the shortcuts of the test harness."""
         return Database(_Running(self.replica))
 
 
@@ -190,7 +198,7 @@ class _Running:
 
 
 async def rows(host: Host) -> dict[Space, dict[bytes, bytes]]:
-    """Everything that the copy of a node has."""
+    """Return all rows of a node's replica."""
 
     def everything(txn: ReadTxn) -> dict[Space, dict[bytes, bytes]]:
         return {space: dict(txn.scan(space)) for space in Space}

@@ -55,7 +55,7 @@ async def test_the_log_shows_neither_payloads_nor_names(hosts: list[Host]) -> No
 
 
 async def test_a_new_replica_opens_again(hosts: list[Host]) -> None:
-    """It was made before it knew whose replica it is."""
+    """The replica's database was created before the node knew the cluster's identity."""
     one, two = hosts
     await one.database.append(message(b"t", SECRET))
     await follows(one, two)

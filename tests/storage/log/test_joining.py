@@ -79,7 +79,7 @@ async def test_a_check_compares_replicas(tmp_path: Path) -> None:
     assert (ahead.applied, before.applied) == (3, 2)
     assert ahead.content != before.content
     two.start()
-    await two.take_over()  # which is a record, too
+    await two.take_over()  # the takeover also appends a record
     one.start()
     await equal(two, one)
     await one.stop()

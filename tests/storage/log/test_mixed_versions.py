@@ -1,4 +1,7 @@
-"""A standby follows an owner of the store format before, whose engine makes other reports."""
+"""In a rolling upgrade, a standby applies the records of an owner with an older store format.
+
+Each test writes old-format records to the log, lets a current node take over, and checks its store.
+"""
 
 import msgspec
 import pytest
@@ -71,7 +74,7 @@ async def test_sessions_have_the_ids_of_the_owner_and_nothing_is_reported_twice(
 
 
 async def follow(tmp_path, monkeypatch, *batches):
-    """Return a node that has taken over after some pairs of a store format and a batch."""
+    """Append these (store format, batch) pairs to a log, and return a node that has taken over."""
     shared = SharedLog()
     first = Host("first", tmp_path, shared)
     first.start()

@@ -1,4 +1,4 @@
-"""Deliberate faults in the log: each is caught by what the other tests play."""
+"""The random workload detects each of these deliberate faults in the replicated log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every operation, there and back."""
+"""The encoding of batches as log records: round trips, damage and other versions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MARK = b"m" * 8
 
 @cache
 def values(kind: Any) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one for each shape
-    """Values of a type as operations have them."""
+    """Return a Hypothesis strategy for an operation type, or for the type of a field."""
     simple = {
         int: st.integers(0, 2**64 - 1),
         bytes: st.binary(max_size=20),
@@ -96,7 +96,7 @@ WRITTEN = {
     outbox.Credential: "message_id claim",
     outbox.DeadLetter: "message failure at_ms attempts erase",
 }
-"""What has no names in a record, as the first version has written it."""
+"""The first release's field order, for the types that a record encodes without field names."""
 
 
 @pytest.mark.parametrize("kind", WRITTEN, ids=lambda kind: kind.__name__)
@@ -108,7 +108,7 @@ def test_a_new_field_stands_behind_the_others_and_has_a_default(kind: Any) -> No
 
 def test_a_record_of_the_version_before_lacks_what_is_new() -> None:
     (record,) = pack(Batch([], [api.Discard(1, b"a" * 16)], 5), bytes(16), MARK, 1 << 20)
-    assert b"reset_ms" not in record  # as if it was not known yet
+    assert b"reset_ms" not in record  # so a version without this field can read the record
 
 
 def test_what_a_newer_version_has_written_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""Nodes that share a log in memory: who writes, who takes over, and what their copies have."""
+"""Replication, failover and fencing between cluster nodes that share an in-memory log."""
 
 from __future__ import annotations
 
@@ -197,7 +197,8 @@ async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(hosts: list[Hos
     one.replica._log_behind = fail  # type: ignore[method-assign]
     with pytest.raises(StoreFull):
         await one.database.append(message())
-    assert not one.replica.owns  # or a client would be refused what the successor puts in force
+    # Otherwise a client would be refused a change that the next owner applies.
+    assert not one.replica.owns
     with pytest.raises(LeadershipLost, match="did not take what the log has"):
         await one.database.append(message(b"another"))
     assert (await two.take_over()).log.head == 1

@@ -20,7 +20,7 @@ HEARTBEAT_1 = bytes.fromhex("9aa161c4016d0703c292a16801c4016ba162a377687909")
 
 
 def decoded(fragment):
-    """Its bytes may differ: MessagePack has several headers for a map of one size."""
+    """Decode a record's body. Equal bodies may differ in MessagePack's choice of map header."""
     return msgspec.msgpack.decode(lz4.block.decompress(fragment))
 
 

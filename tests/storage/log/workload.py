@@ -14,7 +14,7 @@ from tests.storage.log.shared import Host, SharedLog, equal
 
 
 async def resume_former_owner(host: Host) -> None:
-    """An owner that was stopped for a while goes on, and finds that it is none any more."""
+    """Assert that a former owner can no longer write, and restart it as a standby."""
     with pytest.raises(LeadershipLost):
         await host.database.append(message(b"never"))
     await host.stop()
@@ -22,7 +22,7 @@ async def resume_former_owner(host: Host) -> None:
 
 
 async def play(folder: Path, seed: int, turns: int) -> None:
-    """Owners that crash or pause, over a log that loses requests and answers."""
+    """Crash or pause owners over an unreliable log, and assert that no commit is lost."""
     chance = Random(seed)  # noqa: S311 - no secret
     shared = SharedLog()
     hosts = [Host(name, folder, shared, chance) for name in ("one", "two", "three")]

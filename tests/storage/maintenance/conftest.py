@@ -1,4 +1,4 @@
-"""A database with something of everything, and its files."""
+"""Fixtures that provide a scratch data directory for each kind of store."""
 
 from __future__ import annotations
 

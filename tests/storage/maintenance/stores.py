@@ -1,4 +1,4 @@
-"""What the tests of operations work on: a database with something of everything in it."""
+"""A store with every kind of data, and access to its files, for the maintenance tests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.storage.harness import A, Database, Dump, OnDisk, message
 from tests.storage.outbox.harness import fill_outbox
 
 LONG: Final = b"long/" + b"x" * 600
-"""A name longer than a key."""
+"""A name that is too long for a database key."""
 
 ENTRIES: Final = 100
 """In blocks of one; those from about 65 on are not indexed yet."""
@@ -67,7 +67,7 @@ class Files:
         return Database(backend)
 
     async def dump(self, kind: Kind | None = None, data: Path | None = None) -> Dump:
-        """Open, tell everything, check, close."""
+        """Open the store, dump and check its contents, and close it."""
         store = self.store(kind, data)
         await store.open()
         dump = await store.dump()
@@ -97,7 +97,7 @@ class Files:
             database.close()
 
     def flip(self, space: Space, key: bytes, at: int) -> None:
-        """One bit of a stored value."""
+        """Flip one bit of a stored value."""
 
         def work(txn: WriteTxn) -> None:
             value = bytearray(txn.get(space, key) or b"")
@@ -116,11 +116,13 @@ def content(dump: Dump) -> Dump:
 
 
 async def populate(files: Files) -> Dump:
-    """Sessions in every state; what they are is told by their names. Closed when it returns.
+    """Fill the store with every kind of data, close it, and return its dump.
 
-    behind has had nothing of ``a/#``; flying has 90 of ``b`` in flight and had what was before;
-    done had everything of ``c``; never is subscribed to nothing that was published. The group of
-    ``b`` has one delivery with flying, and one with nobody.
+    * ``behind`` has received none of its messages.
+    * ``flying`` has unsettled deliveries of topic ``b``, and has received all earlier messages.
+    * ``done`` has received all messages of topic ``c``.
+    * ``never`` has a filter that matches no message.
+    * The group on ``b`` has one delivery assigned to ``flying``, and one unassigned delivery.
     """
     store = files.store()
     await store.open()

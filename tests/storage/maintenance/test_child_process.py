@@ -1,4 +1,4 @@
-"""A damaged file may end the process that reads it: the command says so, and lives on."""
+"""A damaged file can crash its reader, so commands read in a child process and report the crash."""
 
 from __future__ import annotations
 

@@ -30,15 +30,15 @@ STEPS = (
     (storage_files, "sync_file"),
     (storage_files, "sync_directory"),
 )
-"""What changes names on the disk, or makes them last."""
+"""The calls that change file names or sync to disk. A crash is simulated before each call."""
 
 
 class Died(BaseException):
-    """The process, just before a step."""
+    """A simulated crash just before a step."""
 
 
 class Life:
-    """Ends before the nth step; whatever comes after does nothing either."""
+    """Allows a number of steps. Every later step raises Died and has no effect."""
 
     def __init__(self, steps: int) -> None:
         self.left = steps
@@ -54,7 +54,7 @@ class Life:
 
 
 def run_for(steps: int, operation: Callable[[], object]) -> bool:
-    """Run an operation that dies before its nth step; whether it lived."""
+    """Run an operation that crashes after ``steps`` steps. Return whether it finished."""
     life = Life(steps)
     with pytest.MonkeyPatch.context() as patch:
         for owner, name in STEPS:
@@ -67,7 +67,7 @@ def run_for(steps: int, operation: Callable[[], object]) -> bool:
 
 
 async def found(files: Files) -> Dump | None:
-    """What a broker finds that starts now; None = it is refused."""
+    """Return what a starting broker would find, or None if the store refuses to open."""
     kind = next(kind for kind in KINDS if database_file(files.data, kind).exists())
     try:
         return await files.dump(kind)
@@ -78,7 +78,11 @@ async def found(files: Files) -> Dump | None:
 async def dies_everywhere(
     files: Files, prepare: Callable[[], object], operation: Callable[[Path], object], *may: Dump
 ) -> int:
-    """Die before each step in turn, from a fresh start each time; how many steps there are."""
+    """Crash the operation before each step in turn, and return the number of steps.
+
+    After a crash, the store must refuse to open or equal a dump in ``may``. After a complete run,
+    the store must equal the last dump.
+    """
     for steps in range(200):
         prepare()
         lived = run_for(steps, partial(operation, files.path / f"kept-{steps}"))

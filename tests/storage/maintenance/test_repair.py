@@ -1,4 +1,7 @@
-"""`check` finds damage, `check --repair` sets it aside, and who lost something is told."""
+"""``check`` finds damage, and ``check --repair`` keeps the intact data and reports every loss.
+
+Most tests damage the store that ``populate`` in ``stores.py`` builds.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,11 @@ NOBODY: frozenset[bytes] = frozenset()
 
 
 class Case(NamedTuple):
-    """What is damaged; clients that are reset; up to where the history is gone."""
+    """One kind of damage, and the expected result of its repair.
+
+    reset: the clients that must be reset.
+    gone: the offset up to which the history must be deleted.
+    """
 
     damage: Callable[[Files], object]
     reset: frozenset[bytes] = NOBODY
@@ -53,7 +60,7 @@ def first_key(files: Files, space: Space, start: bytes = b"") -> bytes:
 
 
 def drop(*rows: tuple[Space, bytes]) -> Callable[[Files], None]:
-    """Rows that are missing."""
+    """Return a function that deletes these rows."""
 
     def damage(files: Files) -> None:
         def work(txn: WriteTxn) -> None:
@@ -66,7 +73,7 @@ def drop(*rows: tuple[Space, bytes]) -> Callable[[Files], None]:
 
 
 def empty(space: Space) -> Callable[[Files], None]:
-    """A space whose rows are all missing."""
+    """Return a function that deletes all rows of a key space."""
 
     def damage(files: Files) -> None:
         def work(txn: WriteTxn) -> None:
@@ -85,7 +92,7 @@ def flip(first: int, at: int) -> Callable[[Files], None]:
 
 
 def flip_own(space: Space, client_id: bytes) -> Callable[[Files], None]:
-    """A bit of the first row that a consumer has in a space."""
+    """Return a function that flips a bit in a consumer's first row of a key space."""
 
     def damage(files: Files) -> None:
         files.flip(space, first_key(files, space, consumer(files, client_id)), 5)
@@ -94,7 +101,7 @@ def flip_own(space: Space, client_id: bytes) -> Callable[[Files], None]:
 
 
 def renumber(space: Space, flip: int) -> Callable[[Files], None]:
-    """A row of flying with other bits in the number of its consumer."""
+    """Return a function that flips bits of the consumer id in a key of the session ``flying``."""
 
     def damage(files: Files) -> None:
         key = first_key(files, space, consumer(files, b"flying"))
@@ -121,7 +128,7 @@ BEHIND = frozenset({b"behind"})
 FLYING = frozenset({b"flying"})
 SHARING = frozenset({b"\x00share/g/b"})
 BELOW = frozenset({b"behind", b"never"})
-"""All that are below the oldest blocks: nothing tells whose entries were in a damaged block."""
+"""The sessions at the start of the history. A damaged block might have had messages for either."""
 
 CASES = {
     # entry n has topic n % 5 of (a/1, b, c, a/2, LONG): 10 is a/1, 11 is b, 12 is c
@@ -362,7 +369,7 @@ def garbage(files: Files) -> None:
 
 
 def halved(files: Files) -> None:
-    """Shorter than what was written by more than free pages can explain."""
+    """Truncate the file by more than its free pages could explain."""
     size = files.database.stat().st_size
     with files.database.open("r+b") as file:
         file.truncate(4096 if files.kind == "lmdb" else size // 2)
@@ -394,7 +401,7 @@ async def test_a_file_that_was_cut_is_repaired_to_something_sound(files: Files) 
     halved(files)
     try:
         assert inspect(files.data).violations
-    except StoreUnusable as error:  # it cannot even be opened, which says as much
+    except StoreUnusable as error:  # a check must report the damage instead of raising
         pytest.fail(str(error))
     _, done, _ = repair(files.data, keep_in=files.path / "damaged")
     assert done is not None
@@ -404,7 +411,7 @@ async def test_a_file_that_was_cut_is_repaired_to_something_sound(files: Files) 
     for client_id, snapshot in before.consumers.items():
         left = after.consumers.get(client_id)
         if left is None or client_id in reset(done) or after.log[1] != before.log[1]:
-            continue  # gone, or told
+            continue  # the client will be told
         assert left.claims == snapshot.claims
         assert left.subscriptions == snapshot.subscriptions
         assert left.loss is None
@@ -457,7 +464,7 @@ async def test_a_page_in_the_place_of_another_takes_nothing_from_anybody_in_sile
     content = files.database.read_bytes()
     row = encode_claim(1, claim)[:-CRC_BYTES]
     pages = {at: content[at : at + 4096] for at in range(0, len(content), 4096)}
-    if files.kind == "lmdb":  # only leaves: a branch in the place of one ends the process
+    if files.kind == "lmdb":  # only leaf pages: a misplaced branch page crashes LMDB
         pages = {at: page for at, page in pages.items() if page[10] == 2}
     whose = {
         at: {number for number in range(10, 200) if U64.pack(number) + U64.pack(1) in page}

@@ -1,5 +1,4 @@
-"""Operations on a broker that runs, with real processes and real clients: who is resumed, who is
-reset, and what nobody lost."""
+"""Backup, restore, migration and repair, with real broker processes, commands and clients."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ def broker(
 
 
 def offline_session(process: Serving, client_id: str, topic_filter: str) -> None:
-    """A session that is there and has had nothing."""
+    """Create a persistent session with this subscription, and disconnect."""
     with Device(process.port, client_id) as client:
         client.subscribe(topic_filter)
 

@@ -1,4 +1,4 @@
-"""Backup, restore and migration of a database at rest: what is the same, and what is told."""
+"""Backup, restore and migration of a closed store: what they preserve, and what they refuse."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.storage.maintenance.stores import ENTRIES, Files, content, populate
 
 
 class Died(Exception):
-    """The process, at a step of an operation."""
+    """A simulated crash at a step of an operation."""
 
 
 def dies_at(step: str) -> object:
@@ -44,7 +44,7 @@ def dies_at(step: str) -> object:
 
 
 def tree(directory: Path) -> dict[str, bytes]:
-    """Every file of a directory but the lock, which says only who had it."""
+    """Return the contents of all files in a directory, except the lock files."""
     return {
         str(path.relative_to(directory)): path.read_bytes()
         for path in sorted(directory.rglob("*"))
@@ -151,8 +151,7 @@ async def test_restore_puts_back_what_was_backed_up_in_a_new_generation(files: F
 
 
 async def test_restore_mints_whatever_becomes_of_the_sidecar(files: Files) -> None:
-    """A backup of this boot, and the sidecar that it had then: nothing but the new generation in
-    the database itself tells them apart from what was closed."""
+    """The old sidecar matches the backup, so the new generation must be in the database itself."""
     before = await populate(files)
     back_up(files.data, files.path / "backup", now_ms=5)
     sidecar = files.sidecar.read_bytes()
@@ -258,7 +257,7 @@ async def test_a_schema_that_is_not_ours_is_refused_and_found_by_check(what: str
         found = inspect(files.data)
         assert "not an amqtt-durable database" in found.violations[0]
 
-        backup = files.path / "backup"  # as a stranger makes it
+        backup = files.path / "backup"  # a forged backup with a valid manifest
         backup.mkdir()
         shutil.copy(files.database, backup)
         digest = hashlib.sha256(files.database.read_bytes()).hexdigest()
@@ -284,7 +283,7 @@ async def test_a_backup_of_the_other_kind_takes_the_place_of_a_store(files: File
 
 
 async def test_an_interrupted_swap_is_refused_by_name_and_not_started_empty(files: Files) -> None:
-    """Two kinds are what a crash between the last two steps leaves behind."""
+    """A crash between the last two steps leaves both kinds of database in the directory."""
     await populate(files)
     back_up(files.data, files.path / "backup", now_ms=5)
     migrate(files.data, source=files.kind, target=files.other, keep_in=files.path / "kept")
@@ -367,7 +366,7 @@ async def test_a_store_in_use_is_not_migrated(files: Files) -> None:
     await store.stop()
 
 
-# ---------------------------------------------------------------------- whose the files are
+# --------------------------------------------------------------------------- file ownership
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -400,7 +399,7 @@ async def test_what_root_puts_in_place_belongs_to_the_owner_of_the_directory(fil
     must_be_the_owners()
 
 
-# ----------------------------------------------------------------- the same without commands
+# ----------------------------------------------------------------------- copies made by hand
 
 
 async def test_a_copied_directory_is_told_apart(files: Files) -> None:

@@ -113,7 +113,7 @@ from storage.system.timeline import Timeline
 from tests.storage.model.outbox import OutboxModel, OutboxTables
 
 ROW_BYTES = 13
-"""What a message counts for beside its body."""
+"""The bytes that each message counts for in addition to its body."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -129,7 +129,7 @@ class _Stored:
 
 @dataclass(frozen=True, slots=True)
 class _Ends:
-    """The numbers of the database. coarse: highest mark that was forgotten."""
+    """The counters of the database. ``coarse`` is the highest watermark that was folded."""
 
     head: int = 0
     floor: int = 0
@@ -140,14 +140,15 @@ class _Ends:
 
 @dataclass(slots=True)
 class _Tables:
-    """The database. Values are replaced, never changed.
+    """The database. Values are replaced, never changed in place.
 
-    history: offset -> entry, of those that are not deleted.
-    marks: topic -> pruned_through, the last offset of that topic that was deleted.
-    deleted: the same by topic and origin, and never forgotten. Subscribers are judged by it.
-    consumers: client id -> everything that is stored for it (its loss is computed when asked).
-    names: consumer id -> client id. wills: by incarnation.
-    unsent_after: incarnation -> what its last Advance has said. It counts while that is attached.
+    history: offset -> entry, for the entries that are not deleted.
+    marks: topic -> its watermark, the last deleted offset of that topic.
+    deleted: the same by topic and origin, but never folded. It decides a subscriber's loss.
+    consumers: client id -> everything stored for the consumer. A loss is computed on demand.
+    names: consumer id -> client id.
+    wills: incarnation -> will.
+    unsent_after: incarnation -> that field of its last Advance. It applies only while online.
     """
 
     history: dict[int, _Stored] = field(default_factory=dict)
@@ -460,7 +461,7 @@ class MemoryStore:
         return Snapshot(consumer, (), (), {}, frozenset())
 
     def _leave_empty(self, gone: Consumer, now_ms: int, why, lost) -> None:
-        """An empty record takes the place of one that was deleted."""
+        """Replace a deleted record with an empty record that has the reset notice."""
         left = _untold(self._create(gone.client_id, now_ms), why, lost)
         consumer = replace(
             left.consumer,
@@ -685,7 +686,8 @@ class MemoryStore:
         self._remove(entry, is_marked=is_marked, is_stale=is_stale, is_forced=is_forced)
 
     def _prunable(self, op):
-        """All that a Prune without bounds deletes, and whether a limit says so."""
+        """Yield each entry that an unbounded Prune would delete, and whether a limit forces
+        that."""
         superseded = self._superseded()
         log = self._log()
         size, messages = log.bytes, log.messages
@@ -804,7 +806,7 @@ class MemoryStore:
         return self._outbox.trim(op)
 
     def _fold_marks(self, marks_max: int) -> None:
-        """Forget the lowest marks: one at or below the coarse floor says nothing more."""
+        """Fold the lowest watermarks into the coarse floor, until ``marks_max`` remain."""
         marks = sorted((mark, topic) for topic, mark in self._tables.marks.items())
         for mark, topic in marks[: max(0, len(marks) - marks_max)]:
             self._put(self._tables.marks, topic, None)
@@ -843,7 +845,7 @@ class MemoryStore:
         return consumer.cursor if consumer.detached_ms else min(consumer.cursor, unsent_after)
 
     def _wanted_by(self, entry):
-        """The client ids of the consumers that have not come to an entry."""
+        """Return the client ids of the consumers for which the entry is still queued."""
         consumers = self._tables.consumers.items()
         return [name for name, one in consumers if _wants(one, self._rewind_to(one), entry)]
 
@@ -946,7 +948,7 @@ class MemoryStore:
         return found
 
     async def newest(self, topics, filters=(), *, with_qos0=False):  # noqa: ARG002
-        """Walk all there is."""
+        """Return the newest offset of each topic, by scanning the whole history."""
         self._must_be_open()
         last: dict[bytes, int] = {}
         for offset, stored in self._tables.history.items():
@@ -1002,7 +1004,7 @@ class MemoryStore:
         ]
 
     async def first_candidates(self, *_, **__):
-        """Every consumer is one."""
+        """Return all consumers: the model has no ranking to narrow the search."""
         self._must_be_open()
         return list(self._tables.names)
 
@@ -1172,7 +1174,7 @@ def _durable_filters(snapshot: Snapshot) -> tuple[bytes, ...]:
 
 
 def _needing(snapshot: Snapshot) -> list[Subscription]:
-    """Durable subscriptions of its own: what matches a shared one, the group needs."""
+    """Return the durable subscriptions, except shared ones, whose messages the group needs."""
     return [sub for sub in _durable(snapshot) if not sub.filter.startswith(b"$share/")]
 
 
@@ -1224,7 +1226,11 @@ def _start(sub, position):
 
 
 def _filters(snapshot):
-    """Beside a denied subscription that is behind, the others name where they really are."""
+    """Return (filter, offset) for each subscription that needs messages.
+
+    The offset is ``from_offset``. But if a denied subscription is behind the consumer's position,
+    each offset is the position from which that subscription reads.
+    """
     position, subs = _position(snapshot), _needing(snapshot)
     is_behind = any(_start(sub, position) < position for sub in subs)
     return tuple((s.filter, _start(s, position) if is_behind else s.from_offset) for s in subs)
@@ -1235,7 +1241,10 @@ def _is_own(snapshot, sub, origin):
 
 
 def _wants(snapshot, position, entry):
-    """An own entry is kept for what it supersedes."""
+    """Return whether the entry must be kept for a consumer at this position.
+
+    Despite No Local, the consumer's own LATEST entry is kept, because it supersedes older entries.
+    """
     consumer = snapshot.consumer
     is_session = ConsumerKind.of(consumer.client_id) in {ConsumerKind.SESSION, ConsumerKind.BRIDGE}
     if not (entry.qos or (is_session and entry.offset > consumer.qos0_after)):
@@ -1255,7 +1264,7 @@ def _moved(snapshot, cursor):
 
 
 def _untold(snapshot: Snapshot, why, lost) -> Snapshot:
-    """A new record whose client has to be told."""
+    """Return the new record with a reset notice for its client."""
     if why and why.kind == "reset":
         offsets = why.offsets or ((lost.after, lost.through) if lost else ())
         notice = Notice(Pending.RESET, why.code, why.reason, *offsets)

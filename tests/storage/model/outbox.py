@@ -1,8 +1,7 @@
-"""The outbox in memory: the model that the other one is tested against.
+"""An in-memory model of the outbox, against which the real outbox is tested.
 
-Written from the contract alone, to be read and not to be fast: one dict of messages, and everything
-that is asked for is found by looking at all of them. It shares values with the engine, and neither
-its tables nor its table of moves.
+The model follows only the contract, and favours clarity over speed: every query scans one dict of
+messages. It shares value types with the engine, but neither its tables nor its state transitions.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class Kept:
 
 @dataclass(slots=True)
 class OutboxTables:
-    """Values are replaced, never changed. last: number given last, of each kind."""
+    """The model's tables. Values are never changed in place. ``last`` has each kind's last id."""
 
     messages: dict[int, Kept] = field(default_factory=dict)
     queues: dict[bytes, int] = field(default_factory=dict)
@@ -88,7 +87,7 @@ class OutboxModel:
                 yield kept.message
 
     def _change(self, old: Message, **changes: Any) -> None:
-        """Put a message back changed; a body goes with the states that have none."""
+        """Store a changed message, and drop its body if the new state keeps no body."""
         kept = self._of().messages[old.id]
         after = old._replace(**changes)
         if after.state not in {State.WAITING, State.CLAIMED, State.DEAD}:
@@ -380,7 +379,7 @@ class OutboxModel:
     # -------------------------------------------------------------------------------- reads
 
     def backlog(self) -> list[Backlog]:
-        """Counted, not kept: this is the model."""
+        """Count the messages of each queue. Unlike the engine, the model keeps no counters."""
         found: list[Backlog] = []
         for queue in sorted(self._of().queues):
             messages = list(self._messages(queue))
@@ -414,7 +413,7 @@ class OutboxModel:
         return [self._of().audit[number] for number in numbers[:limit]]
 
     def wrong(self) -> Iterator[str]:
-        """Violations."""
+        """Yield a sentence for each violated invariant."""
         for message_id, kept in self._of().messages.items():
             message = kept.message
             is_live = message.state in {State.WAITING, State.CLAIMED}

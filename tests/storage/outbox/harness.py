@@ -1,4 +1,4 @@
-"""What the tests of the outbox use: short calls, and every stored byte of it."""
+"""Helpers for the outbox tests: shortcuts for operations, and a dump of the stored rows."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SPACES: Final = [space for space in Space if space.name.startswith("OUTBOX")] + 
 
 
 class Outbox:
-    """The outbox of a database, at a time that tests move."""
+    """Runs outbox operations on a database, at the time ``now_ms``, which tests advance."""
 
     def __init__(self, db: Database) -> None:
         self.db = db
@@ -50,7 +50,7 @@ class Outbox:
         return outcome
 
     async def some(self, count: int, **rest: Any) -> list[int]:
-        """Ids of new messages."""
+        """Enqueue ``count`` messages, and return their ids."""
         return [(await self.enqueue(**rest)).id for _ in range(count)]
 
     async def claim(self, **rest: Any) -> Claimed:
@@ -64,7 +64,7 @@ class Outbox:
         return found
 
     async def dead(self, **rest: Any) -> Message:
-        """A dead letter."""
+        """Enqueue and reject a message, and return the dead letter."""
         await self.enqueue(**rest)
         one = await self.claim_one(queue=rest.get("queue", HOOK))
         assert await self.settle(one, Failure.REJECTED) is State.DEAD
@@ -103,12 +103,15 @@ ACTS: Final[dict[str, Any]] = {
     "release": Release,
     "extend": lambda leased, now_ms: Extend(leased, now_ms, now_ms + 10 * LEASE_MS),
 }
-"""Everything that states a credential."""
+"""Each operation that requires a credential, as a function of (credential, now_ms)."""
 
 
 async def fill_outbox(store: Database, client_id: bytes) -> None:
-    """Messages by id: 1 done, 2 claimed, 3 reissued as 5, 4 waiting, 6 a dead letter of a session
-    that A owns."""
+    """Store outbox messages in several states.
+
+    Message 1 is done, 2 is claimed, 3 was reissued as 5, and 4 is waiting. Message 6 is a dead
+    letter of the session ``client_id``, which must have the incarnation A.
+    """
     for key in (b"", b"k", b"", b"room"):
         await store.do(Enqueue(HOOK, message(b"b", b"to send"), NOW_MS, key=key, supersede_key=key))
     claim = ClaimNext(HOOK, NOW_MS, NOW_MS + 60_000, limit=3)
@@ -122,7 +125,7 @@ async def fill_outbox(store: Database, client_id: bytes) -> None:
 
 
 class Handles:
-    """A store that no broker serves, with a committer of its own."""
+    """Creates producers and workers for a store without a broker, using its own committer."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self.committer = Committer(store, clock, head=0)

@@ -1,4 +1,4 @@
-"""A worker whose store does not answer: nothing is settled twice or lost, the loser learns it."""
+"""While the store fails or hangs, no outbox message is lost or settled twice."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.clock import ManualClock
 
 
 class Place:
-    """A store that fails when it is told to, and handles over it."""
+    """A FaultyStore with a clock, a producer and a worker."""
 
     def __init__(self) -> None:
         self.store = FaultyStore(MemoryStore())
@@ -29,7 +29,7 @@ class Place:
 
 @pytest.fixture
 async def place() -> AsyncIterator[Place]:
-    """Open, with one message in it."""
+    """An open store with one waiting message."""
     made = Place()
     await made.store.open(now_ms=NOW_MS)
     await made.producer.enqueue(message())
@@ -64,7 +64,7 @@ async def test_a_claim_that_cannot_be_written_is_told_at_once_and_took_nothing(
     with pytest.raises(StoreUnavailable):
         await place.worker.claim()
     assert await state(place) is State.WAITING
-    await place.handles.drain()  # until the disk answers again, everybody is told at once
+    await place.handles.drain()  # claims fail at once until the store has recovered
     assert len((await place.worker.claim()).messages) == 1
 
 

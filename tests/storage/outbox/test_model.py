@@ -1,10 +1,11 @@
-"""Random outboxes: every backend does what the model in memory does, operation by operation.
+"""Random outbox operations give the same results on every backend as on the in-memory model.
 
-Messages are enqueued (alone, with a fenced Advance, as dead letters of sessions), claimed, extended
-and settled in each way, released, reaped, reissued and purged, with credentials that hold
-and with ones that do not; the database is reopened in between. After each batch outcomes, figures,
-every message, dead letters and the audit are compared. ``Walk.step`` is driven twice: by a seeded
-walk, which is dense (it must have seen every outcome there is), and by Hypothesis, which shrinks.
+Messages are enqueued, claimed, extended, settled, released, reaped, reissued and purged, with valid
+and invalid credentials. The database is reopened in between. After each batch, the test compares
+outcomes, counters, messages, dead letters and audit records.
+
+Two tests drive ``Walk.step``: a seeded walk, which must reach every outcome in EXPECTED, and
+Hypothesis, which shrinks a failure.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ KEYS: Final = (b"", b"", b"a", b"k" * 5000)
 TIMES_MS: Final = (0, 1, 999, 1000, 5000, 30_000)
 
 Pick = Callable[[Sequence[Any]], Any]
-"""Chooses one of some."""
+"""A function that chooses one element of a sequence."""
 
 
 class Walk:
-    """One database of each backend, and what is done to all of them alike.
+    """Applies the same random steps to one database of each backend.
 
-    singly: each operation is submitted by itself; else in
-        batches of one, two, three, ... operations. kinds: of backends; memory is one of them.
+    singly: submit each operation alone, instead of in batches of one to four operations.
+    kinds: the backends, which must include "memory".
     """
 
     def __init__(self, *, singly: bool, kinds: Sequence[str] = tuple(BACKENDS)) -> None:
@@ -93,7 +94,7 @@ class Walk:
     # -------------------------------------------------------------------------------- steps
 
     def step(self, pick: Pick) -> None:
-        """Do something."""
+        """Take one random step."""
         steps: list[Callable[[Pick], Any]] = [
             *[self.enqueue] * 4,
             *[self.settle_all] * 3,
@@ -139,7 +140,7 @@ class Walk:
             self.add(self.to_enqueue(pick))
 
     def advance(self, pick: Pick) -> None:
-        """A consumer that enqueues what it passed, and gives deliveries up; fenced now and then."""
+        """Enqueue messages and dead letters through an Advance, which is sometimes refused."""
         erase = pick([False, True])
         self.add(
             Advance(
@@ -164,7 +165,7 @@ class Walk:
         )
 
     def settle_all(self, pick: Pick) -> None:
-        """All that is claimed, in time or not, each in its way; some in more ways than one."""
+        """Settle, extend or release each claimed message, sometimes too late or twice."""
         self.now_ms += pick([0, 0, 0, 1, 1000])
         for one in self.messages:
             if one.state is State.CLAIMED:
@@ -172,7 +173,7 @@ class Walk:
                     self.add(self.fate(pick, one.credential))
 
     def settle_one(self, pick: Pick) -> None:
-        """One that is claimed or was; now and then with a part that is another's."""
+        """Use one current or former credential, sometimes with a wrong message id or claim."""
         if not self.given:
             return
         leased = [one.credential for one in self.messages if one.until_ms > self.now_ms]
@@ -214,11 +215,11 @@ class Walk:
         self.add(pick([fresh] * 5 + [Drop(message_id, self.now_ms, b"bob")]))
 
     def wait(self, pick: Pick) -> None:
-        """Also backwards: a wall clock that was set back over a restart."""
+        """Move the time, sometimes backwards, as if the clock was set back during a restart."""
         self.now_ms += pick([*TIMES_MS, -1000])
 
     def poison(self, _: Pick) -> None:
-        """A batch that cannot be applied to its end leaves nothing, and is submitted without."""
+        """Submit the open batch with an invalid operation added. Nothing may be applied."""
         for database in self.all.values():
             bad = Batch([], [*self.batch, object()], self.now_ms)  # type: ignore[list-item]
             with pytest.raises(Exception, match=r".*"):
@@ -226,7 +227,7 @@ class Walk:
         self.compare()
 
     def reopen(self, _: Pick) -> None:
-        """Claims survive their worker; what was not submitted is lost."""
+        """Reopen all stores, and discard the open batch. Claims must survive."""
         self.batch = []
         for database in self.all.values():
             self.run(database.reopen(self.now_ms))
@@ -236,7 +237,7 @@ class Walk:
     # ------------------------------------------------------------------------ comparing
 
     def submit(self) -> None:
-        """Every store applies the batch, and says the same of each operation."""
+        """Commit the batch to every store, and compare the outcomes."""
         ops, self.batch = self.batch, []
         self.submitted += 1
         told = {name: self.run(self.write(db, ops)) for name, db in self.all.items()}
@@ -275,7 +276,7 @@ async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, 
 
 
 async def dead_letters(database: Database, queue: bytes) -> list[Message]:
-    """Two at a time."""
+    """Read all dead letters of a queue, in pages of two."""
     found: list[Message] = []
     after = (0, 0)
     while page := await database.store.outbox.dead_letters(queue, after, 2):
@@ -284,11 +285,11 @@ async def dead_letters(database: Database, queue: bytes) -> list[Message]:
     return found
 
 
-# ------------------------------------------------------------------------- what was seen
+# ------------------------------------------------------------------ coverage of outcomes
 
 
 def kind(op: Op, outcome: Outcome) -> tuple[str, str]:
-    """An operation, and what became of it."""
+    """Classify an operation and its outcome. A tuple becomes one digit per field: 1 if truthy."""
     if isinstance(outcome, ClaimNotHeld | ReissueRefused):
         return type(op).__name__, outcome.found
     if isinstance(op, Settle) and isinstance(outcome, State):

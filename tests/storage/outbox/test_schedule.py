@@ -1,4 +1,4 @@
-"""The table of moves, and the time of the next attempt."""
+"""The retry delays of the outbox, and its table of state transitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Blocks: what is written is read, and a flipped bit is told."""
+"""The encoding of history blocks: round trips, size limits, rewriting and detection of damage."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SMALL = encode_block(ENTRIES[:4], 0, 1_700_000_000_000).raw
 
 
 def read(raw: bytes, first: int = FIRST) -> list[Entry | None]:
-    """Each entry, None = damaged. Raises Damage when nothing can be told."""
+    """Decode all entries, with None for a damaged entry. Raises Damage for an unreadable block."""
     block = Block(first, raw)
     found: list[Entry | None] = []
     for position in range(block.count):

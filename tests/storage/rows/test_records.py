@@ -1,4 +1,4 @@
-"""Rows of a consumer and of a will: they come back as they were, or are refused."""
+"""Rows of consumers and wills decode to their original values, and damaged rows are refused."""
 
 from __future__ import annotations
 

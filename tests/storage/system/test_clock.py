@@ -1,4 +1,4 @@
-"""The clock of the system: what a jump of the wall clock moves, and what it does not."""
+"""``SystemClock``: broker time ignores jumps of the wall clock, and includes a suspend."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_jump_of_the_wall_clock_moves_what_is_told_and_no_deadline(
 
 
 def test_the_time_of_a_suspend_counts():
-    """In a time namespace, a day of suspend is an offset of the clock that counts it."""
+    """A time namespace simulates a day of suspend by shifting CLOCK_BOOTTIME."""
     suspended = ["unshare", "--map-root-user", "--time", "--boottime", "86400", "--fork"]
     if sys.platform != "linux" or subprocess.run([*suspended, "true"], check=False).returncode:
         pytest.skip("needs a time namespace")

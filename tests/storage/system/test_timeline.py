@@ -13,7 +13,7 @@ TODAY = 1_800_000_000_000
 
 
 class Machine:
-    """true_ms: the real time. error_ms: how wrong the wall clock is."""
+    """A simulated host. ``true_ms`` is the real time, and ``error_ms`` its wall clock's error."""
 
     def __init__(self, error_ms=0, downtime_ms_max=None):
         self.true_ms = self.booted_ms = TODAY
@@ -36,7 +36,7 @@ class Machine:
         self.timeline = self.timeline.observed(self.reading, self.now_ms)
 
     def restart(self, down_ms, error_ms=0, *, reboots):
-        """Returns the downtime that counts."""
+        """Restart the broker after ``down_ms``, and return how far broker time has advanced."""
         stopped_ms = self.now_ms
         self.true_ms += down_ms
         self.error_ms = error_ms
