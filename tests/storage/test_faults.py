@@ -33,7 +33,7 @@ def submit(store: Store, *offsets: int) -> asyncio.Future[object]:
     return future
 
 
-async def test_without_faults_it_is_the_store_it_wraps(store: FaultyStore) -> None:
+async def test_without_faults_calls_reach_the_wrapped_store(store: FaultyStore) -> None:
     as_others_see_it: Store = store  # the type checker compares the two
     assert await submit(store, 1, 2) == []
     assert (await as_others_see_it.log()).head == 2
@@ -111,7 +111,7 @@ async def test_reads_fail_or_hang_by_number(store: FaultyStore) -> None:
     assert await task == []
 
 
-async def test_healing_forgets_what_has_not_happened_yet(store: FaultyStore) -> None:
+async def test_heal_cancels_pending_faults(store: FaultyStore) -> None:
     store.fail_submit(StoreFull("no space"), times=100)
     store.fail_read(StoreUnavailable("disk"), times=100)
     assert isinstance(await submit(store, 1), StoreFull)

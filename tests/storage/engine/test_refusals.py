@@ -91,7 +91,7 @@ async def populated(db: Database) -> int:
 
 @pytest.mark.parametrize("damaged", DAMAGED, ids=lambda space: space.name.lower())
 @pytest.mark.parametrize("operation", OPERATIONS)
-async def test_what_is_refused_because_something_is_damaged_changed_nothing(
+async def test_an_operation_refused_for_damage_changes_nothing(
     files: Files, operation: str, damaged: Space
 ) -> None:
     db = files.database()
@@ -118,7 +118,7 @@ async def test_what_is_refused_because_something_is_damaged_changed_nothing(
 
 
 @pytest.mark.parametrize("damaged", DAMAGED, ids=lambda space: space.name.lower())
-async def test_a_session_that_is_damaged_holds_up_the_expiry_of_no_other(
+async def test_a_damaged_session_does_not_block_the_expiry_of_others(
     files: Files, damaged: Space
 ) -> None:
     db = files.database()

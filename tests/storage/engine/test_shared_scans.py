@@ -91,7 +91,9 @@ async def test_a_fleet_gets_one_copy_of_a_large_message(files: Files, is_indexed
         "indexing.extension.EFFORT_MAX",
     ],
 )
-async def test_a_read_finds_the_same_in_any_company(files, monkeypatch, passes_made, limit) -> None:
+async def test_concurrent_reads_each_find_exactly_their_messages(
+    files, monkeypatch, passes_made, limit
+) -> None:
     db = await after_an_outage(files)
     history, draw = await db.history(), random.Random(1)  # noqa: S311
     if limit:
@@ -123,7 +125,7 @@ async def test_a_read_finds_the_same_in_any_company(files, monkeypatch, passes_m
     await db.stop()
 
 
-async def test_each_read_of_a_pass_has_its_share_of_memory(files, monkeypatch) -> None:
+async def test_each_read_of_a_scan_gets_an_equal_share_of_memory(files, monkeypatch) -> None:
     db = await after_an_outage(files)
     monkeypatch.setattr(shared_scans, "MEMORY_BYTES_MAX", 3 * 1000)
     found = await asyncio.gather(
@@ -133,7 +135,7 @@ async def test_each_read_of_a_pass_has_its_share_of_memory(files, monkeypatch) -
     await db.stop()
 
 
-async def test_a_pass_has_a_limit_of_reads_and_of_filters(files, monkeypatch, passes_made) -> None:
+async def test_a_scan_has_a_limit_of_reads_and_of_filters(files, monkeypatch, passes_made) -> None:
     db = await after_an_outage(files)
     monkeypatch.setattr(readers, "READS_MAX", 3)
     monkeypatch.setattr(readers, "FILTERS_MAX", 4)
@@ -143,7 +145,7 @@ async def test_a_pass_has_a_limit_of_reads_and_of_filters(files, monkeypatch, pa
     await db.stop()
 
 
-async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) -> None:
+async def test_only_a_few_read_results_are_returned_per_commit(files, monkeypatch) -> None:
     db = await after_an_outage(files)
     monkeypatch.setattr(readers, "CROWD_MIN", len(DEVICES))  # all reads get the same priority
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 4 * (ROUNDS + 2))
@@ -169,7 +171,9 @@ async def test_answers_are_handed_out_a_few_for_each_commit(files, monkeypatch) 
     ],
 )
 @pytest.mark.parametrize("indexes", [True, False])
-async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name, indexes) -> None:
+async def test_a_returning_fleet_does_not_delay_other_readers(
+    files, monkeypatch, after, name, indexes
+) -> None:
     async def with_a_late_device(db):
         await db.subscriber(b"late", b"late")
         await db.append(message(b"late"))
@@ -191,7 +195,7 @@ async def test_a_fleet_holds_up_only_itself(files, monkeypatch, after, name, ind
 
 
 @pytest.mark.parametrize("indexes", [True, False])
-async def test_a_backend_passes_a_fleet_that_reads_a_broadcast(files, monkeypatch, indexes):
+async def test_a_backend_overtakes_a_fleet_that_reads_a_broadcast(files, monkeypatch, indexes):
     """All reads have the same position and size. Only the number of subscribers differs."""
     db = files.database()
     await db.open()
@@ -214,7 +218,9 @@ async def test_a_backend_passes_a_fleet_that_reads_a_broadcast(files, monkeypatc
     await db.stop()
 
 
-async def test_each_of_a_crowd_has_its_first_entries_before_the_fleet_has_all(files, monkeypatch):
+async def test_the_first_read_of_a_connection_overtakes_the_fleet_with_a_few_entries(
+    files, monkeypatch
+):
     db = await after_an_outage(files)
     monkeypatch.setattr(readers, "TURN_ENTRIES_MAX", 1)
     monkeypatch.setattr(readers, "TURN_S_MAX", 3600)
@@ -258,7 +264,7 @@ async def test_damage_and_errors_fail_only_the_reads_that_meet_them(files: Files
     await db.store.close()
 
 
-async def test_a_damaged_block_that_is_not_indexed_is_told_to_all_of_a_fleet(files: Files) -> None:
+async def test_a_damaged_unindexed_block_fails_every_read_of_a_shared_scan(files: Files) -> None:
     db = await after_an_outage(files)
     await db.store.close()
     last = (ROUNDS + 1) * len(DEVICES) + 1
@@ -268,7 +274,7 @@ async def test_a_damaged_block_that_is_not_indexed_is_told_to_all_of_a_fleet(fil
     await db.store.close()
 
 
-async def test_no_read_outlives_its_store(files: Files, monkeypatch) -> None:
+async def test_closing_the_store_fails_pending_reads(files: Files, monkeypatch) -> None:
     db = await after_an_outage(files)
     monkeypatch.setattr(readers, "READS_MAX", 2)
     reads = [db.store._readers.read(query(0, topic)) for topic in DEVICES]

@@ -6,7 +6,7 @@ from storage.engine import states
 from tests.storage.harness import NOW_MS, A
 
 
-async def test_the_prune_of_an_older_owner_leaves_the_report_to_its_successor(files):
+async def test_a_prune_from_an_older_release_leaves_the_superseded_report_for_later(files):
     """A standby deletes the reports that it makes, so an early report would be a lost receipt."""
 
     async def reported_after(op):

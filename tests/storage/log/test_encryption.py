@@ -100,7 +100,7 @@ async def test_a_node_that_lacks_a_new_key_waits_for_it(hosts: list[Host]) -> No
     await follows(one, two)
 
 
-async def test_a_batch_that_the_disk_did_not_take_is_the_same_record_again(
+async def test_retrying_a_batch_after_a_disk_failure_adds_no_second_record(
     hosts: list[Host], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = hosts
@@ -119,7 +119,7 @@ async def test_a_batch_that_the_disk_did_not_take_is_the_same_record_again(
     assert len(one.shared.records) == 2
 
 
-def test_an_encrypted_record_opens_only_in_its_place() -> None:
+def test_an_encrypted_record_decrypts_only_at_its_place_in_the_log() -> None:
     batch = Batch([], [], 5, [SECRET])
     first, second = (list(pack(batch, at * 16, b"m" * 8, 60, BOTH)) for at in (b"a", b"b"))
     assert len(first) > 1

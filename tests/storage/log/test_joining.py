@@ -90,7 +90,7 @@ async def test_a_check_compares_replicas(tmp_path: Path) -> None:
     ] * 2
 
 
-async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: Path) -> None:
+async def test_a_restored_replica_can_start_a_new_log(tmp_path: Path) -> None:
     one = Host("one", tmp_path, SharedLog())
     one.start()
     before = await one.take_over()
@@ -118,7 +118,7 @@ async def test_a_log_that_is_lost_begins_again_with_the_best_replica(tmp_path: P
         await host.stop()
 
 
-async def test_a_replica_does_not_go_on_by_itself_by_mistake(tmp_path: Path) -> None:
+async def test_a_replica_cannot_be_opened_as_a_standalone_store(tmp_path: Path) -> None:
     one = Host("one", tmp_path, SharedLog())
     one.start()
     await one.take_over()

@@ -55,7 +55,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one for each
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
-def test_an_operation_is_the_same_in_another_node(kind: type, data: st.DataObject) -> None:
+def test_every_operation_survives_packing_and_unpacking(kind: type, data: st.DataObject) -> None:
     batch = Batch([], [data.draw(values(kind))], 5)
     assert unpack(list(pack(batch, bytes(16), MARK, 1 << 20))) == batch
 
@@ -100,18 +100,18 @@ WRITTEN = {
 
 
 @pytest.mark.parametrize("kind", WRITTEN, ids=lambda kind: kind.__name__)
-def test_a_new_field_stands_behind_the_others_and_has_a_default(kind: Any) -> None:
+def test_new_fields_come_last_and_have_a_default(kind: Any) -> None:
     names = tuple(WRITTEN[kind].split())
     assert kind._fields[: len(names)] == names, "old records could not be read"
     assert kind._field_defaults.keys() >= set(kind._fields[len(names) :])
 
 
-def test_a_record_of_the_version_before_lacks_what_is_new() -> None:
+def test_a_field_with_its_default_value_is_omitted_from_the_record() -> None:
     (record,) = pack(Batch([], [api.Discard(1, b"a" * 16)], 5), bytes(16), MARK, 1 << 20)
     assert b"reset_ms" not in record  # so a version without this field can read the record
 
 
-def test_what_a_newer_version_has_written_is_refused() -> None:
+def test_a_record_with_an_unknown_field_is_refused() -> None:
     (record,) = pack(Batch([], [api.Discard(1, b"a" * 16, 7)], 5), bytes(16), MARK, 1 << 20)
     assert unpack([record]).ops == [api.Discard(1, b"a" * 16, 7)]
     with pytest.raises(ValueError, match="unknown field `reset_us`"):

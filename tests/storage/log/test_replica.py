@@ -45,7 +45,7 @@ async def test_every_node_has_the_same_rows(hosts: list[Host]) -> None:
     await equal(*hosts)
 
 
-async def test_the_owner_knows_how_far_the_others_are(hosts: list[Host]) -> None:
+async def test_the_owner_learns_the_progress_of_standbys_from_heartbeats(hosts: list[Host]) -> None:
     one, two, _ = hosts
     await equal(*hosts)
     await one.database.append(message())
@@ -71,7 +71,7 @@ async def test_another_node_takes_over_with_everything(hosts: list[Host]) -> Non
     await equal(two, one, three)
 
 
-async def test_an_owner_that_was_offline_writes_nothing_more(hosts: list[Host]) -> None:
+async def test_a_former_owner_cannot_write(hosts: list[Host]) -> None:
     one, two, _ = hosts
     await two.take_over()
     with pytest.raises(LeadershipLost):
@@ -80,7 +80,7 @@ async def test_an_owner_that_was_offline_writes_nothing_more(hosts: list[Host]) 
     assert (await two.replica.log()).head == (await one.replica.log()).head == 0
 
 
-async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(hosts):
+async def test_an_owner_steps_down_on_a_heartbeat_of_its_successor(hosts):
     one, two, _ = hosts
     one.member.is_cut = True
     await two.take_over()
@@ -96,7 +96,9 @@ async def test_an_owner_that_hears_its_successor_lets_go_before_it_writes(hosts)
 
 @pytest.mark.promise("P19")
 @pytest.mark.parametrize("hears_itself", [False, True])
-async def test_an_owner_that_was_not_heard_calls_no_client_id_free(hosts, hears_itself):
+async def test_a_former_owner_does_not_answer_client_id_lookups_after_a_partition(
+    hosts, hears_itself
+):
     one, two, _ = hosts
     await two.heartbeat()
     one.member.is_cut = True
@@ -110,7 +112,7 @@ async def test_an_owner_that_was_not_heard_calls_no_client_id_free(hosts, hears_
         await one.replica.owner(b"dev")
 
 
-async def test_an_owner_confirms_once_after_a_silence_and_else_needs_no_log(hosts):
+async def test_an_owner_confirms_its_leadership_with_one_record_after_a_silence(hosts):
     one, two, _ = hosts
     await two.heartbeat()
     before = len(one.shared.records)
@@ -121,14 +123,14 @@ async def test_an_owner_confirms_once_after_a_silence_and_else_needs_no_log(host
     assert len(one.shared.records) == before + 1
 
 
-async def test_the_owner_of_an_earlier_log_ousts_nobody(hosts):
+async def test_a_heartbeat_from_the_owner_of_an_earlier_log_is_ignored(hosts):
     one, two, _ = hosts
     stale = Heartbeat("old", b"mark", 9000, owns=8000, version=VERSION, store="another/generation")
     await two.member.heartbeat(msgspec.msgpack.encode(stale))
     assert not one.leadership_lost
 
 
-async def test_of_two_that_take_over_one_wins(hosts: list[Host]) -> None:
+async def test_only_one_of_two_competing_standbys_becomes_the_owner(hosts: list[Host]) -> None:
     one, two, three = hosts
     await one.crash()
     while not (two.opening.done() or three.opening.done()):
@@ -138,7 +140,7 @@ async def test_of_two_that_take_over_one_wins(hosts: list[Host]) -> None:
     await equal(first, second)
 
 
-async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
+async def test_an_owner_that_is_cut_off_steps_down(tmp_path: Path) -> None:
     shared = SharedLog()
     one, two = (Host(name, tmp_path, shared) for name in ("one", "two"))
     one.heartbeat_s = MOMENT_S
@@ -153,7 +155,7 @@ async def test_an_owner_that_is_cut_off_lets_go(tmp_path: Path) -> None:
         await host.stop()
 
 
-async def test_an_owner_that_stops_is_followed_at_once(hosts: list[Host]) -> None:
+async def test_a_standby_takes_over_at_once_when_the_owner_stops(hosts: list[Host]) -> None:
     one, two, three = hosts
     sent = await one.database.append(message())
     await one.heartbeat()
@@ -164,7 +166,7 @@ async def test_an_owner_that_stops_is_followed_at_once(hosts: list[Host]) -> Non
     assert await heir.database.history() == sent
 
 
-async def test_what_cannot_be_applied_is_never_logged(hosts: list[Host]) -> None:
+async def test_an_invalid_batch_is_never_logged(hosts: list[Host]) -> None:
     one = hosts[0]
     before = len(one.shared.records)
     with pytest.raises(AssertionError, match="cannot follow"):
@@ -185,7 +187,9 @@ async def test_a_commit_waits_until_the_log_answers(hosts: list[Host]) -> None:
     assert not one.replica.trouble
 
 
-async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(hosts: list[Host]) -> None:
+async def test_an_owner_steps_down_if_its_disk_fails_after_the_log_append(
+    hosts: list[Host],
+) -> None:
     one, two, _ = hosts
     log_it = one.replica._log_behind
 
@@ -207,7 +211,7 @@ async def test_an_owner_whose_disk_fails_behind_the_log_gives_up(hosts: list[Hos
     await equal(two, one)
 
 
-async def test_time_goes_on_from_the_owner_whose_clock_is_ahead(hosts: list[Host]) -> None:
+async def test_broker_time_continues_from_an_owner_whose_clock_was_ahead(hosts: list[Host]) -> None:
     one, two, _ = hosts
     one.clock.advance(ms=3_600_000)
     now_ms = one.clock.now_ms()
@@ -239,7 +243,7 @@ async def test_records_of_a_newer_version_are_refused(
         await two.start()
 
 
-async def test_a_replica_that_is_ahead_of_the_log_says_so(hosts: list[Host]) -> None:
+async def test_a_replica_ahead_of_the_log_is_refused(hosts: list[Host]) -> None:
     one, two, _ = hosts
     await one.database.append(message())
     await equal(*hosts)
@@ -251,7 +255,7 @@ async def test_a_replica_that_is_ahead_of_the_log_says_so(hosts: list[Host]) -> 
         await two.start()
 
 
-async def test_a_replica_of_an_older_log_says_so(hosts: list[Host], tmp_path: Path) -> None:
+async def test_a_replica_of_an_older_log_is_refused(hosts: list[Host], tmp_path: Path) -> None:
     """Another node has begun the log anew, and it is still shorter than the replica."""
     one, two, _ = hosts
     await one.database.append(message())
@@ -269,7 +273,7 @@ async def test_a_replica_of_an_older_log_says_so(hosts: list[Host], tmp_path: Pa
     await anew.stop()
 
 
-async def test_an_owner_whose_log_is_lost_gives_up(tmp_path: Path) -> None:
+async def test_an_owner_whose_log_is_lost_steps_down(tmp_path: Path) -> None:
     one = Host("one", tmp_path, SharedLog())
     one.heartbeat_s = MOMENT_S
     await one.start()
@@ -291,9 +295,7 @@ async def test_a_damaged_record_is_not_applied(hosts: list[Host]) -> None:
         await two.start()
 
 
-async def test_a_new_node_needs_a_replica_once_the_log_has_forgotten_its_begin(
-    hosts: list[Host], tmp_path: Path
-) -> None:
+async def test_an_empty_node_cannot_join_a_trimmed_log(hosts: list[Host], tmp_path: Path) -> None:
     one = hosts[0]
     await one.database.append(message())
     one.shared.lost = 1
@@ -303,7 +305,9 @@ async def test_a_new_node_needs_a_replica_once_the_log_has_forgotten_its_begin(
         await late.take_over()
 
 
-async def test_a_node_that_lags_behind_what_the_log_keeps_says_so(hosts: list[Host]) -> None:
+async def test_a_standby_that_falls_behind_the_trimmed_log_reports_a_mismatch(
+    hosts: list[Host],
+) -> None:
     one, two, _ = hosts
     await equal(*hosts)
     two.member.is_cut = True
@@ -339,7 +343,7 @@ async def test_a_node_with_another_store_is_refused(hosts: list[Host], tmp_path:
 @pytest.mark.campaign
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.promise("P19")
-async def test_nothing_acknowledged_is_lost_whatever_answers_are(
+async def test_nothing_acknowledged_is_lost_over_failovers_with_an_unreliable_log(
     seed: int, tmp_path: Path, long: bool
 ) -> None:
     await play(tmp_path, seed, 100 if long else 10)

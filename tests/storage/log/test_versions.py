@@ -48,14 +48,14 @@ async def test_records_of_a_newer_store_format_are_refused_by_name(tmp_path, mon
 
 
 @pytest.mark.parametrize(("added", "version"), [([], 1), ([VERSION + 1, "no serial"], VERSION + 1)])
-def test_of_a_heartbeat_of_another_version_the_envelope_is_read(added, version):
+def test_the_common_fields_of_a_heartbeat_of_another_version_are_read(added, version):
     said = msgspec.msgpack.encode([*msgspec.msgpack.decode(HEARTBEAT_1), *added])
     assert read_heartbeat(said) == Heartbeat(
         "a", b"m", 7, 3, False, ("h", 1), b"k", "b", "why", 9, version
     )
 
 
-def test_a_heartbeat_counts_once_and_never_after_a_later_one():
+def test_duplicate_and_reordered_heartbeats_are_ignored():
     others = PeerNodes("b")
     counted = [n for n in (1, 1, 3, 2, 3, 4) if others.is_new(Heartbeat("a", b"m", 0, serial=n))]
     assert counted == [1, 3, 4]

@@ -35,13 +35,13 @@ def test_a_child_raises_what_its_work_raised(tmp_path: Path) -> None:
     lock.release()
 
 
-def test_the_end_of_a_child_is_a_damaged_store(tmp_path: Path) -> None:
+def test_a_crashed_child_is_reported_as_a_damaged_store(tmp_path: Path) -> None:
     with pytest.raises(StoreCorrupt, match=r"ended the process.*restore it from a backup"):
         run_in_child(tmp_path, die)
 
 
 @pytest.mark.parametrize("is_repaired", [False, True])
-async def test_check_goes_on_when_a_file_ends_the_process_that_reads_it(
+async def test_check_survives_a_file_that_crashes_its_reader(
     tmp_path: Path, kind: Kind, monkeypatch: pytest.MonkeyPatch, *, is_repaired: bool
 ) -> None:
     files = Files(tmp_path, kind)

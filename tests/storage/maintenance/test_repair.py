@@ -184,7 +184,7 @@ def reset(done: Repaired) -> set[bytes]:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", CASES)
-async def test_a_repair_keeps_what_is_sound_and_names_everybody_who_lost_something(
+async def test_a_repair_keeps_intact_data_and_lists_every_session_that_lost_data(
     files: Files, name: str
 ) -> None:
     case = CASES[name]
@@ -229,7 +229,7 @@ async def test_a_repair_keeps_what_is_sound_and_names_everybody_who_lost_somethi
     await store.stop()
 
 
-async def test_the_loss_of_a_repair_is_told_to_positions_that_the_store_does_not_know(
+async def test_a_reader_without_a_record_also_sees_the_loss_of_a_repair(
     files: Files,
 ) -> None:
     await populate(files)
@@ -247,7 +247,7 @@ async def test_the_loss_of_a_repair_is_told_to_positions_that_the_store_does_not
     await store.stop()
 
 
-async def test_a_repair_keeps_what_was_erased_out_of_the_middle_as_it_is(files: Files) -> None:
+async def test_a_repair_preserves_holes_left_by_erased_messages(files: Files) -> None:
     await populate(files)
     store = files.store()
     await store.open()
@@ -267,7 +267,7 @@ async def test_a_repair_keeps_what_was_erased_out_of_the_middle_as_it_is(files: 
 
 
 @pytest.mark.parametrize("is_mark_damaged", [False, True])
-async def test_a_repair_keeps_the_marks_of_what_was_pruned_or_takes_every_topic_for_pruned(
+async def test_a_repair_keeps_watermarks_or_else_treats_every_topic_as_pruned(
     files: Files, *, is_mark_damaged: bool
 ) -> None:
     await populate(files)
@@ -292,7 +292,7 @@ async def test_a_repair_keeps_the_marks_of_what_was_pruned_or_takes_every_topic_
     await store.stop()
 
 
-async def test_pruning_goes_on_over_what_a_repair_left(files: Files) -> None:
+async def test_pruning_works_after_a_repair(files: Files) -> None:
     await populate(files)
     files.flip_block(10, -1)
     repair(files.data, keep_in=files.path / "damaged")
@@ -306,7 +306,7 @@ async def test_pruning_goes_on_over_what_a_repair_left(files: Files) -> None:
     await store.stop()
 
 
-async def test_a_block_goes_as_a_whole_and_all_are_told_whose_entries_were_in_it(
+async def test_a_repair_deletes_a_whole_block_and_resets_all_its_subscribers(
     files: Files,
 ) -> None:
     store = files.store()
@@ -343,7 +343,7 @@ async def test_meta_that_is_damaged_makes_a_new_generation_and_loses_nothing(
 
 
 @pytest.mark.parametrize("knows", ["the sidecar", "a session"])
-async def test_no_offset_is_given_again_though_ends_and_newest_blocks_are_gone(
+async def test_offsets_are_not_reused_after_losing_the_counters_and_the_newest_blocks(
     files: Files, knows: str
 ) -> None:
     await populate(files)
@@ -376,7 +376,7 @@ def halved(files: Files) -> None:
 
 
 @pytest.mark.parametrize("damage", [zero_length, garbage], ids=lambda d: d.__name__)
-async def test_a_file_that_cannot_be_opened_is_set_aside_and_offsets_go_on(
+async def test_an_unopenable_file_is_set_aside_and_offsets_continue(
     files: Files, damage: Callable[[Files], None]
 ) -> None:
     before = await populate(files)
@@ -396,7 +396,7 @@ async def test_a_file_that_cannot_be_opened_is_set_aside_and_offsets_go_on(
     assert after.log[2:] == (ENTRIES, ENTRIES)  # head and floor: no offset is given again
 
 
-async def test_a_file_that_was_cut_is_repaired_to_something_sound(files: Files) -> None:
+async def test_a_truncated_file_is_repaired_to_a_consistent_store(files: Files) -> None:
     before = await populate(files)
     halved(files)
     try:
@@ -418,9 +418,7 @@ async def test_a_file_that_was_cut_is_repaired_to_something_sound(files: Files) 
 
 
 @pytest.mark.parametrize("part", [0.1, 0.3, 0.5, 0.7, 0.9])
-async def test_a_page_of_zeros_takes_nothing_from_anybody_in_silence(
-    files: Files, part: float
-) -> None:
+async def test_a_zeroed_page_causes_no_silent_loss(files: Files, part: float) -> None:
     before = await populate(files)
     content = files.database.read_bytes()
     used = [at for at in range(8192, len(content), 4096) if any(content[at : at + 4096])]
@@ -448,9 +446,7 @@ async def test_a_page_of_zeros_takes_nothing_from_anybody_in_silence(
 
 
 @pytest.mark.parametrize("is_of_claims", [True, False])
-async def test_a_page_in_the_place_of_another_takes_nothing_from_anybody_in_silence(
-    files: Files, is_of_claims: bool
-) -> None:
+async def test_a_misplaced_page_causes_no_silent_loss(files: Files, is_of_claims: bool) -> None:
     """A disk may write a page to the wrong place. Each row is sound then, and some are missing."""
     claim = Claim(1, tuple(Delivery(1, packet_id, 1) for packet_id in range(1, 9)))
     store = files.store()
@@ -488,7 +484,7 @@ async def test_a_page_in_the_place_of_another_takes_nothing_from_anybody_in_sile
     assert kept | reset(done) >= {b"%d" % number for number in range(200)}
 
 
-async def test_a_missing_retained_message_and_will_are_told_and_the_rest_stays(
+async def test_a_repair_reports_and_omits_a_damaged_retained_message_and_will(
     files: Files,
 ) -> None:
     before = await populate(files)
@@ -569,7 +565,7 @@ async def test_a_check_counts_what_there_is(files: Files) -> None:
     assert found.rows["inbound"] == (2, 2 * (10 + 8))  # the key and the fingerprint
 
 
-async def test_a_retained_copy_whose_payload_is_elsewhere_is_whole_after_a_repair(
+async def test_a_retained_copy_with_a_shared_payload_survives_a_repair(
     files: Files,
 ) -> None:
     store = files.store()

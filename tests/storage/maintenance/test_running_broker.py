@@ -69,7 +69,7 @@ def counts(data: Path) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("durability", ["os", "fsync"])
-def test_a_backup_under_full_traffic_is_sound_and_the_broker_goes_on(
+def test_a_backup_under_load_is_consistent_and_does_not_stop_the_broker(
     tmp_path: Path, kind: Kind, durability: str
 ) -> None:
     data = tmp_path / "data"
@@ -138,7 +138,7 @@ def move_ahead(data: Path, kind: Kind, client_id: bytes) -> None:
     database.close()
 
 
-def test_after_a_restore_sessions_resume_within_it_and_are_reset_beyond_it(
+def test_a_restore_resumes_backed_up_sessions_unless_they_are_ahead_of_the_history(
     tmp_path: Path, kind: Kind
 ) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"
@@ -176,7 +176,9 @@ def test_after_a_restore_sessions_resume_within_it_and_are_reset_beyond_it(
         assert client.take(3) == [b"1", b"2", b"3"]  # what was replaced is all there
 
 
-def test_after_a_restore_the_strict_choice_resets_every_session(tmp_path: Path, kind: Kind) -> None:
+def test_a_restore_resets_sessions_with_on_generation_change_reset(
+    tmp_path: Path, kind: Kind
+) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"
     with broker(data, kind) as process:
         offline_session(process, "within", "t")
@@ -195,7 +197,7 @@ def test_after_a_restore_the_strict_choice_resets_every_session(tmp_path: Path, 
 
 
 @pytest.mark.parametrize("what", ["copied", "sidecar deleted"])
-def test_a_copy_and_a_lost_sidecar_are_told_as_another_generation(
+def test_a_copy_and_a_lost_sidecar_each_start_a_new_generation(
     tmp_path: Path, kind: Kind, what: str
 ) -> None:
     data = tmp_path / "data"
@@ -221,7 +223,7 @@ def test_a_copy_and_a_lost_sidecar_are_told_as_another_generation(
 # ------------------------------------------------------------------------------ migration
 
 
-def test_a_migrated_broker_goes_on_where_it_was(tmp_path: Path, kind: Kind) -> None:
+def test_sessions_resume_after_a_migration(tmp_path: Path, kind: Kind) -> None:
     data = tmp_path / "data"
     other = "sqlite" if kind == "lmdb" else "lmdb"
     arguments = ("migrate", "--from", kind, "--to", other, "--data", str(data))
@@ -243,7 +245,7 @@ def test_a_migrated_broker_goes_on_where_it_was(tmp_path: Path, kind: Kind) -> N
 # ---------------------------------------------------------------------------------- check
 
 
-def test_after_a_repair_only_who_lost_something_is_reset_before_connack(
+def test_after_a_repair_only_sessions_that_lost_messages_are_reset(
     tmp_path: Path, kind: Kind
 ) -> None:
     files = Files(tmp_path, kind)

@@ -55,7 +55,7 @@ def tree(directory: Path) -> dict[str, bytes]:
 # --------------------------------------------------------------------------------- backup
 
 
-async def test_a_backup_holds_everything_and_says_what_it_is(files: Files) -> None:
+async def test_a_backup_has_all_contents_and_a_manifest(files: Files) -> None:
     before = await populate(files)
     _, violations = back_up(files.data, files.path / "backup", now_ms=5)
     assert violations == []
@@ -110,7 +110,7 @@ async def test_a_backup_of_a_damaged_store_is_made_and_says_so(files: Files) -> 
     assert manifest.violations == 1
 
 
-async def test_a_backup_stays_as_it_was_made(files: Files) -> None:
+async def test_migrate_and_repair_refuse_to_change_a_backup(files: Files) -> None:
     await populate(files)
     files.flip_block(10, -1)
     backup = files.path / "backup"
@@ -150,7 +150,9 @@ async def test_restore_puts_back_what_was_backed_up_in_a_new_generation(files: F
     assert content(await files.dump(data=files.path / "moved")) == content(after_backup)
 
 
-async def test_restore_mints_whatever_becomes_of_the_sidecar(files: Files) -> None:
+async def test_restore_starts_a_new_generation_even_with_an_old_or_missing_sidecar(
+    files: Files,
+) -> None:
     """The old sidecar matches the backup, so the new generation must be in the database itself."""
     before = await populate(files)
     back_up(files.data, files.path / "backup", now_ms=5)
@@ -175,7 +177,7 @@ async def test_restore_refuses_a_store_that_is_there_and_one_that_is_in_use(file
     await store.stop()
 
 
-async def test_restore_refuses_what_is_not_the_backup_that_was_made(files: Files) -> None:
+async def test_restore_refuses_an_altered_or_incomplete_backup(files: Files) -> None:
     await populate(files)
     backup = files.path / "backup"
     back_up(files.data, backup, now_ms=5)
@@ -220,7 +222,7 @@ async def test_restore_takes_regular_files_only(files: Files, name: str, what: s
     "fields",
     [{"format": "1"}, {"kind": ["sqlite"]}, {"file": "../x"}, {"more": 1}],
 )
-async def test_restore_refuses_a_manifest_that_cannot_be(
+async def test_restore_refuses_a_malformed_manifest(
     files: Files, fields: dict[str, object]
 ) -> None:
     await populate(files)
@@ -370,7 +372,7 @@ async def test_a_store_in_use_is_not_migrated(files: Files) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-async def test_what_root_puts_in_place_belongs_to_the_owner_of_the_directory(files: Files) -> None:
+async def test_files_created_by_root_belong_to_the_owner_of_the_directory(files: Files) -> None:
     await populate(files)
     for path in (files.data, *files.data.iterdir()):
         os.chown(path, 1234, 1235)
@@ -402,7 +404,7 @@ async def test_what_root_puts_in_place_belongs_to_the_owner_of_the_directory(fil
 # ----------------------------------------------------------------------- copies made by hand
 
 
-async def test_a_copied_directory_is_told_apart(files: Files) -> None:
+async def test_only_the_copy_of_a_directory_gets_a_new_generation(files: Files) -> None:
     before = await populate(files)
     shutil.copytree(files.data, files.path / "copy")
     assert inspect(files.data).mints == ""

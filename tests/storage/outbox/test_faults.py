@@ -46,7 +46,7 @@ async def state(place: Place) -> State:
     return shown.state
 
 
-async def test_a_settlement_waits_until_the_disk_takes_it(place: Place) -> None:
+async def test_a_settlement_is_retried_until_it_is_committed(place: Place) -> None:
     (one,) = (await place.worker.claim()).messages
     place.store.fail_submit(StoreFull("full"), times=2)
     settling = asyncio.ensure_future(place.worker.done(one))
@@ -57,7 +57,7 @@ async def test_a_settlement_waits_until_the_disk_takes_it(place: Place) -> None:
     assert await state(place) is State.DONE
 
 
-async def test_a_claim_that_cannot_be_written_is_told_at_once_and_took_nothing(
+async def test_a_claim_fails_at_once_on_a_store_error_and_leases_nothing(
     place: Place,
 ) -> None:
     place.store.fail_submit(StoreUnavailable("gone"))
@@ -68,7 +68,7 @@ async def test_a_claim_that_cannot_be_written_is_told_at_once_and_took_nothing(
     assert len((await place.worker.claim()).messages) == 1
 
 
-async def test_an_enqueue_that_cannot_be_written_is_told_and_left_nothing(place: Place) -> None:
+async def test_an_enqueue_fails_on_a_store_error_and_stores_nothing(place: Place) -> None:
     place.store.fail_submit(StoreUnavailable("gone"))
     with pytest.raises(StoreUnavailable):
         await place.producer.enqueue(message())

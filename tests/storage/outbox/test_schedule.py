@@ -28,7 +28,7 @@ def test_the_delays_grow_and_the_last_one_repeats(monkeypatch: pytest.MonkeyPatc
     assert [at_ms - NOW_MS for at_ms in found] == [*RETRY_DELAYS_MS, 1_800_000, 1_800_000]
 
 
-def test_messages_that_failed_together_do_not_return_together() -> None:
+def test_retry_times_have_jitter() -> None:
     found = {next_attempt_ms(ONE, NOW_MS, (5_000,)) - NOW_MS for _ in range(100)}
     assert len(found) > 10
     assert 4_500 <= min(found) < max(found) <= 5_500
@@ -47,11 +47,11 @@ def test_messages_that_failed_together_do_not_return_together() -> None:
         (Failure.UNEXPECTED, MessageEvent.RETRY),
     ],
 )
-def test_each_class_of_failure_has_its_end(failure: Failure, event: MessageEvent) -> None:
+def test_each_failure_maps_to_its_event(failure: Failure, event: MessageEvent) -> None:
     assert SETTLED_BY[failure] is event
 
 
-def test_the_table_of_moves_knows_every_state_and_event() -> None:
+def test_the_transition_table_covers_every_state_and_event() -> None:
     assert set(MOVES) == set(State)
     assert {event for moves in MOVES.values() for event in moves} == set(MessageEvent)
     assert {to for moves in MOVES.values() for to in moves.values()} == set(State)

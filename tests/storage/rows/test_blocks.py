@@ -95,7 +95,7 @@ def test_an_empty_block_is_small_however_many_offsets_it_covers() -> None:
         Block(8, raw)
 
 
-def test_a_thinned_block_keeps_offsets_and_drops_the_names_of_the_rest() -> None:
+def test_a_rewritten_block_keeps_offsets_and_drops_the_names_of_removed_entries() -> None:
     raw = Block(FIRST, RAW).keeping([1, 3])
     assert read(raw) == [ENTRIES[1], ENTRIES[3]]
     assert raw == encode_sparse(1001, 1006, read(raw), 1_700_000_000_000)
@@ -103,7 +103,7 @@ def test_a_thinned_block_keeps_offsets_and_drops_the_names_of_the_rest() -> None
     assert read(Block(FIRST, raw).keeping([1])) == [ENTRIES[3]]
 
 
-def test_thinning_does_not_make_a_damaged_body_sound() -> None:
+def test_rewriting_a_block_does_not_hide_a_damaged_body() -> None:
     assert read(Block(FIRST, SMALL[:-1] + b"?").keeping([0, 3])) == [ENTRIES[0], None]
 
 
@@ -148,7 +148,7 @@ def test_bodies_that_changed_places_are_damaged() -> None:
     assert read(raw[:-12] + b"bbbb" + b"aaaa" + raw[-4:], 1) == [None, None, twins[2]]
 
 
-def test_a_message_by_itself_comes_back_and_tells_damage() -> None:
+def test_a_single_message_round_trips_and_damage_never_alters_it_silently() -> None:
     for entry in ENTRIES:
         assert decode_message(encode_message(entry)) == entry._replace(offset=0)
         assert encode_message(entry, 9) == encode_block([entry._replace(offset=0)], 0, 9).raw

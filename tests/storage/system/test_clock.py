@@ -12,7 +12,7 @@ from storage.system.clock import SystemClock
 
 
 @pytest.mark.parametrize("jump_s", [3600.0, -3600.0])
-def test_a_jump_of_the_wall_clock_moves_what_is_told_and_no_deadline(
+def test_a_jump_of_the_wall_clock_does_not_move_broker_time(
     monkeypatch: pytest.MonkeyPatch, jump_s: float
 ) -> None:
     wall_s, mono_s = 1_700_000_000.0, 50.0

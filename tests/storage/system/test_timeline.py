@@ -99,7 +99,7 @@ def test_a_clock_that_was_set_ahead_until_a_reboot_hides_no_later_outage():
     assert [machine.restart(down, reboots=True) for down in (DAY, 40 * DAY)] == [DAY, 40 * DAY]
 
 
-def test_a_start_without_a_limit_of_its_own_keeps_the_last_one():
+def test_a_start_without_a_downtime_limit_keeps_the_stored_limit():
     machine = Machine(downtime_ms_max=0)
     machine.downtime_ms_max = None
     assert machine.restart(DAY, reboots=True) == 0
