@@ -243,7 +243,7 @@ class MemoryStore:
         result: list[Outcome] | BaseException
         try:
             result = self._apply_whole(batch)
-        except Exception as error:  # noqa: BLE001 - rule 5
+        except Exception as error:  # noqa: BLE001 - any error fails the whole batch
             result = error
         self._pending.popleft()
         if not self._pending:
