@@ -26,7 +26,7 @@ from storage.api.errors import (
 from tests.storage.harness import BACKENDS, Backend, scratch
 from tests.support.mqtt import Broker, running
 
-KEPT: dict[str, Any] = {"history_filters": ("a/#",), "retain_for_s": 1e6}
+HISTORY_OPTIONS: dict[str, Any] = {"history_filters": ("a/#",), "retain_for_s": 1e6}
 
 
 @pytest.fixture(params=BACKENDS)
@@ -36,8 +36,8 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 
 
 @asynccontextmanager
-async def keeper(backend: Backend) -> AsyncIterator[Broker]:
-    async with running(backend, **KEPT) as broker:
+async def broker_with_history(backend: Backend) -> AsyncIterator[Broker]:
+    async with running(backend, **HISTORY_OPTIONS) as broker:
         yield broker
 
 
@@ -57,13 +57,13 @@ async def test_a_reader_resumes_across_crashes_and_multiple_reads(
     """A reader that saves its position gets each message once, in order."""
     monkeypatch.setattr(replay, "READ_ENTRIES_MAX", 3)
     monkeypatch.setattr(history_module, "READ_ENTRIES_MAX", 2)
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         position = broker.core.history.position
         got: list[int] = []
         for round_ in range(6):
             await publish(broker, 10 * round_ + 1, 10 * round_ + 10)
             await publish(broker, 1, 3, b"b")
-            await broker.crash_and_restart(**KEPT)
+            await broker.crash_and_restart(**HISTORY_OPTIONS)
             async with broker.core.history.subscribe(["a/+"], resume=position) as messages:
                 got += await take(messages, 7 if round_ < 5 else 25)
                 position = messages.progress()
@@ -73,7 +73,7 @@ async def test_a_reader_resumes_across_crashes_and_multiple_reads(
 
 async def test_a_position_never_points_at_an_uncommitted_message(backend: Backend) -> None:
     """After a crash, another message would get that offset, and the reader would miss it."""
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         await publish(broker, 1, 1)
         publisher = await broker.connect(b"p", clean=True)
         gate = broker.store.hang_submit()
@@ -92,7 +92,7 @@ async def test_a_position_never_points_at_an_uncommitted_message(backend: Backen
 async def test_reading_previous_messages_does_not_wait_for_a_hanging_commit(
     backend: Backend,
 ) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         await publish(broker, 1, 5)
         publisher = await broker.connect(b"p", clean=True)
         gate = broker.store.hang_submit()
@@ -108,7 +108,7 @@ async def test_reading_previous_messages_does_not_wait_for_a_hanging_commit(
 
 
 async def test_verified_resolves_at_the_head_without_a_further_message(backend: Backend) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         start = broker.core.history.position
         async with broker.core.history.subscribe(["a/1"], resume=start) as messages:
             assert (await asyncio.wait_for(messages.verified, 30)).offset == 0
@@ -121,7 +121,7 @@ async def test_verified_resolves_at_the_head_without_a_further_message(backend: 
 
 
 async def test_two_readers_keep_positions_of_their_own(backend: Backend) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         history = broker.core.history
         async with history.subscribe(["a/#"]) as one, history.subscribe(["a/2", "a/+"]) as two:
             await publish(broker, 1, 3)
@@ -138,7 +138,7 @@ async def test_two_readers_keep_positions_of_their_own(backend: Backend) -> None
 async def test_a_reader_overtaken_by_pruning_gets_an_error_with_position_floor_and_topic(
     backend: Backend,
 ) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         start = broker.core.history.position
         await publish(broker, 1, 10)
         await broker.restart()
@@ -159,7 +159,7 @@ async def test_a_reader_overtaken_by_pruning_gets_an_error_with_position_floor_a
 async def test_a_damaged_message_fails_the_reader_and_a_later_reader_can_succeed(
     backend: Backend,
 ) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         start = broker.core.history.position
         await publish(broker, 1, 3)
         await broker.restart()
@@ -176,7 +176,7 @@ async def test_a_damaged_message_fails_the_reader_and_a_later_reader_can_succeed
 
 
 async def test_a_reader_can_resume_from_its_position_after_a_read_error(backend: Backend) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         start = broker.core.history.position
         await publish(broker, 1, 3)
         await broker.restart()
@@ -190,7 +190,7 @@ async def test_a_reader_can_resume_from_its_position_after_a_read_error(backend:
 
 
 async def test_a_restored_database_refuses_earlier_positions(backend: Backend) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         await publish(broker, 1, 3)
         before = broker.core.history.position
         await broker.stop()
@@ -205,7 +205,7 @@ async def test_a_restored_database_refuses_earlier_positions(backend: Backend) -
 
 
 async def test_stopping_the_broker_ends_readers(backend: Backend) -> None:
-    async with keeper(backend) as broker:
+    async with broker_with_history(backend) as broker:
         messages = broker.core.history.subscribe(["a/1"])
         reader = asyncio.ensure_future(anext(messages))
         await broker.turns(lambda: messages._waiting is not None)

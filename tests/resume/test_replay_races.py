@@ -33,7 +33,7 @@ from tests.support.mqtt import Broker, Client, running
 
 BACKLOG = 1200
 """More messages than two reads return, and more than a session may claim at once."""
-ROOM = 356
+CLAIMED_MAX = 356
 """Deliveries that are claimed at once: a window of 100, and 256 ahead."""
 PRUNED = "history-unavailable"
 
@@ -46,7 +46,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
 
 @pytest.fixture(autouse=True)
 def _room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriber, "AHEAD_MIN", ROOM - 100)
+    monkeypatch.setattr(subscriber, "AHEAD_MIN", CLAIMED_MAX - 100)
     # on a busy machine, the session would take its client for slow and give up its send quota
     monkeypatch.setattr(claiming, "PERIOD_S", 60)
 
@@ -56,7 +56,9 @@ def payloads(first: int, last: int) -> list[bytes]:
 
 
 @asynccontextmanager
-async def behind(backend: Backend, count: int = BACKLOG, **settings: Any) -> AsyncIterator[Broker]:
+async def broker_with_backlog(
+    backend: Backend, count: int = BACKLOG, **settings: Any
+) -> AsyncIterator[Broker]:
     """Run a restarted broker, whose backlogs are only in the store.
 
     Session ``c`` has ``count`` queued messages on topic ``a``. They are followed by three messages
@@ -79,7 +81,7 @@ async def prune(broker: Broker, through: int) -> None:
         more = (await broker.core.committer.apply(Prune(through, 0, 1000))).more  # type: ignore[attr-defined]
 
 
-async def refused(broker: Broker, client: Client) -> None:
+async def assert_reset(broker: Broker, client: Client) -> None:
     """Assert that session ``c`` is disconnected and reset, and that session ``d`` resumes."""
     await client.closed()
     assert broker.ends[-1] == (b"c", "resume refused")
@@ -102,40 +104,40 @@ def in_order(got: list[Publish], first: int, last: int) -> bool:
 
 
 async def test_a_prune_before_the_first_read_resets_the_session(backend: Backend) -> None:
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
         assert client.connack.session_present  # nothing was pruned at the time of the CONNECT
         await gate.reached.wait()
         await prune(broker, 1)
         gate.release()
-        await refused(broker, client)
+        await assert_reset(broker, client)
 
 
 async def test_a_prune_between_two_reads_resets_the_session(backend: Backend) -> None:
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(100, ack=False), 1, 100)
         gate = broker.store.hang_read()
         for packet_id in range(1, 101):
             client.send(Puback(packet_id))
-        got = await client.publishes(ROOM - 100)
-        assert in_order(got, 101, ROOM)
+        got = await client.publishes(CLAIMED_MAX - 100)
+        assert in_order(got, 101, CLAIMED_MAX)
         await gate.reached.wait()
         await prune(broker, BACKLOG - 1)
         gate.release()
-        await refused(broker, client)
+        await assert_reset(broker, client)
 
 
 async def test_pruning_delivered_or_unmatched_messages_is_no_loss(backend: Backend) -> None:
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
-        assert in_order(await client.publishes(ROOM), 1, ROOM)
+        assert in_order(await client.publishes(CLAIMED_MAX), 1, CLAIMED_MAX)
         await gate.reached.wait()
-        await prune(broker, ROOM)
+        await prune(broker, CLAIMED_MAX)
         gate.release()
-        assert in_order(await client.publishes(BACKLOG - ROOM), ROOM + 1, BACKLOG)
+        assert in_order(await client.publishes(BACKLOG - CLAIMED_MAX), CLAIMED_MAX + 1, BACKLOG)
         await prune(broker, BACKLOG + 3)
         await client.quiet()
         assert broker.core.metrics.resets == {}
@@ -147,7 +149,7 @@ async def test_pruning_delivered_or_unmatched_messages_is_no_loss(backend: Backe
 async def test_messages_pruned_between_read_and_claim_are_still_delivered(
     backend: Backend,
 ) -> None:
-    async with behind(backend, 50) as broker:
+    async with broker_with_backlog(backend, 50) as broker:
         after_a_read(broker, lambda: prune(broker, 40))
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(50), 1, 50)
@@ -161,7 +163,7 @@ async def test_messages_pruned_between_read_and_claim_are_still_delivered(
 async def test_a_prune_between_read_and_claim_resets_a_client_that_does_not_acknowledge(
     backend: Backend,
 ) -> None:
-    async with behind(backend, 50) as broker:
+    async with broker_with_backlog(backend, 50) as broker:
         after_a_read(broker, lambda: prune(broker, 40))
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(50, ack=False), 1, 50)
@@ -174,7 +176,7 @@ async def test_a_prune_between_read_and_claim_resets_a_client_that_does_not_ackn
 async def test_messages_pruned_during_an_acl_check_are_still_delivered(
     backend: Backend,
 ) -> None:
-    async with behind(backend, 50) as broker:
+    async with broker_with_backlog(backend, 50) as broker:
         broker.core.router.checks_acl = True
         pruned = False
 
@@ -197,7 +199,7 @@ async def test_messages_pruned_during_an_acl_check_are_still_delivered(
 async def test_pruning_unacknowledged_messages_before_they_are_fetched_resets_the_session(
     backend: Backend,
 ) -> None:
-    async with behind(backend, 10) as broker:
+    async with broker_with_backlog(backend, 10) as broker:
         client = await broker.connect(b"c")
         await client.publishes(10, ack=False)
         await client.cut()
@@ -207,7 +209,7 @@ async def test_pruning_unacknowledged_messages_before_they_are_fetched_resets_th
         await gate.reached.wait()
         await prune(broker, 4)
         gate.release()
-        await refused(broker, client)
+        await assert_reset(broker, client)
 
 
 def after_a_read(broker: Broker, call: Callable[[], Awaitable[None]]) -> None:
@@ -227,7 +229,7 @@ def after_a_read(broker: Broker, call: Callable[[], Awaitable[None]]) -> None:
 
 
 async def test_a_refusal_closes_the_socket_without_waiting_for_storage(backend: Backend) -> None:
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         read = broker.store.hang_read()
         client = await broker.connect(b"c")
         await read.reached.wait()
@@ -250,11 +252,11 @@ async def test_a_refusal_closes_the_socket_without_waiting_for_storage(backend: 
 
 async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backend) -> None:
     """Acknowledgements can arrive after the refusal, when the session no longer owns a record."""
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         client = await broker.connect(b"c")
         session = broker.session(b"c")
         gate = broker.store.hang_read()
-        assert in_order(await client.publishes(ROOM), 1, ROOM)
+        assert in_order(await client.publishes(CLAIMED_MAX), 1, CLAIMED_MAX)
         await gate.reached.wait()
         await prune(broker, BACKLOG)
         gate.release()
@@ -273,7 +275,7 @@ async def test_after_a_refusal_nothing_of_the_session_is_written(backend: Backen
 async def test_a_refusal_does_not_delete_the_record_of_a_newer_incarnation(
     backend: Backend,
 ) -> None:
-    async with behind(backend, 10) as broker:
+    async with broker_with_backlog(backend, 10) as broker:
         gate = broker.store.hang_read()
         client = await broker.connect(b"c")
         await gate.reached.wait()
@@ -291,7 +293,7 @@ async def test_a_refusal_does_not_delete_the_record_of_a_newer_incarnation(
 async def test_a_refusal_after_a_takeover_does_not_affect_the_new_connection(
     backend: Backend,
 ) -> None:
-    async with behind(backend, 10) as broker:
+    async with broker_with_backlog(backend, 10) as broker:
         gate = broker.store.hang_read()
         older = await broker.connect(b"c")
         await gate.reached.wait()
@@ -307,7 +309,7 @@ async def test_a_refusal_after_a_takeover_does_not_affect_the_new_connection(
 async def test_a_will_is_published_when_the_resume_is_refused(backend: Backend) -> None:
     from tests.support.mqtt import will  # noqa: PLC0415 - one test's only
 
-    async with behind(backend, 10) as broker:
+    async with broker_with_backlog(backend, 10) as broker:
         watcher = await broker.subscriber(b"w", b"wills")
         gate = broker.store.hang_read()
         client = await broker.connect(b"c", will=will(b"wills"))
@@ -324,7 +326,7 @@ async def test_a_will_is_published_when_the_resume_is_refused(backend: Backend) 
 async def test_a_damaged_message_is_a_gap_where_losses_are_skipped(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with behind(backend, 10, on_history_pruned="skip") as broker:
+    async with broker_with_backlog(backend, 10, on_history_pruned="skip") as broker:
         broker.store.fail_read(EntryDamaged(1, b"a"))
         client = await broker.connect(b"c")
         assert in_order(await client.publishes(9), 2, 10)
@@ -334,7 +336,7 @@ async def test_a_damaged_message_is_a_gap_where_losses_are_skipped(
 
 
 async def test_a_read_error_closes_and_the_client_resumes_where_it_was(backend: Backend) -> None:
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
         assert in_order(await client.publishes(READ_ENTRIES_MAX), 1, READ_ENTRIES_MAX)
@@ -354,7 +356,7 @@ async def test_a_read_error_closes_and_the_client_resumes_where_it_was(backend: 
 
 
 async def test_a_fetch_error_closes_and_the_client_resumes_where_it_was(backend: Backend) -> None:
-    async with behind(backend, 10) as broker:
+    async with broker_with_backlog(backend, 10) as broker:
         client = await broker.connect(b"c")
         await client.publishes(10, ack=False)
         await client.cut()
@@ -371,7 +373,7 @@ async def test_a_fetch_error_closes_and_the_client_resumes_where_it_was(backend:
 async def test_an_unexpected_error_in_a_replay_closes_the_connection_and_loses_nothing(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with behind(backend, 10) as broker:
+    async with broker_with_backlog(backend, 10) as broker:
         broker.store.fail_read(KeyError("a bug"))
         with caplog.at_level(logging.CRITICAL, "amqtt_durable.session"):
             client = await broker.connect(b"c")
@@ -383,7 +385,7 @@ async def test_an_unexpected_error_in_a_replay_closes_the_connection_and_loses_n
 
 async def test_the_saved_position_never_passes_what_was_read(backend: Backend) -> None:
     """Checkpoint, acknowledge and publish while a read hangs, and then crash the broker."""
-    async with behind(backend) as broker:
+    async with broker_with_backlog(backend) as broker:
         client = await broker.connect(b"c")
         gate = broker.store.hang_read()
         assert in_order(await client.publishes(READ_ENTRIES_MAX), 1, READ_ENTRIES_MAX)
@@ -410,7 +412,7 @@ async def test_a_slow_consumer_overtaken_by_pruning_is_reset_without_a_silent_ga
     backend: Backend,
 ) -> None:
     """For every ten messages that the client receives, forty are pruned."""
-    async with behind(backend, max_inflight=10) as broker:
+    async with broker_with_backlog(backend, max_inflight=10) as broker:
         client = await broker.connect(b"c")
         got: list[bytes] = []
         floor = 0

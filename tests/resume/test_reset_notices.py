@@ -21,7 +21,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
         yield BACKENDS[request.param](path)
 
 
-async def unheard_connect(broker: Broker, client_id: bytes) -> None:
+async def connect_without_reading(broker: Broker, client_id: bytes) -> None:
     """Send CONNECT and wait until the broker accepts it, without reading the CONNACK."""
     client = await broker.dial()
     client.send(client.connect_packet(client_id))
@@ -38,9 +38,9 @@ async def test_an_unread_reset_is_reported_again_after_a_crash(
         await publisher.deliver(b"a", b"1", b"2")
         await run_retention(broker.core)
         for _ in range(3):
-            await unheard_connect(broker, b"c")
+            await connect_without_reading(broker, b"c")
             await broker.crash_and_restart()
-        await unheard_connect(broker, b"c")  # this time it is the client that dies
+        await connect_without_reading(broker, b"c")  # this time it is the client that dies
         await broker.clients[-1].cut()
         client = await broker.connect(b"c")
         assert not client.connack.session_present
@@ -58,7 +58,7 @@ async def test_a_reset_is_reported_again_to_a_client_that_left_before_the_connac
         publisher = await broker.connect(b"p", clean=True)
         await publisher.deliver(b"a", b"1", b"2")
         await run_retention(broker.core)
-        await unheard_connect(broker, b"c")
+        await connect_without_reading(broker, b"c")
         await broker.clients[-1].disconnect()
         assert not (await broker.connect(b"c")).connack.session_present
 
@@ -69,7 +69,7 @@ async def test_an_unread_expiry_is_reported_again_after_a_crash(
     async with running(backend, session_expiry_interval_s=60) as broker:
         await broker.offline_session(b"c", b"a")
         broker.clock.advance(ms=60_000)
-        await unheard_connect(broker, b"c")
+        await connect_without_reading(broker, b"c")
         await broker.crash_and_restart()
         assert not (await broker.connect(b"c")).connack.session_present
 
@@ -88,7 +88,7 @@ async def test_a_reset_during_replay_is_reported_again_after_a_crash(
         await run_retention(broker.core)
         gate.release()
         await client.closed()
-        await unheard_connect(broker, b"c")
+        await connect_without_reading(broker, b"c")
         await broker.crash_and_restart()
         assert not (await broker.connect(b"c")).connack.session_present
 
@@ -103,7 +103,7 @@ async def test_an_unread_reset_is_reported_again_after_a_restart(
         await publisher.deliver(b"a", b"1", b"2")
         await run_retention(broker.core)
         for _ in range(3):
-            await unheard_connect(broker, b"c")
+            await connect_without_reading(broker, b"c")
             await broker.clients[-1].cut()
             await broker.restart()
         assert not (await broker.connect(b"c")).connack.session_present
@@ -136,7 +136,7 @@ async def test_an_expiry_is_reported_across_restarts_until_a_connack_is_read(
         broker.clock.advance(ms=500_000)
         await broker.core._expire()
         for _ in range(2):
-            await unheard_connect(broker, b"c")
+            await connect_without_reading(broker, b"c")
             await broker.clients[-1].cut()
         client = await broker.connect(b"c")
         assert not client.connack.session_present
@@ -162,7 +162,7 @@ async def test_a_reset_during_replay_survives_a_crash_and_then_a_lost_connack(
         await client.closed()
         await broker.core.committer.drain()
         await broker.crash_and_restart()
-        await unheard_connect(broker, b"c")
+        await connect_without_reading(broker, b"c")
         await broker.clients[-1].cut()
         assert not (await broker.connect(b"c")).connack.session_present
 

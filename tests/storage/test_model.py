@@ -486,9 +486,9 @@ class Machine(RuleBasedStateMachine):
         """Commit the batch to every store, and compare the outcomes."""
         batch, self.batch = replace(self.batch, stored_ms=self.now_ms), Batch()
         self.submitted += 1
-        expected = [_told(outcome) for outcome in self.run(self.model.commit(batch))]
+        expected = [_comparable(outcome) for outcome in self.run(self.model.commit(batch))]
         for name, outcomes in self.in_others(lambda database: database.commit(batch)).items():
-            assert [_told(outcome) for outcome in outcomes] == expected, name
+            assert [_comparable(outcome) for outcome in outcomes] == expected, name
 
     @rule()
     def poison(self) -> None:
@@ -600,7 +600,7 @@ class Machine(RuleBasedStateMachine):
 async def _state(database: Database) -> tuple[tuple[int, ...], list[Snapshot], list[Entry], Any]:
     consumers, retained = await database.pages(100)
     ids = sorted(consumer.client_id for consumer in consumers)
-    snapshots = [_anonymous(await database.snapshot(client_id)) for client_id in ids]
+    snapshots = [_without_generation(await database.snapshot(client_id)) for client_id in ids]
     history = await database.history()
     assert await database.store.fetch([entry.offset for entry in history]) == history
     queues = [await _queue(database, snapshot) for snapshot in snapshots]
@@ -628,18 +628,18 @@ def _ends(log: LogState) -> tuple[int, int, int]:
     return log.head, log.floor, log.messages
 
 
-def _anonymous(snapshot: Snapshot) -> Snapshot:
+def _without_generation(snapshot: Snapshot) -> Snapshot:
     """Return the snapshot without its generation, which is random."""
     return replace(in_order(snapshot), consumer=replace(snapshot.consumer, generation=""))
 
 
-def _told(outcome: Outcome) -> object:
+def _comparable(outcome: Outcome) -> object:
     """An outcome in a form that compares."""
     if isinstance(outcome, Acquired):
         snapshot = outcome.snapshot
         return (
             outcome.existed,
-            snapshot and _anonymous(snapshot),
+            snapshot and _without_generation(snapshot),
             _ends(outcome.log),
             sorted(outcome.dropped),
             outcome.dropped_id,

@@ -62,13 +62,13 @@ async def test_writes_in_one_loop_iteration_share_one_commit(
     store: FaultyStore, committer: Committer
 ) -> None:
     entries = [committer.append(b"t", b"%d" % n, 1) for n in range(5)]
-    told: list[Outcome] = []
-    committer.submit(acquire(), told.append)
+    outcomes: list[Outcome] = []
+    committer.submit(acquire(), outcomes.append)
     await committer.drain()
     assert len(store.batches) == 1
     assert store.batches[0].entries == entries
     assert [e.offset for e in entries] == [1, 2, 3, 4, 5]
-    assert isinstance(told[0], Acquired)
+    assert isinstance(outcomes[0], Acquired)
     assert (committer.head, committer.last) == (5, 5)
 
 
@@ -119,12 +119,12 @@ async def test_operation_callbacks_run_before_batch_callbacks(committer: Committ
 
 
 async def test_a_refused_operation_fails_alone(committer: Committer) -> None:
-    told: list[Outcome] = []
-    committer.submit(Advance(99, A), told.append)
-    committer.submit(acquire(), told.append)
+    outcomes: list[Outcome] = []
+    committer.submit(Advance(99, A), outcomes.append)
+    committer.submit(acquire(), outcomes.append)
     await committer.drain()
-    assert told[0] == Fenced(99)
-    assert isinstance(told[1], Acquired)
+    assert outcomes[0] == Fenced(99)
+    assert isinstance(outcomes[1], Acquired)
     with pytest.raises(Fenced):
         await committer.apply(Advance(99, A))
 
@@ -135,12 +135,12 @@ async def test_a_failing_callback_does_not_stop_other_callbacks(
     def bug(_: object = None) -> None:
         raise RuntimeError("bug")
 
-    told: list[Outcome] = []
+    outcomes: list[Outcome] = []
     committer.submit(retain(), bug)
     committer.after(bug)
-    committer.submit(retain(), told.append)
+    committer.submit(retain(), outcomes.append)
     await committer.drain()
-    assert told == [None]
+    assert outcomes == [None]
     assert caplog.text.count("a completion failed") == 2
 
 
@@ -192,18 +192,18 @@ async def test_a_message_appended_during_collect_joins_the_same_batch(
 async def test_a_delayed_write_is_committed_alone_with_a_message_or_by_drain(
     committer: Committer, store: FaultyStore
 ) -> None:
-    told: list[Outcome] = []
+    outcomes: list[Outcome] = []
     committed = asyncio.Event()
     committer.submit(acquire(), lambda _: committed.set(), wait=Wait.BRIEFLY)
     await committed.wait()
     assert len(store.batches) == 1, "by itself"
-    committer.submit(acquire(), told.append, wait=Wait.BRIEFLY)
+    committer.submit(acquire(), outcomes.append, wait=Wait.BRIEFLY)
     committer.append(b"t", b"", 1)
     await committer.drain()
-    assert (len(store.batches), len(told)) == (2, 1), "with a message"
-    committer.submit(acquire(), told.append, wait=Wait.BRIEFLY)
+    assert (len(store.batches), len(outcomes)) == (2, 1), "with a message"
+    committer.submit(acquire(), outcomes.append, wait=Wait.BRIEFLY)
     await committer.drain()
-    assert (len(store.batches), len(told)) == (3, 2), "at the end"
+    assert (len(store.batches), len(outcomes)) == (3, 2), "at the end"
 
 
 async def test_a_participant_may_join_while_a_batch_is_collected(committer: Committer) -> None:
@@ -251,7 +251,7 @@ async def test_a_delayed_participant_is_committed_alone_after_its_delay(
     loop = asyncio.get_running_loop()
     saved: asyncio.Future[Outcome] = loop.create_future()
     saver = Saver(committer)
-    saver.saved = _Told(saved)
+    saver.saved = _NotifyingList(saved)
     began = loop.time()
     committer.join(saver, Wait.BRIEFLY)
     await saved
@@ -267,14 +267,14 @@ async def test_a_delay_that_ends_during_a_commit_still_leads_to_a_commit(
     await gate.reached.wait()
     saver = Saver(committer)
     saved: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-    saver.saved = _Told(saved)
+    saver.saved = _NotifyingList(saved)
     committer.join(saver, Wait.BRIEFLY)
     await asyncio.sleep(BRIEF_S * 2)  # the timer fires while the store is busy
     gate.release()
     await saved
 
 
-class _Told(list[Outcome]):
+class _NotifyingList(list[Outcome]):
     """A list that resolves a future with the appended outcome."""
 
     def __init__(self, future: asyncio.Future[Outcome]) -> None:
@@ -305,8 +305,8 @@ async def test_a_failed_batch_is_retried_unchanged(
     store.fail_submit(StoreFull("no space"), times=2)
     entry = committer.append(b"t", b"", 1)
     later: list[Entry] = []
-    told: list[Outcome] = []
-    committer.submit(retain(), told.append)
+    outcomes: list[Outcome] = []
+    committer.submit(retain(), outcomes.append)
     health: list[StoreError | None] = []
 
     def on_health(error: StoreError | None) -> None:
@@ -316,7 +316,7 @@ async def test_a_failed_batch_is_retried_unchanged(
 
     committer.on_health = on_health
     await committer.drain()
-    assert told == [None]
+    assert outcomes == [None]
     assert health == [StoreFull("no space"), None]
     assert [batch.entries for batch in store.batches] == [[entry]] * 3 + [later]
     assert later[0].offset == entry.offset + 1
@@ -416,16 +416,16 @@ async def test_a_participant_gets_its_outcome_when_the_retry_succeeds(
 async def test_an_operation_that_raises_unexpectedly_fails_alone(
     committer: Committer, store: FaultyStore, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told: list[Outcome] = []
+    outcomes: list[Outcome] = []
     ran: list[int] = []
     entries = [committer.append(b"t", b"", 1) for _ in range(3)]
-    committer.submit(retain(b"a"), told.append)
-    committer.submit(Poison(), told.append)  # type: ignore[arg-type]
-    committer.submit(retain(b"b"), told.append)
+    committer.submit(retain(b"a"), outcomes.append)
+    committer.submit(Poison(), outcomes.append)  # type: ignore[arg-type]
+    committer.submit(retain(b"b"), outcomes.append)
     committer.after(lambda: ran.append(committer.head))
     await committer.drain()
-    assert (told[0], told[2]) == (None, None)
-    assert isinstance(told[1], TypeError)
+    assert (outcomes[0], outcomes[2]) == (None, None)
+    assert isinstance(outcomes[1], TypeError)
     assert ran == [3]
     assert [e.offset for e in entries] == [1, 2, 3]
     assert (await store.log()).head == committer.head == 3
@@ -437,15 +437,15 @@ async def test_an_operation_that_raises_unexpectedly_fails_alone(
 async def test_a_split_batch_is_retried_after_a_full_disk(
     committer: Committer, store: FaultyStore
 ) -> None:
-    told: list[Outcome] = []
+    outcomes: list[Outcome] = []
     committer.append(b"t", b"", 1)
-    committer.submit(Poison(), told.append)  # type: ignore[arg-type]
-    committer.submit(retain(b"b"), told.append)
+    committer.submit(Poison(), outcomes.append)  # type: ignore[arg-type]
+    committer.submit(retain(b"b"), outcomes.append)
     store.fail_submit(StoreFull("no space"), nth=2)  # the part with the messages
     later = committer.append(b"t", b"", 1)
     await committer.drain()
-    assert isinstance(told[0], TypeError)
-    assert told[1] is None
+    assert isinstance(outcomes[0], TypeError)
+    assert outcomes[1] is None
     assert committer.head == later.offset
 
 
@@ -645,20 +645,20 @@ async def test_drain_waits_for_delayed_writes_and_for_retries(
 async def test_drain_waits_for_writes_submitted_by_callbacks(
     committer: Committer, store: FaultyStore
 ) -> None:
-    told: list[Outcome] = []
-    committer.submit(retain(b"a"), lambda _: committer.submit(retain(b"b"), told.append))
+    outcomes: list[Outcome] = []
+    committer.submit(retain(b"a"), lambda _: committer.submit(retain(b"b"), outcomes.append))
     await committer.drain()
-    assert told == [None]
+    assert outcomes == [None]
     assert len(store.applied) == 2
 
 
 async def test_drain_waits_for_a_split_batch(committer: Committer) -> None:
-    told: list[Outcome] = []
-    committer.submit(Poison(), told.append)  # type: ignore[arg-type]
-    committer.submit(retain(), told.append)
-    committer.submit(retain(), told.append)
+    outcomes: list[Outcome] = []
+    committer.submit(Poison(), outcomes.append)  # type: ignore[arg-type]
+    committer.submit(retain(), outcomes.append)
+    committer.submit(retain(), outcomes.append)
     await committer.drain()
-    assert len(told) == 3
+    assert len(outcomes) == 3
 
 
 async def test_drain_returns_when_nothing_is_pending(committer: Committer) -> None:

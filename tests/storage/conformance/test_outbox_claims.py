@@ -57,7 +57,7 @@ def act(request: pytest.FixtureRequest) -> Any:
     return ACTS[request.param]
 
 
-async def refuses(outbox: Outbox, act: Any, leased: Credential, found: str) -> None:
+async def assert_refused(outbox: Outbox, act: Any, leased: Credential, found: str) -> None:
     """Assert that the operation is refused, and that the stored outbox is unchanged."""
     before = await outbox.stored()
     refused = ClaimNotHeld(0, leased.claim or 0, leased.message_id or 0, found)
@@ -82,7 +82,7 @@ async def test_a_claim_that_was_taken_by_another_worker_settles_nothing(
     outbox.now_ms += 1
     mine = await outbox.claim_one()
     assert (mine.id, mine.attempts) == (late.id, 1)
-    await refuses(outbox, act, late.credential, "claimed")
+    await assert_refused(outbox, act, late.credential, "claimed")
     assert await outbox.show(late.id) == mine
     assert await outbox.settle(slow) is State.DONE
     assert await outbox.settle(mine) is State.DONE
@@ -94,7 +94,7 @@ async def test_reclaiming_a_message_invalidates_the_older_claim(outbox: Outbox, 
     await outbox.db.do(Release(old.credential, NOW_MS))
     new = await outbox.claim_one()
     assert (new.id, new.claim) == (old.id, old.claim + 1)
-    await refuses(outbox, act, old.credential, "claimed")
+    await assert_refused(outbox, act, old.credential, "claimed")
     assert await outbox.settle(new) is State.DONE
 
 
@@ -104,14 +104,14 @@ async def test_a_claim_that_lapsed_is_refused_even_if_nobody_took_it(
     await outbox.enqueue()
     one = await outbox.claim_one()
     outbox.now_ms += LEASE_MS
-    await refuses(outbox, act, one.credential, "lapsed")
+    await assert_refused(outbox, act, one.credential, "lapsed")
 
 
 async def test_a_claim_that_was_reaped_is_refused(outbox: Outbox, act: Any) -> None:
     await outbox.enqueue()
     one = await outbox.claim_one()
     await outbox.db.do(Reap(NOW_MS + LEASE_MS, 1))
-    await refuses(outbox, act, one.credential, "waiting")
+    await assert_refused(outbox, act, one.credential, "waiting")
 
 
 @pytest.mark.parametrize("failure", [Failure.NONE, Failure.REJECTED, Failure.EXPIRED])
@@ -121,14 +121,14 @@ async def test_a_claim_on_a_finished_message_is_refused(
     await outbox.enqueue()
     one = await outbox.claim_one()
     state = await outbox.settle(one, failure)
-    await refuses(outbox, act, one.credential, state.name.lower())
+    await assert_refused(outbox, act, one.credential, state.name.lower())
 
 
 async def test_a_claim_on_a_superseded_message_is_refused(outbox: Outbox, act: Any) -> None:
     await outbox.enqueue(supersede_key=b"k")
     one = await outbox.claim_one()
     await outbox.enqueue(supersede_key=b"k")
-    await refuses(outbox, act, one.credential, "superseded")
+    await assert_refused(outbox, act, one.credential, "superseded")
 
 
 @pytest.mark.case("HK-04")
@@ -146,7 +146,7 @@ async def test_each_part_of_a_credential_must_be_right(
 ) -> None:
     await outbox.some(2)
     one = await outbox.claim_one(limit=1)
-    await refuses(outbox, act, one.credential._replace(**other), found)
+    await assert_refused(outbox, act, one.credential._replace(**other), found)
 
 
 @pytest.mark.case("HK-11")
@@ -237,7 +237,7 @@ async def test_a_lease_still_ends_after_the_wall_clock_jumped(outbox: Outbox, ye
 # -------------------------------------------------------------------------- state transitions
 
 
-DOES: Final[dict[MessageEvent, Callable[[Outbox, Message], Awaitable[Any]]]] = {
+EVENT_ACTIONS: Final[dict[MessageEvent, Callable[[Outbox, Message], Awaitable[Any]]]] = {
     MessageEvent.CLAIM: lambda outbox, _: outbox.claim(),
     MessageEvent.EXTEND: lambda outbox, one: outbox.db.do(
         Extend(one.credential, outbox.now_ms, outbox.now_ms + 2 * LEASE_MS)
@@ -249,7 +249,7 @@ DOES: Final[dict[MessageEvent, Callable[[Outbox, Message], Awaitable[Any]]]] = {
     MessageEvent.EXPIRE: lambda outbox, one: outbox.settle(one, Failure.EXPIRED),
     MessageEvent.SUPERSEDE: lambda outbox, _: outbox.enqueue(supersede_key=b"k"),
 }
-REACHED: Final[dict[State, tuple[MessageEvent, ...]]] = {
+EVENTS_TO_REACH: Final[dict[State, tuple[MessageEvent, ...]]] = {
     State.WAITING: (),
     State.CLAIMED: (MessageEvent.CLAIM,),
     State.DONE: (MessageEvent.CLAIM, MessageEvent.DONE),
@@ -259,17 +259,17 @@ REACHED: Final[dict[State, tuple[MessageEvent, ...]]] = {
 }
 
 
-@pytest.mark.parametrize("state", REACHED)
-@pytest.mark.parametrize("event", DOES)
+@pytest.mark.parametrize("state", EVENTS_TO_REACH)
+@pytest.mark.parametrize("event", EVENT_ACTIONS)
 async def test_a_message_changes_state_only_as_the_transition_table_allows(
     outbox: Outbox, state: State, event: MessageEvent
 ) -> None:
     first = await outbox.enqueue(supersede_key=b"k")
-    for done in REACHED[state]:
-        await DOES[done](outbox, await outbox.show(first.id))
+    for done in EVENTS_TO_REACH[state]:
+        await EVENT_ACTIONS[done](outbox, await outbox.show(first.id))
     before = await outbox.show(first.id)
     assert before.state is state
-    await DOES[event](outbox, before)
+    await EVENT_ACTIONS[event](outbox, before)
     after = await outbox.show(first.id)
     is_settled = event not in {MessageEvent.CLAIM, MessageEvent.SUPERSEDE}
     legal = MOVES[state].get(event) if state is State.CLAIMED or not is_settled else None

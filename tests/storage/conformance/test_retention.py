@@ -35,7 +35,7 @@ async def loss(db: Database, client_id: bytes) -> Loss | None:
     return (await db.snapshot(client_id)).loss
 
 
-async def ten(db: Database, topic: bytes = b"t") -> None:
+async def append_ten(db: Database, topic: bytes = b"t") -> None:
     """Append ten entries, each in its own block."""
     await db.append_each(*(message(topic, b"%d" % n) for n in range(1, 11)))
 
@@ -48,7 +48,7 @@ async def test_an_empty_history_has_nothing_to_prune(db: Database) -> None:
 
 
 async def test_what_nobody_subscribes_to_is_pruned(db: Database) -> None:
-    await ten(db)
+    await append_ten(db)
     pruned = await db.prune(before_ms=LATER_MS)
     assert (pruned.floor, pruned.blocks, pruned.more) == (10, 10, False)
     assert await db.history() == []
@@ -57,7 +57,7 @@ async def test_what_nobody_subscribes_to_is_pruned(db: Database) -> None:
 async def test_messages_are_kept_until_the_slowest_consumer_has_passed_them(db: Database) -> None:
     slow = await db.subscriber(b"slow", b"t")
     fast = await db.subscriber(b"fast", b"t")
-    await ten(db)
+    await append_ten(db)
     assert (await db.prune(before_ms=LATER_MS)).floor == 0
     await db.move(fast, 8)
     assert (await db.prune(before_ms=LATER_MS)).floor == 0
@@ -72,7 +72,7 @@ async def test_messages_are_kept_until_the_slowest_consumer_has_passed_them(db: 
 
 async def test_messages_are_kept_for_an_offline_consumer(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 3)
     await db.do(Detach(consumer.id, A, NOW_MS))
     assert (await db.prune(before_ms=LATER_MS)).floor == 3
@@ -82,7 +82,7 @@ async def test_messages_are_kept_for_an_offline_consumer(db: Database) -> None:
 
 async def test_detach_is_a_checkpoint(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.write(Advance(consumer.id, A, cursor=7), Detach(consumer.id, A, NOW_MS))
     assert (await db.prune(before_ms=LATER_MS)).floor == 7
 
@@ -91,7 +91,7 @@ async def test_an_unsettled_delivery_holds_history_though_the_cursor_is_past_it(
     db: Database,
 ) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     claims = [
         Claim(1, (Delivery(2, 1, 1), Delivery(3, 2, 1))),
         Claim(2, (Delivery(5, 3, 1), Delivery(6, 4, 1))),
@@ -110,7 +110,7 @@ async def test_an_unsettled_delivery_holds_history_though_the_cursor_is_past_it(
 
 async def test_a_retained_copy_holds_no_history(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     claim = Claim(1, (Delivery(1, 1, 1, 0x80),))
     held = [(1, message(b"r"))]
     op = Advance(consumer.id, A, cursor=9, claims=[claim], held=held, checkpoint=True)
@@ -121,7 +121,7 @@ async def test_a_retained_copy_holds_no_history(db: Database) -> None:
 
 async def test_a_cursor_that_goes_back_holds_history_at_once(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 9)
     await db.do(Advance(consumer.id, A, cursor=4))
     assert (await db.prune(before_ms=LATER_MS)).floor == 4
@@ -130,7 +130,7 @@ async def test_a_cursor_that_goes_back_holds_history_at_once(db: Database) -> No
 
 async def test_a_claim_of_older_entries_holds_history_at_once(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 9)
     await db.do(Advance(consumer.id, A, claims=[Claim(1, (Delivery(5, 1, 1),))]))
     assert (await db.prune(before_ms=LATER_MS)).floor == 4
@@ -138,7 +138,7 @@ async def test_a_claim_of_older_entries_holds_history_at_once(db: Database) -> N
 
 async def test_pruning_may_lag_behind_a_cursor_until_its_checkpoint(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.do(Advance(consumer.id, A, cursor=7))
     assert (await db.prune(before_ms=LATER_MS)).floor <= 7
     await db.do(Advance(consumer.id, A, checkpoint=True))
@@ -147,22 +147,22 @@ async def test_pruning_may_lag_behind_a_cursor_until_its_checkpoint(db: Database
 
 async def test_binding_to_an_older_position_holds_history_at_once(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 10)
     await db.do(Bind(consumer.id, A, 6))
     assert (await db.prune(before_ms=LATER_MS)).floor == 6
 
 
 async def test_a_new_consumer_keeps_only_later_messages(db: Database) -> None:
-    await ten(db)
+    await append_ten(db)
     await db.subscriber(b"new", b"t")
-    await ten(db)
+    await append_ten(db)
     assert (await db.prune(before_ms=LATER_MS)).floor == 10
 
 
 async def test_a_takeover_keeps_the_backlog(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 2)
     await db.acquire(incarnation=B)
     assert (await db.prune(before_ms=LATER_MS)).floor == 2
@@ -170,7 +170,7 @@ async def test_a_takeover_keeps_the_backlog(db: Database) -> None:
 
 async def test_a_fenced_cursor_move_frees_no_history(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 2)
     stale = Advance(consumer.id, B, cursor=10, checkpoint=True)
     assert await db.do(stale) == Fenced(consumer.id)
@@ -180,7 +180,7 @@ async def test_a_fenced_cursor_move_frees_no_history(db: Database) -> None:
 @pytest.mark.parametrize("how", ["discarded", "expired", "cleaned"])
 async def test_a_consumer_that_ended_holds_nothing(db: Database, how: str) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.do(Advance(consumer.id, A, cursor=5, claims=[Claim(1, (Delivery(3, 1, 1),))]))
     assert (await db.prune(before_ms=LATER_MS)).floor <= 2
     if how == "discarded":
@@ -194,7 +194,7 @@ async def test_a_consumer_that_ended_holds_nothing(db: Database, how: str) -> No
 
 
 async def test_a_pruned_entry_can_neither_be_fetched_nor_read(db: Database) -> None:
-    await ten(db)
+    await append_ten(db)
     await db.prune(through=4)
     assert [entry.offset for entry in await db.history()] == [5, 6, 7, 8, 9, 10]
     for offset in range(1, 5):
@@ -237,7 +237,7 @@ async def test_a_clock_that_went_back_deletes_nothing_early(db: Database) -> Non
 
 async def test_what_is_old_but_needed_is_kept_unless_it_is_forced(db: Database) -> None:
     await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     assert (await db.prune(before_ms=LATER_MS)).floor == 0
     assert (await db.prune(through=4)).floor == 4
     assert await loss(db, b"dev") == Loss(b"t", 4)
@@ -247,7 +247,7 @@ async def test_a_forced_prune_deletes_recent_messages_and_also_unneeded_messages
     db: Database,
 ) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     assert (await db.prune(through=2, before_ms=0)).floor == 2
     await db.move(consumer, 6)
     assert (await db.prune(through=4, before_ms=LATER_MS)).floor == 6
@@ -293,7 +293,7 @@ async def test_the_byte_count_of_the_history_follows_appends_and_prunes(db: Data
 
 async def test_forcing_goes_no_further_than_the_head(db: Database) -> None:
     await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     assert (await db.prune(through=1000)).floor == 10
     log = await db.store.log()
     assert (log.head, log.floor) == (10, 10)
@@ -307,7 +307,7 @@ async def test_forcing_goes_no_further_than_the_head(db: Database) -> None:
 async def test_one_call_prunes_a_bounded_number_of_blocks_and_says_if_there_is_more(
     db: Database,
 ) -> None:
-    await ten(db)
+    await append_ten(db)
     assert await db.prune(through=7, blocks_max=3) == Pruned(3, 3, True)
     assert await db.prune(through=7, blocks_max=3) == Pruned(6, 3, True)
     assert await db.prune(through=7, blocks_max=3) == Pruned(7, 1, False)
@@ -318,7 +318,7 @@ async def test_one_call_prunes_a_bounded_number_of_blocks_and_says_if_there_is_m
 
 async def test_floors_only_rise(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.prune(through=6)
     await db.move(consumer, 2)
     assert (await db.prune(through=3, before_ms=LATER_MS)).floor == 6
@@ -340,7 +340,7 @@ async def test_large_entries_are_pruned(db: Database) -> None:
 @pytest.mark.case("HK-17")
 async def test_a_loss_names_the_topic_and_offset_of_the_pruned_entry(db: Database) -> None:
     await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     assert await loss(db, b"dev") is None
     await db.prune(through=5)
     assert await loss(db, b"dev") == Loss(b"t", 5)
@@ -418,7 +418,7 @@ async def test_what_has_qos_0_is_no_loss_when_it_is_pruned(db: Database) -> None
 
 async def test_what_was_pruned_below_the_position_is_no_loss(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     await db.move(consumer, 5)
     await db.prune(through=5)
     assert await loss(db, b"dev") is None
@@ -430,7 +430,7 @@ async def test_what_was_pruned_below_the_position_is_no_loss(db: Database) -> No
 
 async def test_a_deleted_delivery_is_a_loss_until_it_is_settled(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
-    await ten(db)
+    await append_ten(db)
     claims = [Claim(1, (Delivery(6, 1, 1),)), Claim(2, (Delivery(4, 2, 1), Delivery(7, 3, 1)))]
     await db.do(Advance(consumer.id, A, cursor=9, claims=claims, checkpoint=True))
     await db.prune(through=3)
@@ -463,7 +463,7 @@ async def test_overlapping_filters_lose_what_any_of_them_lost(db: Database) -> N
 
 async def test_a_qos_0_subscription_loses_nothing(db: Database) -> None:
     await db.subscriber(b"dev", b"t", b"#", qos=0)
-    await ten(db)
+    await append_ten(db)
     await db.prune(through=5)
     assert await loss(db, b"dev") is None
 
@@ -478,7 +478,7 @@ async def test_a_loss_names_the_highest_pruned_offset(db: Database) -> None:
 
 async def test_a_loss_follows_the_subscriptions(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t", b"u")
-    await ten(db)
+    await append_ten(db)
     await db.prune(through=5)
     await db.do(Unsubscribe(consumer.id, A, (b"t",)))
     assert await loss(db, b"dev") is None
@@ -553,7 +553,7 @@ async def test_the_missed_callback_gets_the_coarse_floor_with_an_empty_topic(db:
 
 
 async def test_pruning_during_a_replay_is_reported_by_the_next_read(db: Database) -> None:
-    await ten(db)
+    await append_ten(db)
     chunk = await db.read(0, matching(b"t"), filters=[b"t"], entries_max=3)
     assert (chunk.through, chunk.loss) == (3, None)
     await db.prune(through=3)

@@ -29,7 +29,7 @@ async def refused(files: Files) -> StoreCorrupt:
     return error.value
 
 
-async def made(files: Files, entries: int = 3) -> None:
+async def create_store(files: Files, entries: int = 3) -> None:
     db = files.database()
     await db.open()
     for _ in range(entries):
@@ -46,14 +46,14 @@ async def test_what_is_no_database_is_refused_and_left_alone(files: Files, conte
 
 
 async def test_a_file_that_was_cut_short_is_refused(files: Files) -> None:
-    await made(files, entries=300)
+    await create_store(files, entries=300)
     with files.file.open("r+b") as file:
         file.truncate(files.file.stat().st_size // 3)
     await refused(files)
 
 
 async def test_a_first_page_of_zeros_is_refused(files: Files) -> None:
-    await made(files)
+    await create_store(files)
     with files.file.open("r+b") as file:
         file.write(bytes(16384))
     await refused(files)
@@ -81,7 +81,7 @@ async def test_a_space_with_another_order_of_keys_is_refused(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("key", [b"format", b"identity", b"ends"])
 async def test_a_damaged_or_missing_metadata_row_is_refused(files: Files, key: bytes) -> None:
-    await made(files)
+    await create_store(files)
     files.flip(Space.META, key, 3)
     assert f"its {key.decode()} is damaged" in str(await refused(files))
     files.alter(lambda txn: txn.delete(Space.META, key))
@@ -90,7 +90,7 @@ async def test_a_damaged_or_missing_metadata_row_is_refused(files: Files, key: b
 
 @pytest.mark.parametrize("number", [11, FORMAT + 1])  # 11 was never released
 async def test_another_format_is_refused_by_name(files: Files, number: int) -> None:
-    await made(files)
+    await create_store(files)
     later = Space.LENT.name.lower()
 
     def work(txn: WriteTxn) -> None:
@@ -121,7 +121,7 @@ async def test_a_wal_without_its_database_is_refused(tmp_path: Path) -> None:
 async def test_a_database_that_is_missing_beside_its_sidecar_is_not_made_again(
     files: Files,
 ) -> None:
-    await made(files)
+    await create_store(files)
     files.file.unlink()
     for path in files.directory.glob("*-*"):
         path.unlink()  # what SQLite and LMDB keep beside it
@@ -132,7 +132,7 @@ async def test_a_database_that_is_missing_beside_its_sidecar_is_not_made_again(
 
 
 async def test_a_directory_with_the_other_kind_of_store_is_refused(files: Files) -> None:
-    await made(files)
+    await create_store(files)
     other = open_store("lmdb" if files.kind == "sqlite" else "sqlite", files.directory)
     with pytest.raises(StoreUnusable, match=f"holds a store of kind '{files.kind}'"):
         await other.open(now_ms=NOW_MS)

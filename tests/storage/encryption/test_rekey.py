@@ -25,15 +25,15 @@ from tests.storage.harness import A, Database, message
 from tests.storage.maintenance.stores import Files, content, populate
 
 
-def sealing(store: Database) -> DurableStore:
+def durable_store(store: Database) -> DurableStore:
     assert isinstance(store.store, DurableStore)
     return store.store
 
 
-async def to_the_end(store: Database) -> list[RekeyStep]:
-    steps = [await sealing(store).reencrypt()]
+async def finish_rekey(store: Database) -> list[RekeyStep]:
+    steps = [await durable_store(store).reencrypt()]
     while not steps[-1].is_done:
-        steps.append(await sealing(store).reencrypt())
+        steps.append(await durable_store(store).reencrypt())
     return steps
 
 
@@ -72,7 +72,7 @@ async def test_a_read_that_races_with_a_key_rotation_uses_the_new_key(
     rotations = [BOTH]
 
     async def rotate(keyring: Keyring) -> None:
-        await sealing(store).encrypt_with(keyring)
+        await durable_store(store).encrypt_with(keyring)
         await store.write(entries=[message(b"t", b"new")._replace(offset=1)])
 
     def read(database: Any, work: Any) -> Any:
@@ -91,7 +91,7 @@ async def test_after_a_rekey_the_old_key_is_not_needed(files: Files) -> None:
     files.keyring = BOTH
     store = files.store()
     await store.open()
-    steps = await to_the_end(store)
+    steps = await finish_rekey(store)
     await store.stop()
     assert steps[-1].key_ids == ["2026"]
     assert sum(step.unreadable for step in steps) == 0
@@ -110,7 +110,7 @@ async def test_the_old_key_is_needed_until_the_rekey_finishes(files: Files) -> N
     files.keyring = BOTH
     store = files.store()
     await store.open()
-    await sealing(store).reencrypt()
+    await durable_store(store).reencrypt()
     await store.stop()
     files.keyring = Keyring([NEW])
     with pytest.raises(SealKeyMissing, match="2025"):
@@ -122,12 +122,12 @@ async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> N
     files.keyring = BOTH
     store = files.store()
     await store.open()
-    first = [await sealing(store).reencrypt() for _ in range(5)]
+    first = [await durable_store(store).reencrypt() for _ in range(5)]
     await store.stop()
     store = files.store()
     await store.open()
-    second = await to_the_end(store)
-    third = await to_the_end(store)
+    second = await finish_rekey(store)
+    third = await finish_rekey(store)
     await store.stop()
     rows = sum(step.looked_at for step in third)
     assert sum(step.written for step in first) == 35
@@ -145,10 +145,10 @@ async def test_a_key_added_during_a_rekey_ends_up_encrypting_every_row(files: Fi
     store = files.store()
     await store.open()
     for _ in range(5):
-        await sealing(store).reencrypt()
+        await durable_store(store).reencrypt()
     third = Key("2027", b"3" * 32)
-    await sealing(store).encrypt_with(Keyring([third, NEW, OLD]))
-    assert (await to_the_end(store))[-1].key_ids == ["2027"]
+    await durable_store(store).encrypt_with(Keyring([third, NEW, OLD]))
+    assert (await finish_rekey(store))[-1].key_ids == ["2027"]
     await store.stop()
     files.keyring = Keyring([third])
     assert in_order(await files.dump()) == in_order(before)
@@ -160,7 +160,7 @@ async def test_a_database_from_before_encryption_is_encrypted_by_rekey(files: Fi
     files.keyring = keyring
     store = files.store()
     await store.open()
-    await to_the_end(store)
+    await finish_rekey(store)
     await store.stop()
     assert encrypted_with(files) == {1}
     assert in_order(await files.dump()) == in_order(before)
@@ -171,8 +171,8 @@ async def test_a_rekey_beside_writes_and_reads_loses_nothing(files: Files) -> No
     store = files.store()
     await store.open()
     head = (await store.store.log()).head
-    assert await sealing(store).encrypt_with(BOTH) == ["2026", "2025"]
-    rekey = asyncio.ensure_future(to_the_end(store))
+    assert await durable_store(store).encrypt_with(BOTH) == ["2026", "2025"]
+    rekey = asyncio.ensure_future(finish_rekey(store))
     wrote = 0
     while not rekey.done() or wrote < 20:
         wrote += 1
@@ -199,9 +199,9 @@ async def test_a_keyring_without_the_old_key_is_refused(files: Files) -> None:
     store = files.store()
     await store.open()
     with pytest.raises(SealKeyMissing):
-        await sealing(store).encrypt_with(Keyring([NEW]))
+        await durable_store(store).encrypt_with(Keyring([NEW]))
     with pytest.raises(SealKeyWrong):
-        await sealing(store).encrypt_with(Keyring([NEW, OTHER]))
+        await durable_store(store).encrypt_with(Keyring([NEW, OTHER]))
     await store.append(message(b"t", b"still with the old one"))
     await store.stop()
     files.keyring = Keyring([OLD])
@@ -215,7 +215,7 @@ async def test_an_undecryptable_row_is_counted_and_stays_damaged(files: Files) -
     files.keyring = BOTH
     store = files.store()
     await store.open()
-    steps = await to_the_end(store)
+    steps = await finish_rekey(store)
     assert sum(step.unreadable for step in steps) == 1
     assert await store.store.check() == ["the block of 3 is damaged"]
     await store.store.close()
@@ -234,9 +234,9 @@ async def test_a_third_key_may_be_added_before_the_rekey_to_the_second(files: Fi
     await store.append(message(b"a/1", b"new"))
     third = Key("2027", b"3" * 32)
     with pytest.raises(SealKeyMissing):
-        await sealing(store).encrypt_with(Keyring([third, NEW]))
-    await sealing(store).encrypt_with(Keyring([third, NEW, OLD]))
-    await to_the_end(store)
+        await durable_store(store).encrypt_with(Keyring([third, NEW]))
+    await durable_store(store).encrypt_with(Keyring([third, NEW, OLD]))
+    await finish_rekey(store)
     await store.stop()
     files.keyring = Keyring([third])
     after = await files.dump()
@@ -259,7 +259,7 @@ async def test_encrypting_a_store_later_leaves_no_plaintext_in_sqlite(files: Fil
     files.keyring = keyring
     store = files.store()
     await store.open()
-    await to_the_end(store)
+    await finish_rekey(store)
     await store.stop()
     if files.kind == "sqlite":
         assert secret not in raw_bytes(files)

@@ -140,7 +140,7 @@ def put(files: Files, space: Space, key: bytes, value: bytes) -> None:
     files.write(lambda txn: txn.put(space, key, value))
 
 
-def told(caplog: pytest.LogCaptureFixture) -> list[str]:
+def security_log(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [r.getMessage() for r in caplog.records if r.name == "amqtt_durable.security"]
 
 
@@ -162,7 +162,7 @@ async def test_a_moved_block_does_not_decrypt(
         await store.store.fetch([2])
     assert [e.payload for e in await store.store.fetch([1, 3])] == [b"one", b"three"]
     assert await store.store.check() == ["the block of 2 is damaged"]
-    assert len(told(caplog)) == 1, "it is told once"
+    assert len(security_log(caplog)) == 1, "it is told once"
     await store.store.close()
 
 
@@ -181,7 +181,7 @@ async def test_a_flipped_bit_damages_the_block(
         await store.store.fetch([2])
     assert [e.payload for e in await store.store.fetch([1])] == [b"one"]
     assert await store.store.check() == ["the block of 2 is damaged"]
-    assert len(told(caplog)) == 1
+    assert len(security_log(caplog)) == 1
     await store.store.close()
 
 
@@ -199,7 +199,7 @@ async def test_a_retained_message_decrypts_only_under_its_topic(
     await store.open()
     assert len(await store.store.retained()) == 1
     assert await store.store.check() == ["retained message 1 is damaged"]
-    assert len(told(caplog)) == 1
+    assert len(security_log(caplog)) == 1
     await store.store.close()
 
 
@@ -270,7 +270,7 @@ async def test_a_plaintext_row_in_an_encrypted_database_is_rejected(
     await store.open()
     with pytest.raises(EntryDamaged):
         await store.store.fetch([1])
-    assert len(told(caplog)) == 1
+    assert len(security_log(caplog)) == 1
     await store.store.close()
 
 

@@ -55,7 +55,7 @@ async def read(db, *filters):
     return [entry for entry, _ in (await db.store.read(0, matching(*filters), **how)).entries]
 
 
-async def in_turn(db, count, rounds):
+async def queue_round_robin(db, count, rounds):
     """Create ``count`` offline devices, and queue one message for each device in each round."""
     ids = await devices(db, count, b"f/%d/#", offline=True)
     sent = []
@@ -66,7 +66,7 @@ async def in_turn(db, count, rounds):
 
 
 async def test_a_resume_decodes_no_messages_of_other_devices(db, calls, monkeypatch):
-    sent = await in_turn(db, 100, 40)
+    sent = await queue_round_robin(db, 100, 40)
     count_calls(monkeypatch, calls, Block, "_decoded")
     calls.clear()
     assert await read(db, b"f/77/#") == sent[76::100]
@@ -75,7 +75,7 @@ async def test_a_resume_decodes_no_messages_of_other_devices(db, calls, monkeypa
 
 
 async def test_successive_resumes_do_not_each_rewrite_all_shared_blocks(db, calls):
-    await in_turn(db, 200, 40)
+    await queue_round_robin(db, 200, 40)
     calls.clear()
     for n in range(1, 6):
         await db.do(Detach(n, A, NOW_MS, cursor=8000))
@@ -101,7 +101,7 @@ async def test_successive_resumes_do_not_each_rewrite_all_shared_blocks(db, call
 async def test_online_devices_cost_compaction_nothing_until_they_change(
     db, calls, monkeypatch, change
 ):
-    await in_turn(db, 100, 5)
+    await queue_round_robin(db, 100, 5)
     await db.write(*(Acquire(b"%d" % n, A, b"", NOW_MS) for n in range(1, 101)))
     calls.clear()
     await compact(db)
@@ -115,7 +115,7 @@ async def test_online_devices_cost_compaction_nothing_until_they_change(
 
 
 async def test_unchanged_deliveries_cost_compaction_nothing(db, calls, monkeypatch):
-    await in_turn(db, 10, 300)
+    await queue_round_robin(db, 10, 300)
     for n in range(1, 11):
         deliveries = tuple(Delivery(n + 10 * turn, turn + 1, 1) for turn in range(250))
         await db.write(
@@ -171,7 +171,7 @@ async def test_subscribing_again_does_not_look_at_the_other_subscribers(db, call
 
 
 async def test_counting_a_backlog_reads_no_block(db, calls):
-    await in_turn(db, 10, 300)
+    await queue_round_robin(db, 10, 300)
     calls.clear()
     assert (await db.store.backlog(b"7", NOW_MS)).messages == 300
     assert calls.total() <= 10
@@ -269,7 +269,7 @@ async def test_a_batch_that_deletes_many_long_backlogs_counts_only_some(db, call
 
 @pytest.mark.parametrize("order", BacklogOrder)
 async def test_a_search_for_the_top_backlogs_does_not_read_the_others(db, calls, order):
-    await in_turn(db, 300, 2)
+    await queue_round_robin(db, 300, 2)
     await db.append(*[message(b"f/7/x")] * 50)
     await compact(db)
     calls.clear()
@@ -281,7 +281,7 @@ async def test_a_search_for_the_top_backlogs_does_not_read_the_others(db, calls,
 
 
 async def test_a_damaged_index_loses_nothing_and_is_built_again(db, files):
-    sent = await in_turn(db, 2, 3)
+    sent = await queue_round_robin(db, 2, 3)
     await db.store.close()
     files.alter(flip(Space.FILTER_INDEX, 60))
     await db.open()

@@ -14,7 +14,7 @@ from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, A, B, C
 
 
-class Noting:
+class CountingTxn:
     """A WriteTxn that counts the uses of each space."""
 
     def __init__(self, txn, uses) -> None:
@@ -28,7 +28,7 @@ class Noting:
         return use
 
 
-async def asleep(files: Files):
+async def store_with_offline_session(files: Files):
     db = files.database()
     await db.open()
     consumer = await db.subscriber(b"dev", b"cmd")
@@ -39,9 +39,11 @@ async def asleep(files: Files):
 async def test_a_reconnect_reads_its_rows_once_and_skips_empty_key_spaces(
     files: Files, monkeypatch
 ) -> None:
-    db, number = await asleep(files)
+    db, number = await store_with_offline_session(files)
     uses, outcomes = Counter(), batch._outcomes
-    monkeypatch.setattr(batch, "_outcomes", lambda txn, *rest: outcomes(Noting(txn, uses), *rest))
+    monkeypatch.setattr(
+        batch, "_outcomes", lambda txn, *rest: outcomes(CountingTxn(txn, uses), *rest)
+    )
     await db.acquire(b"dev", B)
     await db.do(Detach(number, B, NOW_MS))
     assert uses == {Space.CLIENT: 1, Space.CONSUMER: 3, Space.SUBSCRIPTION: 1, Space.POSITION: 2}
@@ -50,7 +52,7 @@ async def test_a_reconnect_reads_its_rows_once_and_skips_empty_key_spaces(
 
 @pytest.mark.promise("P3")
 async def test_a_detach_keeps_what_has_changed_since_the_acquire(files: Files) -> None:
-    db, number = await asleep(files)
+    db, number = await store_with_offline_session(files)
     await db.acquire(b"dev", C)
     await db.do(Subscribe(number, C, (Subscription(b"more", 1, 0),)))
     await db.do(Detach(number, C, NOW_MS))

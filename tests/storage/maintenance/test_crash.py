@@ -37,7 +37,7 @@ class Died(BaseException):
     """A simulated crash just before a step."""
 
 
-class Life:
+class StepBudget:
     """Allows a number of steps. Every later step raises Died and has no effect."""
 
     def __init__(self, steps: int) -> None:
@@ -55,7 +55,7 @@ class Life:
 
 def run_for(steps: int, operation: Callable[[], object]) -> bool:
     """Run an operation that crashes after ``steps`` steps. Return whether it finished."""
-    life = Life(steps)
+    life = StepBudget(steps)
     with pytest.MonkeyPatch.context() as patch:
         for owner, name in STEPS:
             patch.setattr(owner, name, life.guard(getattr(owner, name)))
@@ -66,7 +66,7 @@ def run_for(steps: int, operation: Callable[[], object]) -> bool:
     return True
 
 
-async def found(files: Files) -> Dump | None:
+async def dump_if_usable(files: Files) -> Dump | None:
     """Return what a starting broker would find, or None if the store refuses to open."""
     kind = next(kind for kind in KINDS if database_file(files.data, kind).exists())
     try:
@@ -75,7 +75,7 @@ async def found(files: Files) -> Dump | None:
         return None
 
 
-async def dies_everywhere(
+async def crash_at_each_step(
     files: Files, prepare: Callable[[], object], operation: Callable[[Path], object], *may: Dump
 ) -> int:
     """Crash the operation before each step in turn, and return the number of steps.
@@ -86,7 +86,7 @@ async def dies_everywhere(
     for steps in range(200):
         prepare()
         lived = run_for(steps, partial(operation, files.path / f"kept-{steps}"))
-        now = await found(files)
+        now = await dump_if_usable(files)
         assert now is None or content(now) in [content(dump) for dump in may], steps
         if lived:
             assert now is not None
@@ -95,7 +95,7 @@ async def dies_everywhere(
     raise AssertionError("it never ends")
 
 
-def again(files: Files, path: Path) -> None:
+def reset_data(files: Files, path: Path) -> None:
     """Put a copy of a data directory in place."""
     shutil.rmtree(files.data)
     shutil.copytree(path, files.data)
@@ -111,9 +111,9 @@ async def test_a_restore_that_dies_leaves_the_old_history_or_the_new_one(files: 
     await store.stop()
     files.data.rename(files.path / "state")
     files.data.mkdir()
-    steps = await dies_everywhere(
+    steps = await crash_at_each_step(
         files,
-        lambda: again(files, files.path / "state"),
+        lambda: reset_data(files, files.path / "state"),
         lambda kept: restore(files.path / "backup", files.data, keep_in=kept),
         replaced,
         backed_up,
@@ -125,9 +125,9 @@ async def test_a_migration_that_dies_leaves_one_history_or_is_refused(files: Fil
     before = await populate(files)
     files.data.rename(files.path / "state")
     files.data.mkdir()
-    steps = await dies_everywhere(
+    steps = await crash_at_each_step(
         files,
-        lambda: again(files, files.path / "state"),
+        lambda: reset_data(files, files.path / "state"),
         lambda kept: migrate(files.data, source=files.kind, target=files.other, keep_in=kept),
         before,
     )
@@ -141,7 +141,7 @@ async def test_a_repair_that_dies_can_be_run_again(files: Files) -> None:
     files.data.rename(damaged)
     files.data.mkdir()
     for steps in range(200):
-        again(files, damaged)
+        reset_data(files, damaged)
         lived = run_for(steps, partial(repair, files.data, keep_in=files.path / f"1-{steps}"))
         repair(files.data, keep_in=files.path / f"2-{steps}")
         after = await files.dump()

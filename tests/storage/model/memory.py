@@ -328,7 +328,7 @@ class MemoryStore:
         if found is None and op.create:
             found = self._create(op.client_id, op.now_ms)
             if op.reset or (is_over and not op.clean):
-                found = _untold(found, why, lost)
+                found = _with_reset_notice(found, why, lost)
         if found is None:
             return Acquired(False, None, self._log(), dropped, dropped_id, lost)
         left = found.consumer.detached_ms > 0
@@ -462,7 +462,7 @@ class MemoryStore:
 
     def _leave_empty(self, gone: Consumer, now_ms: int, why, lost) -> None:
         """Replace a deleted record with an empty record that has the reset notice."""
-        left = _untold(self._create(gone.client_id, now_ms), why, lost)
+        left = _with_reset_notice(self._create(gone.client_id, now_ms), why, lost)
         consumer = replace(
             left.consumer,
             version=gone.version,
@@ -1263,7 +1263,7 @@ def _moved(snapshot, cursor):
     return replace(snapshot, consumer=replace(snapshot.consumer, cursor=cursor))
 
 
-def _untold(snapshot: Snapshot, why, lost) -> Snapshot:
+def _with_reset_notice(snapshot: Snapshot, why, lost) -> Snapshot:
     """Return the new record with a reset notice for its client."""
     if why and why.kind == "reset":
         offsets = why.offsets or ((lost.after, lost.through) if lost else ())
