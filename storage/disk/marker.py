@@ -17,6 +17,13 @@ The marker keeps its name while the store is open. Otherwise a backup of the who
 often fail with a file that has vanished. On Linux, a later head is recorded in the name of an
 extended attribute of the marker, which also survives a copy over the marker. The attribute reveals
 a copy of a running broker that is put back after that run has crashed.
+
+These restores can go unnoticed:
+
+- ``rsync --inplace --delete``.
+- A restore into an emptied directory on a network, overlay, ZFS or FAT file system.
+- A restore with cp directly after a crash, if all messages since the copy arrived within ten
+  seconds, or if the system is not Linux.
 """
 
 from __future__ import annotations
