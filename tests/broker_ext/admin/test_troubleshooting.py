@@ -46,7 +46,8 @@ async def fleet(data: Path) -> None:
 
     async def offline_session(name: bytes, topic: bytes, expiry_s: int | None = None) -> None:
         incarnation, now_ms = os.urandom(16), clock.now_ms()
-        acquired = await committer.apply(Acquire(name, incarnation, b"", now_ms))
+        version = 5 if expiry_s else 4  # only an MQTT 5 client has an interval of its own
+        acquired = await committer.apply(Acquire(name, incarnation, b"", now_ms, version=version))
         assert isinstance(acquired, Acquired)
         assert acquired.snapshot is not None
         number = acquired.snapshot.consumer.id
