@@ -9,7 +9,7 @@ from tests.broker_ext.access.deployment import Authority
 
 
 def pytest_asyncio_loop_factories(config, item):  # noqa: ARG001
-    """Sockets and TLS differ between the loop of `amqtt -c` and that of `serve`."""
+    """Run test_certificates on uvloop too: `serve` uses uvloop, whose sockets and TLS differ."""
     loops = {"asyncio": asyncio.new_event_loop}
     if item.path.stem == "test_certificates":
         loops["uvloop"] = uvloop.new_event_loop
@@ -23,7 +23,7 @@ def _in_its_folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def ca():
-    """ca.crt, an empty ca.crl, and server.crt with server.key for localhost."""
+    """Write ca.crt, an empty ca.crl, and server.crt with server.key for localhost."""
     authority = Authority("ca")
     authority.issue("server")
     authority.revoke()

@@ -1,4 +1,4 @@
-"""What an operator brings: password lines, a private CA, other servers; and a broker with them."""
+"""Helpers for access tests: password files, a private CA, other servers, and the broker."""
 
 import asyncio
 import datetime as dt
@@ -61,7 +61,7 @@ def printed(page, name):
 
 
 class Authority:
-    """A CA that writes NAME.crt and NAME.key for itself and for all whom it issues one."""
+    """A CA that writes NAME.crt and NAME.key for itself and for each certificate it issues."""
 
     def __init__(self, name):
         self._name = name
@@ -117,7 +117,7 @@ async def dial(port, tls=None, source="127.0.0.1"):
 
 class Deployment(Running):
     async def login(self, user, listener="default", *, tls=None, header=b"", **options):
-        """A client that has its CONNACK, good or bad. Its id is its user name."""
+        """Connect and return the client, even if refused. The client id defaults to the user."""
         client = await self.dial(listener, tls=tls)
         client.send_bytes(header)
         options = {"client_id": user or b"nobody", "password": user and b"pw"} | options
@@ -128,7 +128,7 @@ class Deployment(Running):
         return (await self.login(*arguments, **options)).connack.reason == 0
 
     async def event(self, kind, count=1):
-        """Wait until there are so many events of a kind. Returns the last one."""
+        """Wait for ``count`` events of this kind, and return the last event."""
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             while len(found := self.core.events.after(kind=kind)) < count:
                 await self.core.events.next()

@@ -1,4 +1,8 @@
-"""A host program that calls or overrides the methods of amqtt's Broker."""
+"""A host program that calls or overrides the methods of amqtt's Broker.
+
+At start, the plugin takes over amqtt's MQTT handling, and keeps, replaces or disables each method.
+An override must never be ignored silently, because it may be an access check.
+"""
 
 import asyncio
 import functools

@@ -1,4 +1,4 @@
-"""mTLS: who gets in, as which user, and what the operator learns of the others."""
+"""Mutual TLS: which clients are admitted, as which user, and how failures are reported."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""A configuration is honoured, or its mistake is named."""
+"""Each configuration either takes effect, or causes an error that names the mistake."""
 
 import sys
 

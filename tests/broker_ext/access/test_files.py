@@ -1,4 +1,4 @@
-"""Password and ACL files, as editors and people write them."""
+"""Parsing of password and ACL files: encodings, whitespace, errors and limits."""
 
 import asyncio
 import threading

@@ -1,4 +1,7 @@
-"""The group of a TLS 1.2 handshake, on hosts whose OpenSSL has its groups in different orders."""
+"""The key exchange group of a TLS 1.2 handshake, for different group orders in openssl.cnf.
+
+The server is a subprocess, because OpenSSL reads its configuration only once.
+"""
 
 import os
 import shutil

@@ -1,4 +1,7 @@
-"""TLS as devices and browsers speak it. `.ci/tls` also runs these tests on the newest Python."""
+"""TLS handshakes: certificate requests, chains, outbound connections and old cipher suites.
+
+`.ci/tls` also runs these tests on the newest Python.
+"""
 
 import asyncio
 import ssl
@@ -37,7 +40,7 @@ class CertificateReader(BaseAuthPlugin):
 
 @pytest.fixture
 def _chain():
-    """Ca signs intermediate, which signs server and device."""
+    """Write a root CA, an intermediate CA, and server and device certificates below that."""
     by_openssl("ca")
     by_openssl("intermediate", "ca", extensions="basicConstraints=CA:TRUE")
     by_openssl("server", "intermediate")

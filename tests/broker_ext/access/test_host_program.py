@@ -33,7 +33,8 @@ class BadFormat(BaseAuthPlugin):
 
 
 async def test_a_bad_log_format_of_a_plugin_refuses_no_client(monkeypatch):
-    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler()])  # pytest's raise
+    # The handlers of pytest would raise the formatting error.
+    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler()])
     async with deployed(plugins={f"{__name__}.BadFormat": {}}) as broker:
         assert await broker.admits(b"alice")
 
@@ -78,7 +79,8 @@ async def test_every_patch_of_the_broker_is_listed():
     await plugin.on_broker_pre_start()
     patched = {name for name, value in vars(broker).items() if before.get(name) is not value}
     await plugin.close()
-    patched |= {name for name in before if hasattr(Broker, name)}  # when the plugin is made
+    # Add the methods that were already patched when the plugin was created.
+    patched |= {name for name in before if hasattr(Broker, name)}
     assert patched == {*PATCHES["Broker"], *DISABLED}
 
 
@@ -135,7 +137,10 @@ async def test_the_database_of_session_db_plugin_is_imported_once_and_replaces_n
 
 
 async def test_a_client_is_served_without_the_task_factory_of_the_host():
-    """That factory may start tasks eagerly. Python 3.11 has no such factory to try."""
+    """The host's factory may start tasks eagerly.
+
+    Python 3.11 has no eager factory, so the test records the calls of an ordinary factory.
+    """
     made = []
 
     def factory(loop, work, **options):

@@ -1,4 +1,4 @@
-"""The same generated files and clients, in a real Mosquitto and in our broker."""
+"""Compares our broker with a real Mosquitto, on the same generated ACL and password files."""
 
 import getpass
 import random
@@ -70,7 +70,7 @@ async def connected(port, user, client_id, password=b"pw"):
 
 
 async def permissions(port):
-    """Client -> the topics it may write, by PUBACK, and those it receives."""
+    """Return, for each client, the topics that it may publish to and those that it receives."""
     root = await connected(port, "root", "root")
     found = {}
     for names in CLIENTS:
@@ -97,7 +97,7 @@ async def permissions(port):
     ids=["few", "many"],
 )
 async def test_acl_files_permit_the_same(seeds):
-    """With every third file there are no passwords, so the claimed names count."""
+    """Every third seed has no password file, so the ACL applies to unverified user names."""
     write("passwd", users("root", *NAMES))
     sizes = set()
     for seed in seeds:

@@ -1,4 +1,8 @@
-"""Every combination of login mechanisms, against a table of who must be admitted."""
+"""Every combination of login mechanisms, against a table of who must be admitted.
+
+The table varies an auth plugin, the `access` options, and a "leftover" from a plain amqtt
+configuration: the old `auth` section, or amqtt's anonymous plugin.
+"""
 
 from itertools import product
 

@@ -1,4 +1,4 @@
-"""The pages `security` and `embedding`, as printed. Only the addresses are changed."""
+"""Runs the manual's examples of logins, ACLs, TLS and embedding, with only the addresses changed."""
 
 import asyncio
 import re

@@ -114,7 +114,7 @@ async def test_messages_that_no_member_may_read_do_not_stop_the_group(
 async def test_a_denied_message_waits_for_a_member_with_other_rights(
     monkeypatch, caplog, offline_user
 ):
-    """That member replaces a retired member, so the number of members stays the same."""
+    """The authorized member replaces a deleted member, so the member count stays the same."""
     monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", 2)
     write("passwd", users("worker", "other", "sender"))
     write("acl", "pattern read jobs/%c\nuser sender\ntopic write jobs/#\n")
@@ -161,7 +161,7 @@ async def test_a_plugin_that_decides_by_client_id_loses_no_message(monkeypatch):
 
 @pytest.mark.parametrize("is_online", [False, True])
 async def test_a_qos2_message_is_never_claimed_for_a_denied_member(monkeypatch, is_online):
-    """After a crash, no other member could get that message."""
+    """After a crash, a claimed QoS 2 message could not be given to another member."""
     claimed_for, claim = set(), GroupRecord.claim
 
     def note_claim(record, inflight):

@@ -1,4 +1,8 @@
-"""User names that nothing has verified: with amqtt's plugins, and on a trusted listener."""
+"""The rights of a user name that a client only claims.
+
+amqtt's certificate plugin verifies the client id of a "certified" device, but not its user name. A
+"trusted" name comes from a listener that requires a user name and checks no password.
+"""
 
 import sys
 from unittest.mock import MagicMock
@@ -44,7 +48,7 @@ def device(broker, ca, client_id, user):
 
 
 def beside(devices, plugins=NEEDS_NAME):
-    """A broker whose default listener verifies nobody."""
+    """A broker whose default listener verifies nobody, beside a listener with these options."""
     access = {"acl_file": "acl", "listeners": {"devices": devices}}
     return deployed({"default": TCP, "devices": TLS}, access, plugins)
 

@@ -39,7 +39,7 @@ def _files(_in_its_folder):
 
 @pytest.mark.parametrize("subscription", [b"d/#", b"$share/group/d/#"])
 async def test_a_device_gets_nothing_of_its_neighbour_retained_live_or_queued(subscription):
-    """More denied messages than fit in flight must not hold up the permitted one."""
+    """The permitted message must arrive even behind more denied messages than max_inflight."""
     async with deployed(access=FILES, max_inflight=5) as broker:
         backend = await broker.login(b"backend")
         backend.publish(b"d/2/state", b"retained", retain=True)

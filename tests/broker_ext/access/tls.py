@@ -13,7 +13,7 @@ EC = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"
 
 
 async def refusal(broker, tls):
-    """Why a client with this TLS does not get in."""
+    """Expect a handshake with this TLS context to fail, and return the broker's reason."""
     before = len(broker.core.events.after(kind="handshake_failed"))
     with pytest.raises((OSError, AssertionError)):
         await broker.login(b"refused", tls=tls)

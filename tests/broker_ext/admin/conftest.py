@@ -1,4 +1,4 @@
-"""Fixtures of the control socket's tests, and of those of the page."""
+"""Fixtures for the tests of the admin API and the dashboard."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["broker", "chromium", "disk", "durable_broker"]
 
 @pytest.fixture(scope="session")
 def chromium() -> Iterator[WebDriver]:
-    """A browser without a window."""
+    """A headless Chromium."""
     browser, driver = shutil.which("chromium") or shutil.which("google-chrome"), "chromedriver"
     if not (browser and shutil.which(driver)):
         pytest.skip("chromium and chromedriver are not on PATH")

@@ -23,7 +23,7 @@ from broker_ext.cli import app
 from storage.api.errors import NotOwner, StoreUnavailable
 from tests.support.mqtt import Broker
 
-SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
+SECRET = "hunter2-the-secret"  # noqa: S105 - must never appear in a response
 
 
 async def echo(core: Core, *, word: str, times: int = 1, loud: bool = False) -> str:

@@ -22,7 +22,7 @@ EVIL: Final = "<img src=x onerror='document.title=1'><script>document.title=1</s
 
 
 class Page:
-    """What somebody does with the page. Each step waits until it can be done."""
+    """Drives the dashboard as a user would. Each action waits until its element is there."""
 
     def __init__(self, driver: WebDriver) -> None:
         self.driver = driver
@@ -69,7 +69,7 @@ class Page:
 async def opened(
     broker: Broker, folder: Path, driver: WebDriver, path: str = "/"
 ) -> AsyncIterator[tuple[Page, Operator]]:
-    """The page, where nothing may have gone wrong at the end."""
+    """Open the dashboard. On exit, check that the browser has logged no script error."""
     page = Page(driver)
     async with admin_listener_of(broker, folder) as operator:
         driver.get_log("browser")

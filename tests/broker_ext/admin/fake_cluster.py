@@ -9,7 +9,7 @@ STANDBY = NodeState("site-2", "standby", 7, "10.0.0.2:7000", "")
 
 
 class FakeCluster:
-    """broker_ext.metrics.nodes.Cluster: the owner, as long as nobody changes it."""
+    """A fake of broker_ext.metrics.nodes.Cluster. By default, this node is the owner."""
 
     def __init__(self, *nodes: NodeState) -> None:
         self.name = "site-1"

@@ -45,7 +45,7 @@ ARGUMENTS = {
 
 
 class Operator:
-    """Asks a site. token: what it presents, "" = none."""
+    """An HTTP client of the admin API. A request sends ``token`` only if the test passes it."""
 
     def __init__(self, listener: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
         self.listener = listener
@@ -67,7 +67,7 @@ class Operator:
 
 
 def user_files(folder):
-    """A password file with alice and bob, which no listener asks."""
+    """A password file with alice and bob, which no listener uses."""
     file = write(folder / "passwd", users("alice", "bob"))
     return UserFiles([PasswordFile(file, Hashes())])
 

@@ -15,7 +15,7 @@ from tests.support.mqtt import Broker
 
 
 async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
-    """Name and labels -> value."""
+    """Return the Prometheus samples, keyed by (metric name, *label values)."""
     text, _ = await exposition(broker.core, "", await broker.core.retention.urgent())
     return {
         (one.name.removeprefix("amqtt_durable_"), *one.labels.values()): one.value
@@ -25,7 +25,7 @@ async def samples(broker: Broker) -> dict[tuple[str, ...], float]:
 
 
 async def dead_letter(broker: Broker, topic: bytes) -> None:
-    """Have a receiver reject a message."""
+    """Create a dead letter in the outbox queue "erp"."""
     committer = broker.core.committer
     await Producer(committer, b"erp").enqueue(Entry(0, topic, b"1", 1))
     worker = Worker(committer, b"erp")

@@ -1,4 +1,4 @@
-"""An operator hands sessions to a user."""
+"""The `assign` command, which changes the user who owns a session."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What operators are told of a cluster, by nodes that are made up."""
+"""Events, health checks and admin operations of a cluster, tested with fake nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The control socket of one broker, in process: what it answers, and what it refuses."""
+"""The control socket: request validation, the socket file, and some basic operations.
+
+`echo`, `maybe` and `fails` are test operations from control_socket.py.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ async def test_no_answer_has_the_text_of_an_exception(
 ) -> None:
     async with controlled(broker, tmp_path):
         status, answer = await post(tmp_path, "fails", json.dumps({"kind": kind}).encode())
-        assert (await ask(tmp_path, "echo", word="on")) == "on"  # and it goes on
+        assert (await ask(tmp_path, "echo", word="on")) == "on"  # the socket still works
     assert status == answer["error"]["code"] == code
     assert SECRET not in json.dumps(answer)
 
@@ -304,7 +307,7 @@ async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour
         await publisher.deliver(b"a", b"x" * 10_000)
         await broker.core.committer.drain()
         await broker.core._sample()
-        assert (await ask(tmp_path, "history"))["bytes_per_s"] == 0  # it is too early to tell
+        assert (await ask(tmp_path, "history"))["bytes_per_s"] == 0  # too few samples yet
         broker.clock.advance(ms=400_000)
         await broker.core._sample()
         told = await ask(tmp_path, "history")

@@ -1,4 +1,4 @@
-"""The control socket of Windows, which also works on other systems."""
+"""The loopback port that replaces the control socket on Windows, tested on any system."""
 
 import socket
 

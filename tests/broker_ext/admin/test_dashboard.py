@@ -1,4 +1,4 @@
-"""The page for operators, in a real Chromium."""
+"""The dashboard, in a real Chromium."""
 
 from __future__ import annotations
 

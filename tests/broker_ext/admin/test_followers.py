@@ -1,4 +1,7 @@
-"""What operators see of followers, and of the history that `retain_for` keeps for them."""
+"""What operators see of followers, and of the history that `retain_for` keeps for them.
+
+A follower is a client that reads the history from a position that the client itself keeps.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The site for operators: who may ask for what, and what it answers."""
+"""The HTTP listener of the admin API: authorization, limits, live updates and start-up."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def test_a_page_of_another_origin_may_not_ask(
 async def test_a_page_of_another_origin_may_not_embed_an_answer(
     broker: Broker, tmp_path: Path, listener: str, dest: str, status: int
 ) -> None:
-    """For an image the browser does not name the origin. A link may lead here."""
+    """A browser sends no Origin header for an image. Links from other sites must still work."""
     fetched = {"Sec-Fetch-Site": listener, "Sec-Fetch-Dest": dest}
     async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("GET", "/openapi.json", **fetched))[0] == status
@@ -211,7 +211,7 @@ async def test_connections_beyond_the_limit_are_closed(
 
 
 async def event(answer: aiohttp.ClientResponse) -> dict[str, Any]:
-    """The next one."""
+    """Read the next server-sent event."""
     line = await answer.content.readline()
     await answer.content.readline()
     told: dict[str, Any] = json.loads(line.removeprefix(b"data: "))
@@ -227,7 +227,8 @@ async def test_who_watches_is_told_everything_and_then_what_has_changed(
         assert (await event(answer)).keys() == {"at_ms", "looked_ms", *SHOWN}
         await broker.offline_session(b"c", b"a")
         while "sessions" not in (news := await event(answer)):
-            broker.clock.advance(ms=1000)  # if it went on while they were looked at, that took long
+            # A query during which the clock advances counts as slow, and is cached for longer.
+            broker.clock.advance(ms=1000)
         assert "hour" not in news
         assert news["sessions"]["sessions"][0]["client_id"] == "c"
     answer.close()
@@ -296,7 +297,7 @@ async def test_nobody_waits_for_what_takes_too_long(broker: Broker) -> None:
     assert await latest.get(REPLY_TIMEOUT_S) == "there"
 
 
-# ----------------------------------------------------------------------------- its start
+# ------------------------------------------------------------------------------ start-up
 
 
 async def test_the_token_is_made_for_the_user_of_the_broker_only(
@@ -419,7 +420,7 @@ def test_settings_may_be_on_or_off() -> None:
     assert read_settings({}).admin is None
 
 
-# ----------------------------------------------------------------------- what it answers
+# ----------------------------------------------------------------------------- responses
 
 
 async def test_the_health_says_what_fails_and_why(broker: Broker, tmp_path: Path) -> None:
@@ -458,7 +459,7 @@ async def test_the_description_has_every_operation_with_its_arguments(
 
 
 def test_what_reads_is_known() -> None:
-    """An operation that is new is declared to write, or stands here."""
+    """A new operation must either be declared with ``writes``, or be added to this list."""
     assert {name for name, one in OPERATIONS.items() if not one.writes} == {
         *("rekey_progress", "users", "about", "message_show", "retained_show"),
         *("sessions", "session", "trace", "events", "groups", "figures", "retained"),

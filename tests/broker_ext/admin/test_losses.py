@@ -43,7 +43,7 @@ async def unreachable_webhook(backend=None, **settings):
 
 
 async def stop_counting(broker, monkeypatch):
-    """Keep the present count of backlogs, as a large fleet does for minutes."""
+    """Freeze the backlog counts. In a large fleet, the counts can be minutes old."""
     counted = await broker.core.retention.urgent()
     monkeypatch.setattr(broker.core.retention, "urgent", lambda: asyncio.sleep(0, counted))
 

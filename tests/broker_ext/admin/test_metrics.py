@@ -1,4 +1,4 @@
-"""What Prometheus is told."""
+"""The Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_metrics_are_those_of_the_broker(broker: Broker) -> None:
 
 
 async def test_the_first_reset_is_an_increase(broker: Broker) -> None:
-    """Prometheus sees none in a series that begins with 1."""
+    """Prometheus sees no increase in a series whose first value is 1."""
     for reason in ("history-pruned", "max_bytes"):
         assert (await samples(broker))["resets_total", reason] == 0
 
@@ -56,7 +56,7 @@ async def test_the_nodes_of_a_cluster_are_told(broker: Broker) -> None:
 
 
 class Owners(dict[bytes, Any]):
-    """As many sessions as somebody says."""
+    """A session table that claims to have 100,000 entries, and fails when it is iterated."""
 
     def __len__(self) -> int:
         return 100_000

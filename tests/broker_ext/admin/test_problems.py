@@ -1,4 +1,4 @@
-"""The broker says why a client does not work."""
+"""The `problems` operation, which lists clients in trouble and explains the cause."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def test_a_consumer_that_does_not_acknowledge_is_named_and_a_busy_one_is_n
     busy = await broker.subscriber(b"busy", b"a", clean=True)
     publisher = await broker.connect(b"p", clean=True)
     earlier = None
-    for _ in range(3):  # at each sample the busy one has a message in flight, but another one
+    for _ in range(3):  # At each sample, the busy client has a different message in flight.
         await publisher.deliver(b"a", b"1")
         (message,) = await busy.publishes(1, ack=False)
         if earlier is not None:

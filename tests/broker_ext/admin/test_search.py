@@ -21,7 +21,7 @@ async def found(broker, limit=100, **query):
 
 @pytest.fixture
 def records_read(broker, monkeypatch):
-    """The number of records in each read of the store. A request may read 8."""
+    """Limit a request to 8 records, and collect the number of records in each store read."""
     monkeypatch.setattr(session_scan, "RECORDS_MAX", 8)
     monkeypatch.setattr(session_scan, "READ_MAX", 4)
     sizes, consumers = [], broker.store.consumers
@@ -42,8 +42,9 @@ async def test_sessions_are_found_by_part_of_the_id_by_user_and_by_state(broker,
     await broker.offline_session(b"pump-2", b"b")
     await broker.subscriber(b"pump-3", b"$share/g/b", **ann)
     await broker.connect(b"pump-4", clean=True, **ann)
-    await broker.connect(b"pump-5", version=5, expiry=0)  # has a problem, so it is urgent
-    await (await broker.connect(b"valve", clean=True)).deliver(b"a", b"1")  # Pump-1 is urgent
+    await broker.connect(b"pump-5", version=5, expiry=0)  # has a problem: listed first
+    # Pump-1 gets a backlog, so it is also listed ahead of the others.
+    await (await broker.connect(b"valve", clean=True)).deliver(b"a", b"1")
     pumps = ["Pump-1", "pump-2", "pump-3", "pump-4", "pump-5"]
     assert await found(broker, limit) == [*pumps, "valve"]
     assert await found(broker, limit, search="UMP") == pumps

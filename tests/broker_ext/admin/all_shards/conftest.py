@@ -1,4 +1,4 @@
-"""Fixtures of the view of all shards."""
+"""Fixtures for the tests of `AllShards`, which merges the admin APIs of the shards."""
 
 import pytest
 

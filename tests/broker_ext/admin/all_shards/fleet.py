@@ -1,4 +1,7 @@
-"""The view of all shards over ordinary brokers, which share no messages."""
+"""Runs `AllShards`, the merged admin API, over three ordinary brokers that pose as shards.
+
+Unlike real shards, these brokers share no messages.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ COUNT: Final = 3
 
 
 def ids_on(shard: int, number: int, prefix: bytes = b"dev") -> list[bytes]:
-    """Client ids whose home is a shard."""
+    """Return ``number`` client ids that hash to this shard."""
     names = (b"%s-%d" % (prefix, serial) for serial in count())
     return list(islice((name for name in names if home_of(name, COUNT) == shard), number))
 
@@ -44,7 +47,7 @@ def states_of(*states: Any) -> list[ShardState]:
 
 
 class FakeShard:
-    """broker_ext.metrics.shards.ShardView. heard: the list that all shards of a test share."""
+    """A fake ShardView. ``heard`` is the list of shard states that all shards of a test share."""
 
     def __init__(self, index: int, heard: list[ShardState]) -> None:
         self.index, self.count, self.heard = index, len(heard), heard
@@ -62,7 +65,7 @@ class FakeShard:
         self.heard[number] = self.heard[number]._replace(state="given-up", pins_log=False)
 
     async def flush(self) -> None:
-        """Nothing waits when the broker stops."""
+        """There is nothing to flush."""
 
     async def close(self) -> None:
         """Nothing is open."""
@@ -70,7 +73,7 @@ class FakeShard:
 
 @dataclass
 class Fleet:
-    """Three brokers with one clock, and their view."""
+    """Three brokers with one clock, and their merged admin API (``view``)."""
 
     data: Path
     clock: ManualClock
@@ -86,7 +89,7 @@ class Fleet:
         return await ask(self.data, name, **arguments)
 
     async def all_pages(self, name: str, key: str, **arguments: Any) -> list[Any]:
-        """The rows of all pages. None may exceed the limit."""
+        """Return the rows of all pages, and check that no page exceeds the limit."""
         rows: list[Any] = []
         while True:
             page = await self.ask(name, **arguments)

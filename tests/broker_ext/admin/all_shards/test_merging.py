@@ -1,4 +1,4 @@
-"""The results of three shards are those of one broker."""
+"""The admin API merges the results of three shards, so that they look like a single broker."""
 
 import asyncio
 

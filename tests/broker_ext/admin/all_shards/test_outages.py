@@ -1,4 +1,4 @@
-"""A shard that is down is named everywhere, and delays nobody for long."""
+"""The merged admin API reports a shard that is down, and does not wait long for that shard."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""In a cluster, a host's process of a shard may be a standby. It asks the owner."""
+"""The admin API of clustered shards: a standby forwards requests to its shard's owner."""
 
 import os
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Commands on the stores of shards that no broker serves."""
+"""Commands that open the shards' stores directly, because the broker is stopped."""
 
 import json
 
