@@ -89,14 +89,14 @@ async def test_an_override_that_would_be_ignored_stops_the_start(name, where, mo
 
 
 @pytest.mark.parametrize("version", ["0.11.3", "0.13.0", "0.120.0"])
-async def test_another_version_of_amqtt_makes_no_broker(version, monkeypatch, caplog):
+async def test_an_unsupported_amqtt_version_is_refused(version, monkeypatch, caplog):
     monkeypatch.setattr(amqtt, "__version__", version)
     with pytest.raises(PluginInitError):
         make()
     assert f'amqtt {version}: run `pip install "amqtt>=0.12,<0.13"`' in caplog.text
 
 
-async def test_no_listener_starts_without_the_takeover():
+async def test_no_listener_starts_unless_the_plugin_has_taken_over_amqtt():
     broker = make()
     broker.plugins_manager._event_plugin_callbacks["broker_pre_start"].clear()
     with pytest.raises(BrokerError, match="has not taken over"):
@@ -141,7 +141,7 @@ class Early(BasePlugin):
         await self.context.broadcast_message("news", b"started", 1)
 
 
-async def test_what_a_plugin_does_before_the_takeover_is_not_lost():
+async def test_what_a_plugin_publishes_in_pre_start_is_not_lost():
     async with hosting(make(plugins={f"{__name__}.Early": {}})) as host:
         device = await host.connect(b"device")
         assert await device.payloads(1) == [b"started"]
@@ -179,7 +179,7 @@ async def test_an_override_of_authenticate_is_called(kind, access, plugins, expe
     assert found == expected
 
 
-async def test_an_enhanced_authentication_cannot_pass_by_an_override():
+async def test_enhanced_authentication_with_an_override_of_authenticate_stops_the_start():
     broker = make(NotBob, plugins={"tests.broker_ext.plugin.auth_plugins.Riddle": {}})
     with pytest.raises(BrokerError, match="not called for an enhanced authentication"):
         await broker.start()

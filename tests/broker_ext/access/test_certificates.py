@@ -69,7 +69,7 @@ async def test_without_user_from_both_certificate_and_password_are_needed(ca):
         assert "did not return a certificate" in await refusal(broker, client_context())
 
 
-async def test_a_websocket_is_identified_too(ca):
+async def test_a_websocket_client_gets_its_user_from_its_certificate(ca):
     async with with_tls(TLS | {"type": "ws"}) as broker:
         url = f"wss://localhost:{broker.port()}"
         async with websockets.connect(url, ssl=ca.issue("page"), subprotocols=["mqtt"]) as page:
@@ -94,7 +94,7 @@ async def test_each_failed_handshake_is_an_event_with_its_reason(ca):
 
 
 @pytest.mark.usefixtures("ca")
-async def test_a_silent_client_is_closed_and_named():
+async def test_a_client_that_starts_no_handshake_is_closed_and_reported():
     async with deployed({"default": TLS}, {"allow_anonymous": True}, connect_timeout=0.1) as broker:
         await (await broker.dial()).closed()
         assert "connect_timeout" in (await broker.event("handshake_failed")).about["reason"]
@@ -142,7 +142,7 @@ async def test_a_revoked_client_cannot_resume_its_tls_session(ca):
         assert await asyncio.to_thread(connect, broker.port(), session) is None
 
 
-async def test_an_expired_crl_is_named(ca, caplog):
+async def test_an_expired_crl_is_logged_and_refuses_clients(ca, caplog):
     ca.revoke(valid_for=-DAY)
     async with with_tls(crl_file="ca.crl") as broker:
         assert "the CRL of listener 'default' expired at" in caplog.text

@@ -80,7 +80,7 @@ MISTAKES = {
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.usefixtures("ca")
 @pytest.mark.parametrize("told", MISTAKES)
-def test_check_config_names(told):
+def test_check_config_reports_each_mistake(told):
     write("passwd", users("alice") + "bob:$argon2id$v=19$m=65536")
     Authority("other")
     write("mixed.crl", read("ca.crl") + read("other.crt"))
@@ -100,7 +100,7 @@ def test_check_config_names(told):
         "listeners: {default: &d {bind: '127.0.0.1:1'}, a: {<<: *d, bind: '127.0.0.2:1'}}",
     ],
 )
-def test_check_config_accepts(text, capsys):
+def test_check_config_accepts_unusual_but_valid_files(text, capsys):
     check(text)
     assert "is sound" in capsys.readouterr().out
 
@@ -123,7 +123,7 @@ def test_each_public_listener_needs_access_options_of_its_own_or_common_ones():
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-async def test_old_rules_beside_plugins_stop_an_embedded_broker_too(tmp_path):
+async def test_an_old_auth_section_beside_plugins_stops_an_embedded_broker(tmp_path):
     with pytest.raises(BrokerError, match="old 'auth' section"):
         await started(configuration(tmp_path, auth={"password-file": "passwd"})).__aenter__()
 

@@ -61,7 +61,7 @@ async def test_history_and_resent_messages_obey_the_acl():
         assert await (await broker.login(b"1")).payloads(1) == [b"own"]
 
 
-def test_the_import_says_that_claimed_names_lose_their_rights():
+def test_the_mosquitto_import_reports_that_unverified_names_lose_their_rights():
     write("acl", "user backend\ntopic #")
     conf = (
         "allow_anonymous true\nacl_file acl\nlistener 1883 127.0.0.1\nlistener 8883\ncafile ca\n"

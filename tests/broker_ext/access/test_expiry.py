@@ -45,7 +45,7 @@ async def test_an_expiry_is_reported_until_a_renewal_is_loaded(ca, caplog, kind,
         assert await states() == ("ok", "ok")
 
 
-async def test_the_certificate_may_follow_its_key_and_precede_its_chain(ca):
+async def test_the_expiry_is_found_in_a_file_with_key_certificate_and_chain(ca):
     ca.issue("server", valid_for=-DAY)
     write("server.crt", read("server.key") + read("server.crt") + read("ca.crt"))
     async with with_tls():

@@ -104,7 +104,7 @@ def test_any_file_is_read_or_refused_with_a_line(parts):
 
 
 @pytest.mark.promise("P12")
-def test_a_client_with_many_topics_caches_few():
+def test_the_permission_cache_of_a_client_is_bounded():
     may = read_acl(write("acl", "pattern d/%u/#")).of(b"7", b"id")
     for number in range(3 * CACHED_MAX):
         assert may.may_publish(b"d/7/%d" % number)

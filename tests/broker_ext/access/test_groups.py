@@ -37,7 +37,7 @@ context.wrap_socket(socket.socket(fileno=0).accept()[0], server_side=True).recv(
     ("host", "client"),
     [("P-384:P-256:X25519", "P-256:P-384"), ("X25519:P-256:P-384:P-521", "P-521:P-384:P-256")],
 )
-def test_the_cheap_group_is_taken_if_the_host_or_the_client_has_it_first(tmp_path, host, client):
+def test_p256_is_chosen_if_the_host_or_the_client_prefers_it(tmp_path, host, client):
     pem, configuration = tmp_path / "broker.pem", tmp_path / "openssl.cnf"
     trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
     configuration.write_text(CONFIGURATION.format(host))

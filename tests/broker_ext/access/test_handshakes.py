@@ -117,7 +117,9 @@ async def test_a_subclass_of_the_broker_may_still_require_certificates(monkeypat
         (TLS, None, {"crl_file": "ca.crl"}, "ca.crl has no effect"),
     ],
 )
-async def test_the_start_warns_of_a_surprise(caplog, listener, plugins, options, warning):
+async def test_the_start_warns_of_tls_options_with_an_unexpected_effect(
+    caplog, listener, plugins, options, warning
+):
     async with listening(listener, plugins, **options):
         assert warning in caplog.text
 

@@ -84,7 +84,9 @@ async def test_every_patch_of_the_broker_is_listed():
     assert patched == {*PATCHES["Broker"], *DISABLED}
 
 
-async def test_a_broker_starts_again_with_its_tls_and_names_only_a_new_store(ca, caplog, tmp_path):
+async def test_a_restarted_broker_keeps_its_tls_and_logs_the_store_creation_once(
+    ca, caplog, tmp_path
+):
     caplog.set_level("INFO", "amqtt_durable")
     access = {"listeners": {"default": MTLS}}
     async with deployed({"default": TLS}, access, data=Path("here")) as broker:
@@ -94,7 +96,7 @@ async def test_a_broker_starts_again_with_its_tls_and_names_only_a_new_store(ca,
     assert caplog.messages.count(f"created a new sqlite store in {tmp_path / 'here'}") == 1
 
 
-async def test_a_host_is_told_what_a_listener_inherits(caplog):
+async def test_a_listener_that_inherits_its_type_causes_a_warning(caplog):
     async with deployed({"default": TCP | {"type": "ws"}, "b": TCP | {"type": "tcp"}}, OPEN):
         assert "listener 'b' has type ws like 'default'" in caplog.text
 

@@ -99,7 +99,7 @@ def test_patterns_of_client_ids(user, client_id, is_permitted):
 @pytest.mark.parametrize(
     "given", [["%u"], {"a": "b*"}, {"a": ["*b"]}, {"a": [1]}, {42: ["a"]}, {"a": None}]
 )
-def test_wrong_client_ids_are_named(given):
+def test_an_invalid_client_ids_option_is_refused(given):
     with pytest.raises(ValueError, match="client_ids"):
         access_settings({"client_ids": given})
 

@@ -26,12 +26,12 @@ async def check_pictures(broker, port, sizes):
             assert frame.endswith(b"\0\1a" + picture)
 
 
-async def test_on_a_websocket_listener():
+async def test_a_websocket_listener_sends_each_payload_in_one_frame():
     async with deployed({"default": TCP | {"type": "ws"}}, OPEN) as broker:
         await check_pictures(broker, broker.port(), [65_537, 8 << 20, 10])
 
 
-async def test_on_a_websocket_server_of_the_host_program():
+async def test_a_websocket_server_of_the_host_program_sends_each_payload_in_one_frame():
     async with deployed(access=OPEN) as broker:
         serve = functools.partial(broker.broker.ws_connected, listener_name="default")
         async with websockets.serve(serve, "127.0.0.1", 0) as server:

@@ -96,7 +96,7 @@ async def permissions(port):
     [range(10), pytest.param(range(10, 35), marks=pytest.mark.campaign)],
     ids=["few", "many"],
 )
-async def test_acl_files_permit_the_same(seeds):
+async def test_acl_files_grant_the_same_permissions_as_in_mosquitto(seeds):
     """Every third seed has no password file, so the ACL applies to unverified user names."""
     write("passwd", users("root", *NAMES))
     sizes = set()
@@ -113,7 +113,7 @@ async def test_acl_files_permit_the_same(seeds):
 
 
 @pytest.mark.parametrize("anonymous", [True, False])
-async def test_password_files_admit_the_same(anonymous):
+async def test_password_files_admit_the_same_clients_as_in_mosquitto(anonymous):
     passwords = [b"pw", b" a: b ", "grüß".encode(), "grüß".encode("latin-1")]
     write("passwd", "")
     names = []

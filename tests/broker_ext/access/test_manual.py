@@ -48,7 +48,7 @@ def _certificates():
     write("acl", ACL)
 
 
-async def confined(device, backend):
+async def assert_acl_confines_device(device, backend):
     await backend.subscribe(b"#")
     await device.deliver(b"sensors/sensor-2", b"forged")
     await device.deliver(b"sensors/sensor-1", b"own")
@@ -67,7 +67,7 @@ async def test_passwords_and_an_acl():
         device, backend = await dial(broker.port), await dial(broker.port)
         await device.connect(b"1", user=b"sensor-1", password=b"pw")
         await backend.connect(b"2", user=b"backend", password=b"pw")
-        await confined(device, backend)
+        await assert_acl_confines_device(device, backend)
 
 
 async def test_the_backend_gets_events_and_what_the_acl_drops_is_a_problem():
@@ -120,7 +120,7 @@ async def test_denied_users_and_client_ids():
         assert not await broker.admits(b"sensor-2")
         assert not await broker.admits(b"sensor-1", client_id=b"commander")
         backend = await broker.login(b"backend", client_id=b"commander")
-        await confined(await broker.login(b"sensor-1"), backend)
+        await assert_acl_confines_device(await broker.login(b"sensor-1"), backend)
 
 
 async def test_tokens_beside_passwords(tmp_path):
@@ -130,7 +130,7 @@ async def test_tokens_beside_passwords(tmp_path):
     shell(printed("logins", "a key and a token").replace("python", shlex.quote(sys.executable)))
     async with started(yaml.safe_load(at(printed("logins", "tokens.yaml")))) as broker:
         device = await broker.login(b"any", password=(tmp_path / "token").read_bytes())
-        await confined(device, await broker.login(b"backend"))
+        await assert_acl_confines_device(device, await broker.login(b"backend"))
 
 
 async def test_rate_limits():
@@ -146,7 +146,7 @@ async def test_rate_limits():
         assert [(row["client_id"], row["kind"]) for row in rows] == [("sensor-1", "throttled")]
 
 
-async def test_a_fleets_passwords(tmp_path):
+async def test_a_generated_fleet_password_logs_in(tmp_path):
     shell(printed("logins", "a fleet's passwords").replace("amqtt-durable", shlex.join(COMMAND)))
     write("acl", ACL)
     user, password = (tmp_path / "credentials").read_bytes().split()[-1].split(b":")
@@ -162,7 +162,7 @@ async def test_mtls():
     write("passwd", users("backend"))
     async with started(yaml.safe_load(at(printed("tls", "mtls.yaml")))) as broker:
         device = await broker.login(None, "devices", tls=client_context("sensor-1"))
-        await confined(device, await broker.login(b"backend"))
+        await assert_acl_confines_device(device, await broker.login(b"backend"))
 
 
 @pytest.mark.usefixtures("_certificates")
@@ -191,7 +191,7 @@ async def test_statistics_are_published():
         await client.disconnect()
 
 
-async def test_asyncio():
+async def test_the_asyncio_example_publishes_and_stops_on_sigint():
     write("clock.py", at(printed("embedding", "clock.py"), port := free_port()))
     async with server(sys.executable, "clock.py", port=port) as process:
         client = await dial(port)

@@ -23,7 +23,9 @@ VERSION_1 = "5:memory:/docker/1\n4:cpu,cpuacct:/docker/1\n"
         (VERSION_1, {"cpu/cpu.cfs_quota_us": -1, "cpu/cpu.cfs_period_us": 1000}, 8),
     ],
 )
-def test_hashes_at_once_on_a_host_with_48_cores(membership, files, at_once, tmp_path, monkeypatch):
+def test_concurrent_hashes_follow_the_cgroup_limits_on_a_host_with_48_cores(
+    membership, files, at_once, tmp_path, monkeypatch
+):
     for name, content in (files | {"membership": membership}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{content}\n")

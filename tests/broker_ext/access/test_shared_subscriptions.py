@@ -39,7 +39,9 @@ ACCESS = {"acl_file": "acl", "password_file": "passwd"}
     ],
 )
 @pytest.mark.parametrize("has_shards", [False, True])
-def test_who_may_join(rules, topic_filter, reads, has_shards):
+def test_joining_needs_read_access_to_some_topics_or_with_shards_to_all(
+    rules, topic_filter, reads, has_shards
+):
     acl = read_acl(write("acl", f"user ann\n{rules}\n"))
     checks = TopicChecks([], None, has_shards=has_shards)
     checks.factories.append(lambda _: acl.of(b"ann", b"phone"))
@@ -79,7 +81,7 @@ class NobodyReceivesKeys(BaseTopicPlugin):
         return action != Action.RECEIVE or topic != "jobs/keys"
 
 
-async def park_member(broker, user, client_id):
+async def add_offline_member(broker, user, client_id):
     before = len(broker.core.events.after(kind="disconnected"))
     member = await broker.login(user, client_id=client_id)
     assert await member.subscribe(JOBS) == b"\x01"
@@ -99,7 +101,7 @@ async def test_messages_that_no_member_may_read_do_not_stop_the_group(
     write("acl", rules + "pattern deny jobs/keys\n" if denial == "file" else rules)
     plugins = {f"{__name__}.NobodyReceivesKeys": {}} if denial == "plugin" else {}
     async with deployed(access=ACCESS, plugins=plugins) as broker:
-        await park_member(broker, retired_user, b"retired")
+        await add_offline_member(broker, retired_user, b"retired")
     async with deployed(access=ACCESS, plugins=plugins) as broker:
         worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
         assert await worker.subscribe(JOBS) == b"\x01"
@@ -119,13 +121,13 @@ async def test_a_denied_message_waits_for_a_member_with_other_rights(
     write("passwd", users("worker", "other", "sender"))
     write("acl", "pattern read jobs/%c\nuser sender\ntopic write jobs/#\n")
     async with deployed(access=ACCESS) as broker:
-        await park_member(broker, offline_user, b"retired")
+        await add_offline_member(broker, offline_user, b"retired")
         worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
         await worker.subscribe(JOBS)
         await sender.deliver(b"jobs/printer", b"for nobody")
         await until(lambda: broker.core.metrics.forbidden)
         await broker.core.forget(b"retired")
-        await park_member(broker, offline_user, b"printer")
+        await add_offline_member(broker, offline_user, b"printer")
         await sender.deliver(b"jobs/printer", b"1", b"2", b"3")
         await until(lambda: "waits for an offline member" in caplog.text)
         printer = await broker.login(offline_user, client_id=b"printer")
@@ -149,7 +151,7 @@ async def test_a_plugin_that_decides_by_client_id_loses_no_message(monkeypatch):
     write("passwd", users("worker", "sender"))
     plugins = {f"{__name__}.OnlyPrinterReceives": {}}
     async with deployed(access={"password_file": "passwd"}, plugins=plugins) as broker:
-        await park_member(broker, b"worker", b"printer")
+        await add_offline_member(broker, b"worker", b"printer")
         worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
         await worker.subscribe(JOBS)
         await sender.deliver(b"jobs/print", b"1", b"2", b"3")
@@ -173,7 +175,7 @@ async def test_a_qos2_message_is_never_claimed_for_a_denied_member(monkeypatch, 
     write("passwd", users("printer", "scanner", "sender"))
     write("acl", "pattern read jobs/%u\nuser sender\ntopic write jobs/#\n")
     async with deployed(access=ACCESS) as broker:
-        await park_member(broker, b"printer", b"printer")
+        await add_offline_member(broker, b"printer", b"printer")
         printer = await broker.login(b"printer") if is_online else None
         scanner, sender = await broker.login(b"scanner"), await broker.login(b"sender")
         await scanner.subscribe((JOBS, 2))

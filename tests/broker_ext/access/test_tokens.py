@@ -118,7 +118,7 @@ async def test_a_bad_token_is_refused_with_its_reason(caplog):
         assert await answer(broker, token(nbf=soon, iat=soon, exp=10**400)) == 0
 
 
-async def test_a_valid_token_passes_the_limit_that_its_neighbours_have_reached():
+async def test_a_valid_token_is_accepted_from_an_address_at_its_failed_login_limit():
     write("keys", pem("ES256"))
     async with deployed(access={"jwt": FROM_FILE}, max_failed_logins=2) as broker:
         assert [await answer(broker, token(exp=n)) for n in (1, 2, 3)] == [0x86, 0x86, 0x9F]
@@ -244,7 +244,7 @@ async def test_the_certificate_of_the_key_server_is_verified(trust, reason):
 
 
 @pytest.mark.usefixtures("ca")
-def test_the_forms_of_a_key_file():
+def test_keys_are_parsed_from_certificates_pem_jwk_and_jwks():
     assert [one.algorithms[0] for one in parse_keys(read("server.crt"))] == ["ES256"]
     pasted = "the key of May\r\n" + pem("RS256").decode().replace("\n", " \r\n  ")
     assert [one.algorithms[0] for one in parse_keys(pasted)] == ["RS256"]
@@ -291,7 +291,7 @@ def test_a_key_file_that_cannot_be_used_says_why():
         (ISSUER | {"jwks_uri": "https://login.test"}, "did you mean 'jwks_url'"),
     ],
 )
-def test_wrong_options_are_named(options, why):
+def test_invalid_jwt_options_are_refused_with_a_reason(options, why):
     with pytest.raises(ValueError, match=f"access: jwt: .*{why}"):
         access_settings({"jwt": options})
 

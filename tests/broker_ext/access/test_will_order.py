@@ -11,7 +11,7 @@ from tests.broker_ext.access.deployment import deployed
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
-class Gate(BaseAuthPlugin, BaseTopicPlugin):
+class SessionTracker(BaseAuthPlugin, BaseTopicPlugin):
     def __init__(self, context):
         super().__init__(context)
         self.known = set()
@@ -35,20 +35,20 @@ class Gate(BaseAuthPlugin, BaseTopicPlugin):
 
 @pytest.fixture
 async def deployment(_in_its_folder):
-    async with deployed(plugins={f"{__name__}.Gate": {}}) as broker:
+    async with deployed(plugins={f"{__name__}.SessionTracker": {}}) as broker:
         backend = await broker.login(b"backend")
         await backend.subscribe(b"status")
         sensor = await broker.login(b"sensor", will=ConnectWill(b"status", b"offline", 1, False))
-        yield broker, broker.broker.plugins_manager.get_plugin("Gate"), backend, sensor
+        yield broker, broker.broker.plugins_manager.get_plugin("SessionTracker"), backend, sensor
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
-async def test_the_will_has_the_rights_of_the_last_moment_and_the_client_can_return(
+async def test_a_will_has_the_rights_at_the_disconnect_and_the_client_can_reconnect(
     deployment, is_revoked
 ):
-    broker, gate, backend, sensor = deployment
+    broker, tracker, backend, sensor = deployment
     if is_revoked:
-        gate.known.remove("sensor")
+        tracker.known.remove("sensor")
     sensor.abort()
     await broker.event("disconnected")
     if is_revoked:
@@ -59,7 +59,7 @@ async def test_the_will_has_the_rights_of_the_last_moment_and_the_client_can_ret
 
 
 async def test_a_takeover_keeps_the_order_of_events(deployment):
-    broker, gate, backend, _ = deployment
+    broker, tracker, backend, _ = deployment
     await broker.login(b"sensor")
     assert await backend.payloads(1) == [b"offline"]
-    assert gate.events[-2:] == ["disconnected", "connected"]
+    assert tracker.events[-2:] == ["disconnected", "connected"]

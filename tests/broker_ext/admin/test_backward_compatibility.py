@@ -26,7 +26,7 @@ async def test_a_change_without_the_prefix_needs_the_token(broker, tmp_path):
         assert (await operator.ask("POST", "/kick", given={"client_id": "c"}))[0] == 401
 
 
-async def test_sessions_and_counters_have_their_keys(broker, tmp_path):
+async def test_sessions_and_counters_keep_their_old_json_keys(broker, tmp_path):
     created_ms = broker.clock.now_ms()
     client = await broker.connect(b"device", version=5, expiry=600)
     await client.subscribe(b"a")
@@ -43,7 +43,7 @@ async def test_sessions_and_counters_have_their_keys(broker, tmp_path):
     assert (row["created_ms"], row["detached_ms"]) == (created_ms, created_ms + 1000)
 
 
-async def test_the_outbox_takes_its_flags(broker, tmp_path):
+async def test_the_outbox_commands_accept_their_old_flags(broker, tmp_path):
     await dead_letter(broker, b"a")
     broker.clock.advance(ms=86_400_000)
     async with controlled(broker, tmp_path):

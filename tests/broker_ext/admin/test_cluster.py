@@ -25,11 +25,15 @@ from tests.support.mqtt import Broker
         ([OWNER, STANDBY._replace(behind=BEHIND_MAX + 1)], [("node_unfit", "site-2")]),
     ],
 )
-def test_what_changes_is_an_event(now: list[NodeState], wanted: list[tuple[str, str]]) -> None:
+def test_changes_of_node_states_produce_events(
+    now: list[NodeState], wanted: list[tuple[str, str]]
+) -> None:
     assert [(kind, about["node"]) for kind, about in changes([OWNER, STANDBY], now)] == wanted
 
 
-async def test_a_standby_answers_for_itself_only(broker: Broker, tmp_path: Path) -> None:
+async def test_a_standby_serves_cluster_status_and_health_but_refuses_sessions(
+    broker: Broker, tmp_path: Path
+) -> None:
     cluster = broker.core.cluster = FakeCluster()
     async with admin_listener_of(broker, tmp_path) as operator:
         cluster.name, broker.core.is_loaded = "site-2", False

@@ -67,7 +67,7 @@ async def test_an_operation_gets_its_arguments_and_its_result_comes_back(
         ("maybe", {"word": 1}, 400, "Expected `str | null`, got `int` - at `$.word`"),
     ],
 )
-async def test_what_does_not_fit_is_refused_by_name(
+async def test_an_unknown_operation_or_invalid_argument_is_refused_with_a_reason(
     broker: Broker, tmp_path: Path, name: str, arguments: dict[str, Any], code: int, message: str
 ) -> None:
     async with controlled(broker, tmp_path):
@@ -77,7 +77,9 @@ async def test_what_does_not_fit_is_refused_by_name(
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b"1", b"\xff", b"null"])
-async def test_what_is_no_object_is_refused(broker: Broker, tmp_path: Path, body: bytes) -> None:
+async def test_a_body_that_is_not_a_json_object_is_refused(
+    broker: Broker, tmp_path: Path, body: bytes
+) -> None:
     async with controlled(broker, tmp_path):
         status, answer = await post(tmp_path, "echo", body)
     assert status == answer["error"]["code"] == 400
@@ -103,7 +105,9 @@ async def test_a_request_that_is_too_large_is_refused(broker: Broker, tmp_path: 
         assert await ask(tmp_path, "echo", word="on") == "on"
 
 
-async def test_only_its_user_may_use_the_socket(broker: Broker, tmp_path: Path) -> None:
+async def test_the_socket_has_mode_600_and_is_removed_at_the_stop(
+    broker: Broker, tmp_path: Path
+) -> None:
     before = os.umask(0)
     try:
         async with controlled(broker, tmp_path) as control:
@@ -113,7 +117,9 @@ async def test_only_its_user_may_use_the_socket(broker: Broker, tmp_path: Path) 
     assert os.listdir(tmp_path) == []  # noqa: PTH208
 
 
-async def test_nobody_answers_when_it_has_stopped(broker: Broker, tmp_path: Path) -> None:
+async def test_a_request_without_a_running_broker_raises_no_broker(
+    broker: Broker, tmp_path: Path
+) -> None:
     with pytest.raises(NoBroker):
         await ask(tmp_path, "echo", word="a")
     async with controlled(broker, tmp_path):
@@ -124,7 +130,7 @@ async def test_nobody_answers_when_it_has_stopped(broker: Broker, tmp_path: Path
         await ask(tmp_path, "echo", word="a")
 
 
-async def test_a_socket_that_was_left_is_replaced_and_one_that_answers_is_not(
+async def test_a_stale_socket_is_replaced_and_a_live_socket_is_kept(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     left = socket.socket(socket.AF_UNIX)
@@ -139,7 +145,7 @@ async def test_a_socket_that_was_left_is_replaced_and_one_that_answers_is_not(
         assert await ask(tmp_path, "echo", word="b") == "b"
 
 
-async def test_a_request_that_could_not_be_served_is_served_when_it_can_be(
+async def test_a_request_is_served_after_a_temporary_lack_of_file_descriptors(
     broker: Broker,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
@@ -161,7 +167,7 @@ async def test_a_request_that_could_not_be_served_is_served_when_it_can_be(
     ]
 
 
-async def test_a_file_of_its_name_is_left_alone(
+async def test_a_regular_file_at_the_socket_path_is_left_alone(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / SOCKET_NAME).write_text("mine")
@@ -172,7 +178,9 @@ async def test_a_file_of_its_name_is_left_alone(
 
 
 @pytest.mark.linux("a long address goes through /proc")
-async def test_a_path_longer_than_an_address_will_do(broker: Broker, tmp_path: Path) -> None:
+async def test_a_path_longer_than_a_unix_socket_address_works(
+    broker: Broker, tmp_path: Path
+) -> None:
     deep = tmp_path / ("d" * 100) / ("e" * 100)
     deep.mkdir(parents=True)
     async with controlled(broker, deep):
@@ -202,7 +210,9 @@ async def test_a_stale_control_port_does_not_hide_the_socket(
         assert await ask(tmp_path, "echo", word="a") == "a"
 
 
-async def test_who_asks_at_the_stop_is_not_answered(broker: Broker, tmp_path: Path) -> None:
+async def test_a_request_that_is_pending_at_the_stop_gets_no_response(
+    broker: Broker, tmp_path: Path
+) -> None:
     async with controlled(broker, tmp_path) as control:
         early = _UnixHttpConnection(tmp_path / SOCKET_NAME, 10)
         early.request("POST", "/api/echo", b"{}")
@@ -215,7 +225,7 @@ async def test_who_asks_at_the_stop_is_not_answered(broker: Broker, tmp_path: Pa
 # ------------------------------------------------------------------------ the operations
 
 
-async def test_sessions_are_told_a_page_at_a_time(tmp_path: Path) -> None:
+async def test_sessions_are_listed_in_pages(tmp_path: Path) -> None:
     async with running(history_filters=("kept/#",)) as broker, controlled(broker, tmp_path):
         for number in range(5):
             await broker.offline_session(b"s%d" % number, b"a/#")
@@ -259,7 +269,7 @@ async def test_kick_ends_the_connection_and_keeps_the_session(tmp_path: Path) ->
         assert again.connack.session_present
 
 
-async def test_what_changes_something_is_logged_with_its_outcome(
+async def test_only_write_operations_are_logged_with_their_status(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "amqtt_durable.control")
@@ -271,7 +281,7 @@ async def test_what_changes_something_is_logged_with_its_outcome(
     ]
 
 
-async def test_metrics_are_those_that_are_kept(tmp_path: Path) -> None:
+async def test_figures_reports_counters_connections_and_history(tmp_path: Path) -> None:
     async with running() as broker, controlled(broker, tmp_path):
         client = await broker.subscriber(b"c", (b"a", 2))
         publisher = await broker.connect(b"p", clean=True)
@@ -290,14 +300,14 @@ async def test_metrics_are_those_that_are_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [Metrics, SinkFigures])
-def test_every_count_that_is_told_is_counted(kind: type[Metrics | SinkFigures]) -> None:
+def test_every_metrics_field_is_used_in_the_source(kind: type[Metrics | SinkFigures]) -> None:
     package = Path(broker_ext.__file__).parent
     source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
     found = {field.name for field in fields(kind)} - set(DropReason)
     assert {name for name in found if not re.search(rf"metrics\.{name}\b", source)} == set()
 
 
-async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour(
+async def test_history_forecasts_when_max_bytes_is_reached_from_recent_growth(
     tmp_path: Path,
 ) -> None:
     async with running(max_bytes=1 << 20) as broker, controlled(broker, tmp_path):
@@ -316,7 +326,7 @@ async def test_the_history_tells_when_it_is_full_if_it_grows_as_in_the_last_hour
         assert told["full_ms"] == broker.clock.now_ms() + int(left_s * 1000)
 
 
-async def test_the_hour_has_what_came_between_samples(tmp_path: Path) -> None:
+async def test_hour_reports_the_increases_between_samples_and_keeps_360(tmp_path: Path) -> None:
     async with running() as broker, controlled(broker, tmp_path):
         publisher = await broker.connect(b"p", clean=True)
         for payloads in ([b"1", b"2"], [b"3"]):

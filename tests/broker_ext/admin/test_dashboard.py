@@ -19,7 +19,7 @@ from tests.broker_ext.admin.steps import dead_letter
 from tests.support.mqtt import Broker, running
 
 
-async def test_it_says_who_waits_and_where_a_message_is(
+async def test_the_dashboard_shows_backlogs_and_traces_a_message(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     await broker.offline_session(b"gateway-3", b"plant/#")
@@ -45,7 +45,9 @@ async def test_it_says_who_waits_and_where_a_message_is(
         await asyncio.to_thread(look)
 
 
-async def test_it_is_live(broker: Broker, tmp_path: Path, chromium: WebDriver) -> None:
+async def test_the_dashboard_updates_without_a_reload(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
     async with opened(broker, tmp_path, chromium) as (page, _):
         await asyncio.to_thread(page.shows, "There are none yet.")
         await broker.offline_session(b"device-7", b"a")
@@ -54,7 +56,7 @@ async def test_it_is_live(broker: Broker, tmp_path: Path, chromium: WebDriver) -
         await asyncio.to_thread(page.shows, "The store cannot write.", ".verdict.loss")
 
 
-async def test_an_update_leaves_what_somebody_types(
+async def test_an_update_keeps_the_text_in_an_input_field(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     async with opened(broker, tmp_path, chromium, "/#message/a") as (page, _):
@@ -70,7 +72,9 @@ async def test_an_update_leaves_what_somebody_types(
         await asyncio.to_thread(type_slowly)
 
 
-async def test_who_loses_something_is_red(tmp_path: Path, chromium: WebDriver) -> None:
+async def test_imminent_and_past_message_losses_are_highlighted(
+    tmp_path: Path, chromium: WebDriver
+) -> None:
     async with running(max_bytes=1 << 20) as broker:
         for client in (b"device-7", b"device-8"):
             await broker.offline_session(client, b"a")
@@ -125,7 +129,7 @@ async def test_a_dead_letter_is_sent_again_with_the_token(
     assert record.actor == b"the page"
 
 
-async def test_it_can_be_used_by_keyboard(
+async def test_a_session_can_be_opened_and_closed_by_keyboard(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     await broker.offline_session(b"device-7", b"a")
@@ -146,7 +150,7 @@ async def test_it_can_be_used_by_keyboard(
         await asyncio.to_thread(press)
 
 
-async def test_names_of_unauthenticated_clients_are_text(
+async def test_html_in_client_ids_and_topics_is_shown_as_text(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     topic = f"plant/{EVIL}"
@@ -170,7 +174,7 @@ async def test_names_of_unauthenticated_clients_are_text(
         await asyncio.to_thread(look)
 
 
-async def test_a_page_of_another_origin_learns_nothing(
+async def test_a_page_of_another_origin_cannot_read_the_api(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     ask = """
@@ -192,7 +196,9 @@ async def test_a_page_of_another_origin_learns_nothing(
             assert found == [told, told]
 
 
-async def test_it_fits_on_a_phone(broker: Broker, tmp_path: Path, chromium: WebDriver) -> None:
+async def test_the_dashboard_fits_the_width_of_a_phone(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
     await broker.offline_session(b"x" * 200, b"a/" + b"y" * 200)
     await dead_letter(broker, b"z" * 200)
     size = {"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": True}

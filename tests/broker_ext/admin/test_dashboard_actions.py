@@ -30,7 +30,7 @@ async def test_a_looping_client_leaves_room_for_the_events_of_others(broker):
 
 
 @pytest.mark.campaign
-async def test_sorting_takes_in_the_sessions_that_are_not_shown(broker, tmp_path, chromium):
+async def test_sorting_includes_the_sessions_that_are_not_shown(broker, tmp_path, chromium):
     for number in range(120):
         await broker.offline_session(b"device-%d" % number, b"a")
     async with opened(broker, tmp_path, chromium) as (page, _):
@@ -90,7 +90,9 @@ async def test_a_user_is_added_and_deleted(broker, tmp_path, chromium):
         await asyncio.to_thread(look)
 
 
-async def test_an_odd_id_turns_no_text_around_and_squeezes_no_column(broker, tmp_path, chromium):
+async def test_a_bidi_override_is_escaped_and_a_long_client_id_does_not_wrap(
+    broker, tmp_path, chromium
+):
     await broker.offline_session("pump\u202e7-retem".encode(), b"a")
     await broker.offline_session(b"x" * 250, b"a")
     async with opened(broker, tmp_path, chromium) as (page, _):
@@ -124,6 +126,6 @@ async def test_a_runaway_publisher_is_named_beside_the_loss(tmp_path, chromium):
             await asyncio.to_thread(look)
 
 
-def test_every_kind_of_problem_has_its_words():
+def test_every_kind_of_problem_has_a_dashboard_label():
     script = (PAGE / "problems.js").read_text()
     assert set(re.findall(r"^  (\w+): \{ label", script, re.MULTILINE)) == set(ProblemKind)

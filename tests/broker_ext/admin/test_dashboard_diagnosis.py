@@ -13,7 +13,7 @@ from tests.broker_ext.bridges.steps import bridged
 from tests.support.mqtt import running
 
 
-async def test_a_locked_out_device_is_named_and_does_not_read_resumes(broker, tmp_path, chromium):
+async def test_a_locked_out_device_is_shown_as_locked_out(broker, tmp_path, chromium):
     await broker.offline_session(b"device-7", b"a")
     broker.anonymous = False
     for client_id in (b"device-7", b"device-7", EVIL.encode()):

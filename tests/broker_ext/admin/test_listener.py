@@ -23,7 +23,7 @@ from tests.support.mqtt import Broker
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 
-async def test_on_loopback_everybody_may_read_and_the_token_may_write(
+async def test_on_loopback_reading_is_open_and_writing_needs_the_token(
     broker: Broker, tmp_path: Path
 ) -> None:
     await broker.subscriber(b"c", b"a")
@@ -48,7 +48,7 @@ async def test_a_wrong_token_may_not_even_read(broker: Broker, tmp_path: Path) -
         assert (await operator.call("sessions", token=guess))[0] == 401
 
 
-async def test_a_token_that_is_no_text_is_a_wrong_one(broker: Broker, tmp_path: Path) -> None:
+async def test_a_token_that_is_not_utf8_gets_401(broker: Broker, tmp_path: Path) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         _, port = operator.listener.url.rsplit(":", 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
@@ -59,9 +59,7 @@ async def test_a_token_that_is_no_text_is_a_wrong_one(broker: Broker, tmp_path: 
         writer.close()
 
 
-async def test_where_others_can_connect_everything_needs_the_token(
-    broker: Broker, tmp_path: Path
-) -> None:
+async def test_behind_a_proxy_reading_needs_the_token_too(broker: Broker, tmp_path: Path) -> None:
     async with admin_listener_of(broker, tmp_path, behind_proxy=True) as operator:
         assert (await operator.call("sessions"))[0] == 401
         assert (await operator.ask("GET", "/openapi.json"))[0] == 401
@@ -75,7 +73,7 @@ async def test_where_others_can_connect_everything_needs_the_token(
 @pytest.mark.parametrize(
     "origin", ["http://evil.example", "null", "http://127.0.0.1:1", "http://", "http://["]
 )
-async def test_a_page_of_another_origin_may_not_ask(
+async def test_a_cross_origin_request_is_refused(
     broker: Broker, tmp_path: Path, origin: str
 ) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
@@ -117,16 +115,14 @@ async def test_a_page_of_another_origin_may_not_embed_an_answer(
         ("[::1]:8080", 200),
     ],
 )
-async def test_a_name_that_somebody_points_to_this_machine_is_refused(
+async def test_a_foreign_host_header_is_refused_against_dns_rebinding(
     broker: Broker, tmp_path: Path, host: str, status: int
 ) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("POST", "/api/sessions", Host=host))[0] == status
 
 
-async def test_no_answer_may_be_framed_or_load_from_elsewhere(
-    broker: Broker, tmp_path: Path
-) -> None:
+async def test_responses_have_security_headers(broker: Broker, tmp_path: Path) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         for path in ("/health/live", "/nowhere"):
             async with operator.session.get(operator.listener.url + path) as answer:
@@ -156,7 +152,7 @@ async def test_every_refusal_is_json(broker: Broker, tmp_path: Path) -> None:
             assert (found, answer["error"]["code"]) == (status, status)
 
 
-async def test_what_is_no_http_leaves_nothing_in_the_log(
+async def test_malformed_http_gets_400_and_logs_no_warning(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
@@ -170,7 +166,7 @@ async def test_what_is_no_http_leaves_nothing_in_the_log(
 
 
 @pytest.mark.parametrize("after", ["x", "uu", "u" + "9" * 5000, "9" * 30 + "-1", "1-" + "9" * 30])
-async def test_a_place_in_a_list_that_no_page_named_is_refused(
+async def test_an_invalid_page_cursor_is_refused(
     broker: Broker, tmp_path: Path, after: str
 ) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
@@ -178,14 +174,14 @@ async def test_a_place_in_a_list_that_no_page_named_is_refused(
         assert (await operator.call("outbox_dead_letters", queue="q", after=after))[0] == 400
 
 
-async def test_a_kind_of_event_that_there_is_not_is_refused(broker: Broker, tmp_path: Path) -> None:
+async def test_an_unknown_event_kind_is_refused(broker: Broker, tmp_path: Path) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         status, answer = await operator.call("events", kind="rest")
         assert status == 400
         assert "reset" in answer["error"]["message"]
 
 
-async def test_a_request_that_takes_too_long_is_given_up(
+async def test_an_incomplete_request_times_out_with_503(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.routes.ANSWER_S", 0.01)
@@ -218,7 +214,7 @@ async def event(answer: aiohttp.ClientResponse) -> dict[str, Any]:
     return told
 
 
-async def test_who_watches_is_told_everything_and_then_what_has_changed(
+async def test_the_update_stream_sends_everything_first_and_then_only_changes(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
@@ -234,7 +230,7 @@ async def test_who_watches_is_told_everything_and_then_what_has_changed(
     answer.close()
 
 
-async def test_who_stops_watching_leaves_no_line_in_the_log(
+async def test_closing_the_update_stream_logs_no_warning(
     broker: Broker,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
@@ -254,7 +250,7 @@ async def test_who_stops_watching_leaves_no_line_in_the_log(
     assert [r.message for r in caplog.records if r.levelno >= logging.WARNING] == []
 
 
-async def test_too_many_may_not_watch_and_a_stop_ends_them_at_once(
+async def test_update_streams_are_limited_and_do_not_delay_the_stop(
     broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker_ext.admin.routes.WATCHERS_MAX", 1)
@@ -267,7 +263,7 @@ async def test_too_many_may_not_watch_and_a_stop_ends_them_at_once(
     answer.close()
 
 
-async def test_what_takes_long_is_asked_less_often(broker: Broker) -> None:
+async def test_a_slow_query_is_cached_for_twenty_times_its_duration(broker: Broker) -> None:
     asked: list[int] = []
 
     async def ask() -> int:
@@ -284,7 +280,7 @@ async def test_what_takes_long_is_asked_less_often(broker: Broker) -> None:
     assert [then - asked[0] for then in asked] == [0, 21_000, 42_000]
 
 
-async def test_nobody_waits_for_what_takes_too_long(broker: Broker) -> None:
+async def test_a_cached_answer_returns_none_on_timeout_and_the_result_later(broker: Broker) -> None:
     gate = asyncio.Event()
 
     async def ask() -> str:
@@ -300,7 +296,7 @@ async def test_nobody_waits_for_what_takes_too_long(broker: Broker) -> None:
 # ------------------------------------------------------------------------------ start-up
 
 
-async def test_the_token_is_made_for_the_user_of_the_broker_only(
+async def test_the_token_file_is_created_with_mode_600_and_reused(
     broker: Broker, tmp_path: Path
 ) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
@@ -310,7 +306,7 @@ async def test_the_token_is_made_for_the_user_of_the_broker_only(
         assert again.token == operator.token
 
 
-async def test_a_port_that_is_taken_does_not_keep_the_page_from_opening(
+async def test_the_dashboard_uses_another_port_if_its_port_is_taken(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -365,7 +361,9 @@ def test_a_check_names_an_unusable_token_file_and_creates_none(tmp_path):
             check_admin_listener(settings)
 
 
-async def test_a_new_token_counts_when_it_is_read_again(broker: Broker, tmp_path: Path) -> None:
+async def test_a_reload_applies_a_new_token_and_ignores_a_short_token(
+    broker: Broker, tmp_path: Path
+) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         (tmp_path / "admin.token").write_text("short")
         operator.listener.reload()
@@ -385,7 +383,7 @@ async def test_a_new_token_counts_when_it_is_read_again(broker: Broker, tmp_path
         pytest.param({"cert_file": "short", "key_file": "short"}, id="certificate"),
     ],
 )
-async def test_what_cannot_be_opened_is_logged_and_the_broker_starts(
+async def test_an_admin_listener_that_cannot_start_only_logs_a_warning(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
 ) -> None:
     (tmp_path / "short").write_text("short")
@@ -409,7 +407,7 @@ async def test_what_cannot_be_opened_is_logged_and_the_broker_starts(
         ("yes", "must be a mapping, on or off"),
     ],
 )
-def test_settings_that_cannot_be_meant_are_refused(given: Any, why: str) -> None:
+def test_invalid_admin_settings_are_refused(given: Any, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         read_settings({"admin": given})
 
@@ -438,7 +436,7 @@ async def test_the_health_says_what_fails_and_why(broker: Broker, tmp_path: Path
         assert reasons["store"] == "the store has not written for 7 s: the log says why"
 
 
-async def test_the_description_has_every_operation_with_its_arguments(
+async def test_the_openapi_document_has_every_operation_with_its_arguments(
     broker: Broker, tmp_path: Path
 ) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
@@ -458,7 +456,7 @@ async def test_the_description_has_every_operation_with_its_arguments(
     assert kick["security"] == [{"token": []}]
 
 
-def test_what_reads_is_known() -> None:
+def test_only_the_listed_operations_are_read_only() -> None:
     """A new operation must either be declared with ``writes``, or be added to this list."""
     assert {name for name, one in OPERATIONS.items() if not one.writes} == {
         *("rekey_progress", "users", "about", "message_show", "retained_show"),

@@ -17,14 +17,14 @@ from tests.broker_ext.admin.steps import samples
 from tests.support.mqtt import Broker
 
 
-def test_every_count_is_told() -> None:
+def test_every_metrics_field_is_exported() -> None:
     labelled = {name for names in LABELLED.values() for name in names}
     assert {one.name for one in fields(Metrics)} == {*COUNTERS, *labelled, "resets", "sinks"}
     told_elsewhere = {"fed", "released", "lost", "bytes", "last_done_ms", "last_failure"}
     assert {one.name for one in fields(SinkFigures)} == {*SINKS, *told_elsewhere}
 
 
-async def test_metrics_are_those_of_the_broker(broker: Broker) -> None:
+async def test_exported_values_match_the_brokers_counters(broker: Broker) -> None:
     await broker.subscriber(b"c", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1", b"2")
@@ -40,13 +40,13 @@ async def test_metrics_are_those_of_the_broker(broker: Broker) -> None:
     assert found["store_writes",] == 1
 
 
-async def test_the_first_reset_is_an_increase(broker: Broker) -> None:
+async def test_reset_counters_start_at_zero(broker: Broker) -> None:
     """Prometheus sees no increase in a series whose first value is 1."""
     for reason in ("history-pruned", "max_bytes"):
         assert (await samples(broker))["resets_total", reason] == 0
 
 
-async def test_the_nodes_of_a_cluster_are_told(broker: Broker) -> None:
+async def test_cluster_nodes_have_metrics(broker: Broker) -> None:
     assert ("node_owns",) not in await samples(broker)
     broker.core.cluster = FakeCluster()
     found = await samples(broker)
@@ -67,7 +67,7 @@ class Owners(dict[bytes, Any]):
     keys = values = items = __iter__  # type: ignore[assignment]
 
 
-async def test_no_turn_of_the_loop_is_for_all_sessions(
+async def test_a_scrape_does_not_iterate_over_all_sessions(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
@@ -76,7 +76,7 @@ async def test_no_turn_of_the_loop_is_for_all_sessions(
         assert (await samples(broker))["sessions_connected",] == 100_000
 
 
-async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:
+async def test_the_ten_largest_backlogs_have_their_own_series(broker: Broker) -> None:
     for number in range(12):
         await broker.offline_session(b"s%d" % number, b"#" if number == 7 else b"a")
     publisher = await broker.connect(b"p", clean=True)
@@ -90,7 +90,7 @@ async def test_the_sessions_that_hold_most_are_named(broker: Broker) -> None:
     assert told["session_waiting_messages", "s7"] == 2
 
 
-async def test_names_and_units_are_those_of_prometheus(broker: Broker) -> None:
+async def test_metrics_follow_the_prometheus_conventions(broker: Broker) -> None:
     text, kind = await exposition(broker.core, "application/openmetrics-text; version=1.0.0", {})
     assert kind.startswith("application/openmetrics-text")
     for family in text_string_to_metric_families(
@@ -101,7 +101,9 @@ async def test_names_and_units_are_those_of_prometheus(broker: Broker) -> None:
     assert text.endswith(b"# EOF\n")
 
 
-async def test_metrics_are_for_whoever_may_read(broker: Broker, tmp_path: Path) -> None:
+async def test_metrics_need_no_token_on_loopback_but_refuse_a_foreign_host_header(
+    broker: Broker, tmp_path: Path
+) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         async with operator.session.get(f"{operator.listener.url}/metrics") as answer:
             assert answer.status == 200

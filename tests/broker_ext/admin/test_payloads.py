@@ -11,7 +11,7 @@ from tests.broker_ext.access.deployment import deployed
 from tests.broker_ext.admin.http_api import admin_listener_of
 
 
-async def test_a_payload_needs_the_token_and_is_cut(broker, tmp_path, monkeypatch):
+async def test_a_payload_needs_the_token_and_is_truncated(broker, tmp_path, monkeypatch):
     monkeypatch.setattr(messages, "PAYLOAD_BYTES_MAX", 3)
     await broker.offline_session(b"device", b"cmd/#")
     publisher = await broker.connect(b"p", clean=True)

@@ -159,7 +159,7 @@ async def test_clean_start_0_without_a_session_expiry_is_named_and_logged_once(b
     assert await listed(broker) == []
 
 
-async def test_a_limit_of_the_broker_is_not_the_mistake_of_a_client():
+async def test_a_session_expiry_capped_by_the_broker_is_not_a_client_problem():
     async with running(session_expiry_interval_s=0) as broker:
         await broker.connect(b"device", version=5, expiry=3600)
         assert await listed(broker) == []

@@ -26,7 +26,7 @@ async def listed(broker: Broker, topic_filter: str, limit: int = 100) -> list[st
             return found
 
 
-async def test_they_are_listed_by_filter_a_page_at_a_time(
+async def test_retained_messages_are_listed_by_filter_in_pages(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(topics, "LOOKS_MAX", 2)
@@ -43,7 +43,7 @@ async def test_they_are_listed_by_filter_a_page_at_a_time(
         await listed(broker, "a/#/b")
 
 
-async def test_one_is_deleted_for_good(broker: Broker) -> None:
+async def test_a_deletion_survives_a_crash_and_needs_a_writable_store(broker: Broker) -> None:
     publisher = await broker.connect(b"p", clean=True)
     publisher.publish(b"a", b"1", retain=True)
     await publisher.until_ping()

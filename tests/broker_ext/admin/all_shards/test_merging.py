@@ -38,7 +38,7 @@ async def populate(home):
         await home(b"clean-%d" % number).connect(b"clean-%d" % number, clean=True)
 
 
-async def test_sessions_come_in_the_order_of_one_broker_whatever_the_pages(monkeypatch, tmp_path):
+async def test_sessions_have_the_order_of_a_single_broker_for_any_page_size(monkeypatch, tmp_path):
     async with (
         fleet_in(tmp_path, max_held_messages=50) as fleet,
         running(max_held_messages=50) as one,
@@ -112,7 +112,7 @@ async def test_a_change_of_many_sessions_goes_through_all_shards(fleet, monkeypa
         ("placed_sessions", {}, 404),
     ],
 )
-async def test_what_does_not_fit_is_refused(fleet, name, arguments, code):
+async def test_an_invalid_request_is_refused_with_its_status_code(fleet, name, arguments, code):
     with pytest.raises(OperationRefused) as refusal:
         await fleet.ask(name, **arguments)
     assert refusal.value.code == code
@@ -133,7 +133,7 @@ async def test_counters_are_summed_and_retained_messages_are_not(fleet):
     assert [row["topic"] for row in (await fleet.ask("retained"))["retained"]] == ["r"]
 
 
-async def test_the_last_hours_are_summed_from_their_ends(fleet):
+async def test_hourly_samples_are_summed_aligned_at_the_newest_sample(fleet):
     for shard, samples in enumerate((2, 4, 0)):
         core = fleet.brokers[shard].core
         core.hour.samples.clear()

@@ -60,7 +60,7 @@ async def test_every_merged_result_names_the_shard_that_it_lacks(fleet):
     assert [row["missing_shards"] for row in await fleet.ask("outbox_backlog")] == [[0]]
 
 
-async def test_what_needs_the_shard_fails_with_its_name(fleet):
+async def test_an_operation_that_needs_a_down_shard_fails_with_503_and_names_it(fleet):
     await fleet.take_down(0)
     client = {"client_id": id_on(0).decode()}
     for name, arguments in (
@@ -86,7 +86,7 @@ async def test_a_message_goes_to_a_shard_that_is_up(fleet):
     assert await subscriber.payloads(1) == ["ä".encode()]
 
 
-async def test_without_any_shard_the_view_still_says_so(fleet):
+async def test_the_admin_api_reports_the_outage_when_all_shards_are_down(fleet):
     for shard in range(COUNT):
         await fleet.take_down(shard)
     assert [row["state"] for row in (await fleet.ask("shards"))["shards"]] == ["down"] * COUNT
@@ -150,7 +150,7 @@ async def test_health_has_the_checks_of_each_shard_and_names_one_that_is_down(fl
     assert (status, found["shared log", None]) == (503, ("failing", "the log is full"))
 
 
-async def test_on_a_full_log_the_shard_that_has_filled_it_is_not_asked_for_all(fleet):
+async def test_publish_avoids_the_lagging_shard_when_all_shards_are_stalled(fleet):
     heard = fleet.brokers[0].core.shard.heard
     heard[:] = [one._replace(state="stalled", lag=0 if one.number else 500) for one in heard]
     assert (await fleet.ask("publish", topic="t", payload="m"))["shard"] == 1

@@ -56,7 +56,7 @@ async def owned_elsewhere(fleet, shard):
             await listener.close()
 
 
-async def test_the_view_is_whole_on_a_host_that_does_not_own_a_shard(fleet):
+async def test_a_standby_forwards_admin_requests_to_the_owner_of_its_shard(fleet):
     name = id_on(1).decode()
     await fleet.brokers[1].subscriber(id_on(1), b"a")
     async with owned_elsewhere(fleet, 1):

@@ -30,7 +30,7 @@ async def fill(data, keyring=None):
             await dead_letter(broker, b"t/%d" % shard)
 
 
-async def test_a_command_covers_the_stores_of_all_shards_and_makes_none(tmp_path):
+async def test_a_command_covers_the_stores_of_all_shards_and_creates_no_store(tmp_path):
     await fill(tmp_path)
     before = set(tmp_path.iterdir())
     letters = json.loads((await command(tmp_path, "outbox", "dead-letters", "--json")).stdout)
