@@ -1,4 +1,8 @@
-"""What an operator is told of a session: what waits for it, and what its client would be told."""
+"""What the admin API reports about a session: its backlog, risks and resume forecast.
+
+In a response, `waits` is the backlog in messages, `holds` is its size, `under_way` lists the
+messages in flight, and `now` is the outcome of a CONNECT at this moment.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +141,7 @@ async def test_a_sleeping_device_is_at_risk_only_near_its_expiry(broker, expiry_
 
 
 async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker) -> None:
-    """What came since is counted, and what has expired or was delivered is not."""
+    """The session list and the session details must agree after each step."""
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True, version=5)
     await broker.offline_session(b"dev", b"a", b"short")

@@ -1,4 +1,4 @@
-"""A message is traced as delivered, unless something speaks against it for that client."""
+"""`trace` reports a past message as delivered, unless it may have been dropped for that client."""
 
 from broker_ext.access.acl import read_acl
 from broker_ext.wire import Properties
@@ -33,7 +33,7 @@ async def test_a_message_that_expires_after_its_delivery_stays_delivered(durable
     await client.disconnect()
     broker.clock.advance(ms=1000)
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
-    await broker.restart()  # which forgets that nothing was dropped
+    await broker.restart()  # after a restart, the broker no longer knows that nothing was dropped
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered or given up"}
 
 

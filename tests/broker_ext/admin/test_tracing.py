@@ -1,4 +1,4 @@
-"""Where a message went: what is told of each subscriber follows from what is stored."""
+"""The `trace` operation, which derives a message's outcome for each subscriber from the store."""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
-"""An operator's five questions, asked of a broker with 10,000 sessions, three of them in trouble:
-`gateway` is far behind, `meter` expires with messages that it has not had, `pump` held too much.
+"""The command line and the dashboard find three sessions in trouble among 10,000.
 
-1. Will anybody lose something, and when? 2. Who is behind, by how much, since when, and what does
-it cost? 3. What would a client be told if it came now? 4. Where did a message go? 5. What could not
-be delivered, why, and how is it sent again?
+`gateway` has a large backlog, `meter` will soon expire with queued messages, and `pump` is reset
+for exceeding max_held_messages. Each test answers five questions, which its comments state.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ HELD_MAX: Final = 5_000
 
 
 async def fleet(data: Path) -> None:
-    """Write the sessions as a broker has left them."""
+    """Write the offline sessions and their backlogs directly to a store."""
     clock = SystemClock()
     store = open_store("sqlite", data, durability="os")
     opened = await store.open(now_ms=clock.now_ms())
@@ -77,7 +75,7 @@ async def fleet(data: Path) -> None:
 
 
 class Asked(NamedTuple):
-    """A broker with that fleet. data: options that name it; url, token: of its page."""
+    """The broker process: its --data arguments, its dashboard URL and its admin token."""
 
     data: tuple[str, str]
     url: str
@@ -104,14 +102,14 @@ def asked() -> Iterator[Asked]:
 @pytest.mark.campaign
 def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     data = asked.data
-    # 1
+    # Who has lost messages, or will lose messages soon?
     history, lost, following, dropped = run("history", *data).out.splitlines()[:4]
     assert dropped == "dropped since the start: 5,001 session_reset"
     assert history.startswith("history ")
     assert history.endswith(", largest backlog: gateway")
     assert re.fullmatch("pump lost messages .* ago", lost)
     assert re.fullmatch(r"meter will lose messages in [23]\.\d h", following)
-    # 2 and 3
+    # Who has a backlog? Would each session resume if its client connected now?
     lines = run("sessions", "--limit", "4", *data).out.splitlines()
     notes = " ".join(line.strip() for line in lines if line.startswith(" "))
     rows = [re.split("  +", line) for line in lines if not line.startswith(" ")]
@@ -126,13 +124,13 @@ def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
     assert gateway[6] == "resumes"
     assert (healthy[0], healthy[3], healthy[6]) == ("dev-0000", "0", "resumes")
     assert "3,000  g/1" in run("session", "gateway", *data).out
-    # 4
+    # Where did a message go?
     went = json.loads(run("trace", "g/1", *data, "--json").out)
     assert [(r["client_id"], r["outcome"]) for r in went["subscribers"]] == [("gateway", "waits")]
-    # 5
+    # Which messages could not be delivered, and why?
     (letter,) = json.loads(run("outbox", "dead-letters", *data, "--json").out)
     assert (letter["destination"], letter["failure"]) == ("meter", "undeliverable")
-    # and all of it at a glance
+    # `top` summarizes the answers.
     top = run("top", "--once", *data).out
     assert all(one in top for one in (lost.partition(" ago")[0][:18], "meter", "1 dead letter"))
 
@@ -141,12 +139,12 @@ def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
 def test_the_page_answers_the_five_questions(asked: Asked, chromium: WebDriver) -> None:
     page = Page(chromium)
     chromium.get(asked.url)
-    # 1
+    # Who has lost messages, or will lose messages soon?
     page.shows("pump lost messages.", ".verdict.loss")
     page.shows("meter loses messages in ", ".also.loss")
     page.shows("largest backlog: gateway", ".facts")
     page.shows("1 dead letter", ".facts")
-    # 2 and 3
+    # Who has a backlog? Would each session resume if its client connected now?
     meter, pump, gateway, healthy = page.rows("section:has(#sessions)")[:4]
     assert (meter[0], meter[3], meter[5]) == ("meter", "5", "565 B")
     assert re.fullmatch("resumes for [23] h", meter[6])
@@ -156,11 +154,11 @@ def test_the_page_answers_the_five_questions(asked: Asked, chromium: WebDriver) 
     page.click("pump")
     page.shows("is reset: queued messages were deleted", "dialog[open]")
     ActionChains(chromium).send_keys(Keys.ESCAPE).perform()
-    # 4
+    # Where did a message go?
     page.click("Messages")
     page.type("what", "g/1")
     assert page.rows("section:has(#message)")[0][:2] == ["gateway", "queued"]
-    # 5
+    # Which messages could not be delivered, and can they be sent again?
     page.click("Delivery")
     assert page.rows("section:has(#letters)")[0][:3] == ["m/1", "meter", "undeliverable"]
     page.click("Send again")

@@ -1,4 +1,8 @@
-"""Steps of the tests of bridges, and a remote broker that a test plays."""
+"""Helpers for bridge tests, and a fake remote broker.
+
+The tests call the broker with the bridge `edge` or the gateway, and the remote broker `hub`. `end`
+is the remote end of one bridge connection.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -42,7 +46,7 @@ def bridge(broker):
 
 
 async def connected(broker, times=1):
-    """Wait until the bridge has connected so many times, and is subscribed."""
+    """Wait until the bridge has connected ``times`` times, and is subscribed."""
     one = bridge(broker)
     await until(lambda: one.metrics.connects >= times and one.link and one.link.is_ready.is_set())
 
@@ -61,9 +65,10 @@ def pass_time(broker, seconds):
 
 
 async def in_time(edge, condition, *others):
-    """Pass one second after another until something is so, each when all has come to rest.
+    """Advance the clock a second at a time until the condition holds.
 
-    others: the brokers at the other end.
+    Before each second, wait for pending packets, and for the commits of ``edge`` and of the remote
+    brokers in ``others``.
     """
 
     async def is_so():
@@ -102,7 +107,7 @@ async def losses(broker):
 
 
 class Scripted:
-    """Accepts connections. Each is a raw ``Client`` that reads what a client sends."""
+    """A fake remote broker. Each accepted connection is a raw ``Client`` that the test drives."""
 
     def __init__(self):
         self.port = free_port()

@@ -1,4 +1,4 @@
-"""Addresses, TLS, WebSocket and credentials."""
+"""How a bridge connects: addresses, TLS, WebSocket and credentials."""
 
 import ssl
 from types import SimpleNamespace

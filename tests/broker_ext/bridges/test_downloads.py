@@ -1,4 +1,8 @@
-"""When an inbound message that breaks off is given up, and when it is acknowledged unseen."""
+"""How a bridge handles a large inbound message during which the connection keeps breaking.
+
+`Downloads` counts the interruptions. In the end, the bridge acknowledges the message without
+reading it, so that later messages can arrive.
+"""
 
 import pytest
 

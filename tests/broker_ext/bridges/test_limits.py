@@ -1,4 +1,4 @@
-"""The remote broker's limits: rate, deadline, window, size, QoS, and its refusals."""
+"""A bridge respects the remote broker's limits, and handles its timeouts and rejections."""
 
 import asyncio
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""What commands say of themselves, and of arguments that they cannot use."""
+"""The help texts of all commands, and their errors for invalid arguments."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from broker_ext.cli.command_group import SECTIONS
 
 
 def commands() -> Iterator[list[str]]:
-    """Every command there is."""
+    """Yield the words of every command and subcommand."""
     for name, command in get_command(app).commands.items():  # type: ignore[attr-defined]
         yield [name]
         yield from ([name, below] for below in getattr(command, "commands", ()))

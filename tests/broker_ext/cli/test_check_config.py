@@ -1,4 +1,4 @@
-"""`serve --check-config`, and a package that is not the one it should be."""
+"""`serve --check-config`, and the error when another module shadows the package `storage`."""
 
 from __future__ import annotations
 

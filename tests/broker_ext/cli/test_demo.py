@@ -1,4 +1,4 @@
-"""The demo as a user runs it: real broker processes, real clients, and an honest verdict."""
+"""The `demo` command, with real broker processes and real clients."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_wrong_arguments_are_exit_code_2(arguments: list[str]) -> None:
 
 
 def counted(out: str) -> dict[str, list[int]]:
-    """Rows of the table of facts: label -> QoS 1, QoS 2."""
+    """Parse the demo's result table into {label: [QoS 1 count, QoS 2 count]}."""
     rows = re.findall(r"^│ (.+?) +│ +([\d,]+) │ +([\d,]+) │$", out, re.MULTILINE)
     return {label: [int(n.replace(",", "")) for n in numbers] for label, *numbers in rows}
 

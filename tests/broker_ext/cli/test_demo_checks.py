@@ -1,4 +1,4 @@
-"""The judge of the demo is given wrong streams and must see what is wrong with them."""
+"""The demo's verdict detects lost, duplicate and reordered messages in made-up streams."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ HTTP = "amqtt.contrib.http.TopicAuthHttpPlugin"
 
 @pytest.fixture
 async def plugins(tmp_path, monkeypatch):
-    """Its server answers with a bare status, which no other response mode takes for a yes."""
+    """The manual's plugins, with a server whose empty 204 only response_mode: status accepts."""
     monkeypatch.chdir(tmp_path)
 
     async def answer(_):

@@ -15,7 +15,7 @@ from tests.broker_ext.cli.webhook import publish, receiving
 from tests.support.processes import run, serving
 from tests.support.waiting import wait_until
 
-SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
+SECRET = "hunter2-the-secret"  # noqa: S105 - must never be logged
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])

@@ -1,4 +1,4 @@
-"""`passwd`: what becomes of a password file."""
+"""The `passwd` command, which adds, changes and deletes the users of a password file."""
 
 from __future__ import annotations
 

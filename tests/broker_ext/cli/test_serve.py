@@ -1,4 +1,4 @@
-"""`serve` as a real process: what it says, how it stops, and how it refuses."""
+"""`serve` as a real process: its output, its handling of signals, and start-up errors."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_a_data_directory_that_is_served_is_refused_and_serves_on(
         assert ended.err.count("\n") == 1
         assert broker.signal(signal.SIGTERM) == 0
     with serving(*arguments):
-        pass  # and it is free again
+        pass  # the first broker has released the directory
 
 
 def test_a_port_in_use_is_told_in_one_line(tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def test_what_is_stored_is_for_nobody_else(tmp_path: Path) -> None:
 
 
 def is_accepted(broker: Serving) -> bool:
-    """Whether a client is. Strangers that have gone may still be before it in the line."""
+    """Try to connect once. Closed connections may still be ahead in the accept queue."""
     try:
         with broker.connect() as client:
             client.sendall(CONNECT)
@@ -263,7 +263,7 @@ def test_clients_that_take_all_file_descriptors_are_told_of_once_and_cost_nothin
         while " ERROR " not in (said := log.get(timeout=START_S)):
             pass
         assert "no file descriptors are left for more clients (the limit is 60" in said
-        # some are kept for whoever has to find out what is going on
+        # Some descriptors are reserved, so that the control socket still works.
         assert run("figures", "--data", str(data)).code == 0
         strangers.close()
         wait_until(lambda: call(data, "figures")["connections"] == 0, "they are still there")

@@ -1,4 +1,4 @@
-"""What is served, from a file and options; and what is refused before anything starts."""
+"""How `serve` builds and validates its configuration, and how it writes its log."""
 
 from __future__ import annotations
 

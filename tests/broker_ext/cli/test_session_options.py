@@ -34,7 +34,8 @@ FILTERS = """\
 def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
     tmp_path: Path, store: str
 ) -> None:
-    options = FILTERS + "    retain_for: 1h\n"  # or compaction counts some before the kill
+    # Without retain_for, compaction would count some of the drops before the kill.
+    options = FILTERS + "    retain_for: 1h\n"
     with broker(tmp_path, store, options) as process:
         with Device(process.port, "dashboard") as client:
             client.subscribe("dash/#")
@@ -74,7 +75,7 @@ def test_a_message_that_kills_its_device_is_a_dead_letter(tmp_path: Path, store:
 
 
 def first_payload(process: Serving) -> bytes:
-    """Connect as the device, and fail at the first message."""
+    """Connect as the device, and close at the first message without acknowledging it."""
     decoder = Decoder(server=False)
     with process.connect() as client:
         client.sendall(encode(Connect(4, b"device", False)))

@@ -1,4 +1,4 @@
-"""`sessions` and `kick` against a real broker process."""
+"""`sessions`, `kick` and the other inspection commands, against a real broker process."""
 
 from __future__ import annotations
 

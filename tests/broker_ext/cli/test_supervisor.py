@@ -12,7 +12,7 @@ from tests.support.processes import START_S, serving
 
 
 def news(systemd: socket.socket) -> str:
-    """What is told next, but that it is alive."""
+    """Return the next notification, skipping watchdog pings."""
     while (told := systemd.recv(4096)) == b"WATCHDOG=1":
         pass
     return told.decode()
@@ -26,7 +26,7 @@ def test_systemd_is_told_of_start_life_and_stop(
 ) -> None:
     name = str(tmp_path / "notify")
     monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}" if is_abstract else name)
-    monkeypatch.setenv("WATCHDOG_USEC", "2000000")  # more often, and the socket would be full
+    monkeypatch.setenv("WATCHDOG_USEC", "2000000")  # faster pings would fill the socket
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.settimeout(START_S)
         systemd.bind(f"\0{name}" if is_abstract else name)

@@ -12,7 +12,7 @@ CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a"
 
 
 class Hook(BaseHTTPRequestHandler):
-    """Rejects what has ``poison`` in it, as long as the server is strict."""
+    """Rejects a body that contains "poison" while ``server.strict`` is true."""
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"]))
@@ -45,7 +45,7 @@ def receiving() -> Iterator[Any]:
 
 
 def publish(broker: Any, *payloads: bytes) -> None:
-    """Each at QoS 1, acknowledged."""
+    """Publish each payload to alerts/a with QoS 1, and wait for its PUBACK."""
     with broker.connect() as client:
         client.sendall(CONNECT)
         assert client.recv(4) == b"\x20\x02\x00\x00"

@@ -1,4 +1,4 @@
-"""Bridges of mosquitto.conf become the option `bridges`, and their queues its sessions."""
+"""The import converts Mosquitto's bridges to the option `bridges`, and keeps their queues."""
 
 import asyncio
 import io

@@ -1,4 +1,4 @@
-"""mosquitto.conf becomes our configuration, and nothing is dropped in silence."""
+"""The translation of mosquitto.conf, which lists each directive that it drops."""
 
 from pathlib import Path
 

@@ -1,4 +1,7 @@
-"""dynamic-security.json becomes a password file and an ACL file, or the import says why not."""
+"""dynamic-security.json becomes a password file and an ACL file, or the import says why not.
+
+A "loss" is a restriction that the ACL file cannot express.
+"""
 
 import itertools
 import random

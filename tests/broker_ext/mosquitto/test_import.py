@@ -1,5 +1,8 @@
-"""`import-mosquitto` on databases. Those in files/ were written by the Mosquitto of their name,
-during `test_every_kind_of_state_is_imported` of interop/test_import_mosquitto.py."""
+"""`import-mosquitto` with real and generated persistence files.
+
+Each database in files/ was written by the Mosquitto version in its name, during
+`test_every_kind_of_state_is_imported` of interop/test_import_mosquitto.py.
+"""
 
 import io
 import random

@@ -1,4 +1,4 @@
-"""Set-ups as operators have them: containers, plugins, limits, and harmless oddities."""
+"""The import of typical Mosquitto set-ups: containers, plugins, limits and unusual input."""
 
 import stat
 from contextlib import closing
@@ -167,7 +167,7 @@ async def test_users_of_dynamic_security_log_in_and_keep_their_rights():
         assert await alice.payloads(1) == [b"own"]
 
 
-# -------------------------------------------------------------------- nothing changes in silence
+# ------------------------------------------------------------------------ differences are reported
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_patterns_that_mosquitto_2_1_reads_otherwise_are_named():
     assert [note.partition(": ")[0].rpartition("/")[2] for note in notes] == ["acl", "acl:3"]
 
 
-# ---------------------------------------------------------------------- nothing harmless stops it
+# ---------------------------------------------------------------------------------- unusual input
 
 
 def test_a_comment_may_be_in_any_code_page():

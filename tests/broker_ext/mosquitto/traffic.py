@@ -1,4 +1,4 @@
-"""Traffic that leaves every kind of state in Mosquitto, and comes back for it after the import."""
+"""Creates every kind of session state in Mosquitto, and checks that state after the import."""
 
 from broker_ext.wire import Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
@@ -11,7 +11,7 @@ QUEUE_MAX = 10
 
 
 async def fill(broker):
-    """For a Mosquitto with `max_queued_messages QUEUE_MAX`."""
+    """Create the state. Mosquitto must run with max_queued_messages set to QUEUE_MAX."""
     backend = await broker.connect(b"backend", clean=True, version=5)
     backend.publish(b"state", b"on", retain=True)
     await backend.next(Puback)

@@ -16,7 +16,7 @@ from tests.support.amqtt_broker import ANONYMOUS_PLUGIN
 
 
 class Lists(TopicAccessControlListPlugin):
-    """The plugin with the option that its Config lacks."""
+    """The ACL plugin of amqtt, with a Config that accepts an ACL for each action."""
 
     @dataclass
     class Config:  # noqa: D106 - the base's
@@ -39,7 +39,7 @@ def properties(*pairs: tuple[int, Any]) -> Properties:
 
 
 class Riddle(BasePlugin[BrokerContext]):
-    """A plugin that provides a method: it believes who answers "friend"."""
+    """An enhanced authentication method that accepts the answer "friend" as user alice."""
 
     authentication_method = "riddle"
 

@@ -18,8 +18,7 @@ def pytest_asyncio_loop_factories(
     config: pytest.Config,  # noqa: ARG001
     item: pytest.Item,
 ) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """The script of amqtt runs a broker on asyncio's loop, `serve` on uvloop. So what has to do
-    with the sockets of clients is tested on both."""
+    """Run the tests of client sockets on asyncio's loop (`amqtt -c`) and on uvloop (`serve`)."""
     loops = {"asyncio": asyncio.new_event_loop}
     if item.path.stem in {"test_listeners", "test_standby_forwarding"}:
         loops["uvloop"] = uvloop.new_event_loop

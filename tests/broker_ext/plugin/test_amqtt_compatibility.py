@@ -1,4 +1,4 @@
-"""The list of what we rely on, against the installed amqtt and against a changed one."""
+"""RELIES_ON lists the amqtt internals that the plugin uses. If one is missing, the start fails."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from broker_ext.plugin.requires import RELIES_ON, IncompatibleAmqttError, check
 from tests.support.amqtt_broker import configuration, running
 
 AMQTTS = {"amqtt_broker", "self._amqtt_broker", "self._manager", "plugin", "self._plugin", "fresh"}
-"""Names under which ``broker_ext.plugin`` has amqtt's objects."""
+"""The variables in which ``broker_ext.plugin`` keeps amqtt's objects."""
 
 
 def test_every_private_name_of_amqtt_that_is_used_is_in_the_list() -> None:
@@ -85,5 +85,5 @@ async def test_a_plugin_manager_that_lacks_a_name_lets_nothing_start(
     with pytest.raises(BrokerError, match=rf"PluginManager\.{name}\b"):
         await broker.start()
     setattr(broker.plugins_manager, name, there)
-    async with running(tmp_path):  # and the store is not held
+    async with running(tmp_path):  # the failed start has released the store
         pass

@@ -1,4 +1,4 @@
-"""What amqtt's plugins may call and look at: ``BrokerContext``."""
+"""``BrokerContext``, the API that amqtt offers to its plugins, works with durable sessions."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ async def test_amqtts_monitor_takes_away_what_amqtt_would_not_keep(tmp_path: Pat
 
 
 async def test_what_a_plugin_puts_into_retained_messages_is_retained(tmp_path: Path) -> None:
-    """As amqtt's SessionDBPlugin does when it restores."""
+    """This is how amqtt's SessionDBPlugin restores retained messages."""
     async with running(tmp_path) as broker:
         retained = broker.context.retained_messages
         retained["a"] = RetainedApplicationMessage(None, "a", b"put", 1)
@@ -306,7 +306,7 @@ async def test_add_subscription_refuses_what_no_client_could_send(
 
 
 async def test_what_a_plugin_queues_for_an_offline_session_is_delivered(tmp_path: Path) -> None:
-    """As amqtt's SessionDBPlugin does when it restores; but it is no retained message."""
+    """This is how amqtt's SessionDBPlugin restores a queue. RETAIN must not be set."""
     async with running(tmp_path) as broker:
         await broker.context.add_subscription("device", "a", 1)
         view = broker.context.get_session("device")

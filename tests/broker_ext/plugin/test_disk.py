@@ -1,4 +1,4 @@
-"""What the space that a disk has, and loses, does to the history."""
+"""The default of max_bytes does not shrink when the disk loses free space."""
 
 from __future__ import annotations
 

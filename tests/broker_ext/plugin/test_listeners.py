@@ -1,4 +1,4 @@
-"""Every kind of listener that amqtt has, and what it counts and times."""
+"""TCP, TLS, WebSocket and external listeners, with max_connections, keep-alive and shutdown."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ async def test_a_websocket_client_that_vanishes_leaves_its_session(tmp_path: Pat
 
 @pytest.mark.unix_socket
 async def test_external_listener(tmp_path: Path) -> None:
-    """Connections that somebody else accepts: here a Unix socket."""
+    """The host program accepts the connections, here on a Unix socket."""
     listeners = {"default": TCP, "unix": {"type": "external", "bind": "unix"}}
     async with running(tmp_path / "data", listeners=listeners) as broker:
         serving: list[asyncio.Task[None]] = []
@@ -164,7 +164,7 @@ async def test_external_listener(tmp_path: Path) -> None:
 
 
 class Scripted(ReaderAdapter, WriterAdapter):
-    """The other side of an external listener: it says what it is told to, and may hang."""
+    """A fake client of an external listener. It sends fixed bytes, and can hang in drain and close."""
 
     def __init__(self, *says: bytes, hangs: bool = False) -> None:
         self._says = bytearray(b"".join(says))
@@ -264,7 +264,7 @@ async def test_a_websocket_that_does_not_read_is_cut(tmp_path: Path) -> None:
 
 
 async def test_a_websocket_that_sends_text_is_closed(tmp_path: Path) -> None:
-    """[MQTT-6.0.0-1]; amqtt takes it."""
+    """[MQTT-6.0.0-1] requires this, although plain amqtt accepts text frames."""
     listeners = {"default": TCP, "web": {"type": "ws", "bind": "127.0.0.1:0"}}
     async with running(tmp_path, listeners=listeners) as broker:
         url = f"ws://127.0.0.1:{broker.port('web')}"
@@ -292,9 +292,9 @@ async def test_a_websocket_that_sends_text_that_is_no_utf_8_is_closed_at_once(
 ) -> None:
     async with running(tmp_path, listeners=WEB) as broker:
         websocket = await web_client(broker)
-        websocket.transport.pause_reading()  # it never answers the end of its WebSocket
+        websocket.transport.pause_reading()  # the client never answers the Close frame
         await websocket.send(b"\xff\xfe", text=True)
-        async with asyncio.timeout(5):  # and not when the time for that answer is over
+        async with asyncio.timeout(5):  # shorter than the timeout of the closing handshake
             await broker.left(b"device")
         websocket.transport.abort()
 
@@ -307,7 +307,7 @@ async def test_a_client_of_mqtt_3_1_may_name_its_own_subprotocol(tmp_path: Path)
 
 
 async def test_websocket_messages_are_not_compressed(tmp_path: Path) -> None:
-    """A few hundred bytes could be a megabyte."""
+    """A few hundred compressed bytes could expand to a megabyte."""
     async with running(tmp_path, listeners=WEB) as broker:
         websocket = await web_client(broker)
         assert websocket.protocol.extensions == []
@@ -343,7 +343,7 @@ async def test_websockets_that_are_not_accepted_are_bounded_together(
         url = f"ws://127.0.0.1:{broker.port('web')}"
         subprotocols = [websockets.Subprotocol("mqtt")]
         flood = [await websockets.connect(url, subprotocols=subprotocols) for _ in range(10)]
-        for websocket in flood:  # a message of which nobody sees the end
+        for websocket in flood:  # begin a frame and never complete it
             websocket.transport.write(b"\x82\xff" + (1 << 20).to_bytes(8, "big") + bytes(200_000))
         for websocket in flood[:5]:
             await asyncio.wait_for(websocket.wait_closed(), 30)
@@ -476,7 +476,7 @@ async def test_what_is_published_to_a_dollar_topic_is_answered_and_dropped(
 async def test_a_client_without_a_listener_is_turned_away(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As long as amqtt has not noted its listener; then it is served."""
+    """The test removes the listener's entry to imitate that moment of the start."""
     async with running(tmp_path) as broker:
         port = broker.port()
         server = broker.broker._servers.pop("default")
@@ -513,7 +513,7 @@ async def test_a_tls_client_that_publishes_while_the_broker_stops_reads_every_ac
         await client.next(Puback)
         core = broker.core
         (connection,) = core.connection_set.connections
-        transport.pause_reading()  # it is slow, and goes on sending
+        transport.pause_reading()  # the client stops reading, but keeps sending
         while core.committer.head < 100:  # noqa: ASYNC110 - no event for it
             await asyncio.sleep(0)
         stopping = asyncio.ensure_future(broker.plugin.on_broker_pre_shutdown())
@@ -538,7 +538,7 @@ async def test_a_websocket_that_publishes_while_the_broker_stops_reads_every_ack
         websocket = await web_client(broker)
         core = broker.core
         (connection,) = core.connection_set.connections
-        websocket.transport.pause_reading()  # it is slow, and goes on sending
+        websocket.transport.pause_reading()  # the client stops reading, but keeps sending
         sent = 0
 
         async def publish(until: Callable[[], object]) -> None:

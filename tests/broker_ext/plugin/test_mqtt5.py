@@ -172,7 +172,7 @@ async def test_0x98_a_session_that_amqtt_stops_is_told_so(tmp_path: Path) -> Non
 
 
 async def test_one_that_goes_on_sending_reads_why_its_connection_ended(tmp_path: Path) -> None:
-    """TCP would reset the connection under it if the socket were closed at once."""
+    """If the broker closed the socket at once, a TCP reset could discard the DISCONNECT."""
     async with running(tmp_path, plugins=ANONYMOUS) as broker:
         wire = await asyncio.to_thread(socket.create_connection, ("127.0.0.1", broker.port()), 5)
         with wire:

@@ -1,4 +1,4 @@
-"""A queue of a plugin's own, beside those of sinks."""
+"""``plugin.producer`` and ``plugin.worker``, which give other plugins their own outbox queues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""amqtt's password file: what a login costs, and what it is that counts."""
+"""Logins with amqtt's FileAuthPlugin: concurrent hashing, caching, file changes and rate limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ UNAVAILABLE, NOT_AUTHORIZED = 3, 5
 
 
 class Hasher:
-    """That of a plugin, which counts, and stands still while its gate is closed."""
+    """Wraps the plugin's hasher. Records each verification, and blocks while ``gate`` is clear."""
 
     def __init__(self, broker: Running) -> None:
         plugin: Any = broker.broker.plugins_manager.get_plugin("FileAuthPlugin")
@@ -51,7 +51,7 @@ async def dialled(broker: Running, client_id: bytes, **login: Any) -> Client:
 
 @pytest.fixture
 def users(password_file: Path, tmp_path: Path) -> Path:
-    """A file of its own."""
+    """A copy of the password file that the test may change."""
     path = tmp_path / "passwd"
     path.write_text(password_file.read_text())
     return path
@@ -120,7 +120,7 @@ async def test_an_unknown_user_costs_as_much_as_a_known_one(tmp_path: Path, user
 
 
 def change(users: Path) -> None:
-    """Bob has the password of alice; who is gone, and a carol has his."""
+    """Delete alice, give her password to bob, and give bob's password to the new user carol."""
     alice, bob = (line.partition(":")[2] for line in users.read_text().splitlines())
     new = users.with_name("new")
     new.write_text(f"bob:{alice}\ncarol:{bob}\n")
@@ -183,6 +183,6 @@ async def test_0x9f_an_address_that_fails_too_often_is_not_looked_at(
         assert len(hasher.verified) == 1 + looked_at
         bob = await broker.dial()
         assert (await bob.connect(b"b", version=5, **BOB)).reason == 0x9F
-        await broker.connect(b"a", **ALICE)  # remembered: other devices of that address go on
+        await broker.connect(b"a", **ALICE)  # a cached login from that address still works
         bob = await from_address(broker, "127.0.0.2")
         assert (await bob.connect(b"b", version=5, **BOB)).reason == 0

@@ -163,7 +163,7 @@ async def test_a_retained_message_that_may_not_be_received_is_not_delivered(
 async def test_a_right_that_was_taken_away_ends_what_waits_and_what_was_subscribed(
     tmp_path: Path, right: str
 ) -> None:
-    """Between two runs, as most changes of a configuration are made."""
+    """The ACL changes during a restart, as most configuration does."""
     options = {"max_inflight": 2}
     async with running(tmp_path, plugins=lists(), options=options) as broker:
         alice = await broker.subscriber(
@@ -212,7 +212,7 @@ async def test_sys_topics_arrive_and_their_values_are_sane(tmp_path: Path) -> No
         assert int(values[b"$SYS/broker/messages/publish/received"]) == 3
         assert int(values[b"$SYS/broker/load/bytes/received"]) > 0
         assert int(values[b"$SYS/broker/load/bytes/sent"]) > 0
-        assert broker.core.committer.last == 0  # none of it is logged
+        assert broker.core.committer.last == 0  # no $SYS message is stored
 
 
 async def test_the_loggers_log_and_we_show_no_payload_and_no_password(

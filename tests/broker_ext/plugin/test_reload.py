@@ -1,4 +1,4 @@
-"""SIGHUP: what is read again, who notices, and what a file that is no use changes."""
+"""A reload (SIGHUP) rereads certificates, passwords, keys and secrets, and survives bad files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 
 class Reloaded:
-    """What a reload logged."""
+    """A callable that reloads the broker and waits for a log message."""
 
     def __init__(self, broker: Running, caplog: pytest.LogCaptureFixture) -> None:
         self._broker = broker
@@ -28,7 +28,7 @@ class Reloaded:
         caplog.set_level("INFO", "amqtt_durable")
 
     async def __call__(self, told: str) -> None:
-        """Reload, and wait until the log has this."""
+        """Reload, and wait until the log contains this text."""
         self._caplog.clear()
         self._broker.plugin.reload()
         await until(lambda: told in self._caplog.text, timeout_s=REPLY_TIMEOUT_S)
@@ -52,7 +52,7 @@ async def test_clients_that_connect_see_the_new_certificate(
         new = make_certificate(folder)
         new.client.minimum_version = new.client.maximum_version = version
         shutil.copy(new.certfile, cert)
-        await reload("listener 'default' keeps its certificate: ")  # the key is another one's
+        await reload("listener 'default' keeps its certificate: ")  # the key does not match yet
         await broker.dial(tls=certificate.client)
         shutil.copy(new.keyfile, key)
         await reload("listener 'default' has read its certificate again")

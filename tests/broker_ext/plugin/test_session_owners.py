@@ -83,7 +83,7 @@ async def test_an_id_is_free_again_when_its_owner_ends_the_session(
 
 
 async def test_a_name_that_nobody_checked_owns_nothing(tmp_path: Path) -> None:
-    """Where all are anonymous, a user name is not a credential, and none locks the others out."""
+    """If no login is verified, a user name must not lock other clients out."""
     async with running(tmp_path) as broker:
         first = await broker.connect(b"device", user=b"alice")
         await first.disconnect()

@@ -1,4 +1,4 @@
-"""Clients that connect to a node which is a standby."""
+"""A standby node of a cluster forwards its clients to the owner through a tunnel."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KEY = b"k" * 16
 
 @asynccontextmanager
 async def passing_on(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
-    """A port whose clients are passed on to the broker."""
+    """Yield a port that forwards its clients to the broker, as a standby does."""
     listeners: Any = broker.broker._create_server_instance
     peer_listener, port = peers.PeerListener(HOST, 0, Path(broker.core.settings.data)), free_port()
     address, profile = (HOST, peer_listener.port), Profile(peer_listener.certificate)
@@ -105,7 +105,7 @@ class Paho:
     reference = ""
 
     def connect(self, port: int, version: int) -> int:
-        """Connect and disconnect; the reason code of CONNACK."""
+        """Connect, disconnect, and return the reason code of the CONNACK."""
         client = mqtt.Client(CallbackAPIVersion.VERSION2, "device", protocol=version)
         reasons: list[int] = []
 

@@ -140,7 +140,7 @@ class Script:
         self.port = port
 
     async def ended(self) -> tuple[int | None, str]:
-        """Exit code and what it wrote."""
+        """Wait for the exit, and return the exit code and stderr."""
         _, err = await asyncio.wait_for(self.process.communicate(), START_S)
         return self.process.returncode, err.decode()
 
@@ -291,7 +291,8 @@ async def test_the_collector_of_another_program_is_left_alone(tmp_path: Path) ->
     thresholds, frozen = gc.get_threshold(), gc.get_freeze_count()
     async with running(tmp_path):
         assert gc.get_threshold() == thresholds
-        assert gc.get_freeze_count() <= frozen  # the test run froze its own, and some of those die
+        # The test run has frozen objects itself, and some of them may have been freed.
+        assert gc.get_freeze_count() <= frozen
 
 
 async def test_the_collector_of_a_broker_process_still_finds_rings() -> None:
@@ -328,7 +329,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("store", STORES)
 async def test_a_program_that_ends_without_a_shutdown_ends(tmp_path: Path, store: str) -> None:
-    """As amqtt's own samples do at Ctrl-C; nothing of ours may keep the process."""
+    """The samples of amqtt do this at Ctrl-C. The plugin must not keep the process alive."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", ENDS, str(tmp_path), store),
         stdout=asyncio.subprocess.PIPE,
