@@ -30,7 +30,7 @@ async def told(broker: Broker, client_id: str) -> dict[str, Any]:
     return await session(broker.core, client_id=client_id)
 
 
-async def test_what_waits_is_counted_by_topic(durable_broker: Broker) -> None:
+async def test_the_backlog_is_counted_by_topic(durable_broker: Broker) -> None:
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True)
     await broker.offline_session(b"all", (b"#", 1))
@@ -79,7 +79,9 @@ async def test_a_large_backlog_is_counted_whole(
     assert row["topics"][0]["waits"] < 1500
 
 
-async def test_the_most_urgent_come_first(durable_broker: Broker) -> None:
+async def test_sessions_are_ordered_by_next_loss_and_then_by_backlog_size(
+    durable_broker: Broker,
+) -> None:
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True)
     for name, seconds in ((b"calm", None), (b"most", None), (b"soon", 3_700), (b"next", 3_600)):
@@ -96,7 +98,7 @@ async def test_the_most_urgent_come_first(durable_broker: Broker) -> None:
     assert found[0]["expires_ms"] == found[0]["since_ms"] + 3_600_000
 
 
-async def test_who_loses_messages_next_is_told_for_each_cause() -> None:
+async def test_losses_reports_the_next_and_the_last_loss_for_each_cause() -> None:
     async with running(max_age_s=90_000.0, max_held_messages=3) as broker:
         publisher = await broker.connect(b"p", clean=True)
         await broker.offline_session(b"old", b"a")
@@ -140,7 +142,9 @@ async def test_a_sleeping_device_is_at_risk_only_near_its_expiry(broker, expiry_
     assert (await losses(broker.core))["next"]["client_id"] == "sleepy"
 
 
-async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker) -> None:
+async def test_a_cached_backlog_count_follows_new_expired_and_delivered_messages(
+    durable_broker: Broker,
+) -> None:
     """The session list and the session details must agree after each step."""
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True, version=5)
@@ -167,7 +171,7 @@ async def test_a_count_that_is_remembered_is_still_right(durable_broker: Broker)
     assert await waits() == 1
 
 
-async def test_they_are_told_while_the_store_cannot_write(broker: Broker) -> None:
+async def test_sessions_are_listed_while_a_commit_hangs(broker: Broker) -> None:
     await broker.offline_session(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
@@ -180,7 +184,7 @@ async def test_they_are_told_while_the_store_cannot_write(broker: Broker) -> Non
     await broker.core.committer.drain()
 
 
-async def test_a_transient_session_and_one_that_does_not_exist(broker: Broker) -> None:
+async def test_a_clean_session_is_shown_and_an_unknown_session_is_404(broker: Broker) -> None:
     await broker.connect(b"t", clean=True)
     row = await told(broker, "t")
     assert (row["kind"], row["events"][0]["kind"]) == ("transient", "connected")
@@ -213,7 +217,7 @@ def lose_the_end(store: MemoryStore) -> None:
         ({}, lose_the_end, 409, False),
     ],
 )
-async def test_what_a_client_would_be_told_is_what_it_is_told(
+async def test_the_resume_forecast_matches_the_real_connack(
     settings: dict[str, Any], fault: Callable[[MemoryStore], None], code: int, is_present: bool
 ) -> None:
     async with running(**settings) as broker:
@@ -237,7 +241,7 @@ async def test_what_a_client_would_be_told_is_what_it_is_told(
         assert client.connack.session_present is is_present
 
 
-async def test_a_session_that_was_reset_is_told_until_its_client_knows(broker: Broker) -> None:
+async def test_the_forecast_for_a_deleted_session_is_a_reset(broker: Broker) -> None:
     await broker.offline_session(b"dev", b"a")
     assert await broker.core.forget(b"dev")
     now = (await told(broker, "dev"))["now"]

@@ -37,7 +37,7 @@ async def test_a_message_that_expires_after_its_delivery_stays_delivered(durable
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered or given up"}
 
 
-async def test_an_acl_casts_doubt_only_on_the_client_that_it_denies(durable_broker, tmp_path):
+async def test_an_acl_drop_affects_only_the_trace_of_the_denied_client(durable_broker, tmp_path):
     broker = durable_broker
     file = tmp_path / "acl"
     file.write_text("user ok\ntopic read #\nuser barred\ntopic read #\ntopic deny a/1\n")

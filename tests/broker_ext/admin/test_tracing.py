@@ -15,7 +15,7 @@ from tests.support.mqtt import Broker, running
 from tests.support.retention import run_retention
 
 
-async def test_each_subscriber_is_told_apart(durable_broker: Broker) -> None:
+async def test_each_subscriber_has_its_own_outcome(durable_broker: Broker) -> None:
     broker = durable_broker
     publisher = await broker.connect(b"p", clean=True)
     await broker.offline_session(b"away", b"a/#")
@@ -67,7 +67,7 @@ async def test_a_message_is_found_by_its_time(durable_broker: Broker) -> None:
         await traced(broker, "a", at_ms=times[0] - 1)
 
 
-async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
+async def test_a_message_deleted_by_a_limit_is_lost_only_for_the_offline_session() -> None:
     async with running(max_messages=1, on_history_pruned="skip") as broker:
         had = await broker.subscriber(b"had", b"a")
         await broker.offline_session(b"dev", b"a")
@@ -84,7 +84,7 @@ async def test_what_a_cap_took_is_lost_to_who_is_behind() -> None:
             await traced(broker, offset=1)
 
 
-async def test_what_was_acknowledged_is_no_part_of_a_later_gap() -> None:
+async def test_an_acknowledged_message_within_a_later_gap_stays_delivered() -> None:
     async with running(max_messages=1, on_history_pruned="skip") as broker:
         device = await broker.subscriber(b"dev", b"a")
         publisher = await broker.connect(b"p", clean=True)
@@ -101,7 +101,7 @@ async def test_what_was_acknowledged_is_no_part_of_a_later_gap() -> None:
         assert told == ["lost", "delivered", "lost"]
 
 
-async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Broker) -> None:
+async def test_a_compacted_message_is_still_traced_as_delivered(broker: Broker) -> None:
     client = await broker.subscriber(b"dev", b"a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
@@ -112,7 +112,7 @@ async def test_what_everybody_has_had_is_told_although_it_is_deleted(broker: Bro
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
 
 
-async def test_what_is_given_up_is_not_called_delivered() -> None:
+async def test_expired_and_superseded_messages_are_not_traced_as_delivered() -> None:
     rules = {"last": {"keep": "latest"}}
     async with running(filters=_rules(rules)) as broker:
         await broker.offline_session(b"dev", b"#")
@@ -137,7 +137,7 @@ def _rules(rules: dict[str, Any]) -> Any:
     return filter_rules(rules)
 
 
-async def test_a_dead_letter_is_told() -> None:
+async def test_a_message_without_attempts_left_is_traced_as_a_dead_letter() -> None:
     async with running(max_delivery_attempts=1) as broker:
         publisher = await broker.connect(b"p", clean=True)
         client = await broker.subscriber(b"dev", b"a")
@@ -149,14 +149,16 @@ async def test_a_dead_letter_is_told() -> None:
         assert outcomes(await traced(broker, "a")) == {"dev": "dead letter"}
 
 
-async def test_a_group_has_its_name(broker: Broker) -> None:
+async def test_a_shared_subscription_is_traced_under_its_group_name(broker: Broker) -> None:
     await broker.offline_session(b"dev", b"$share/g/a")
     publisher = await broker.connect(b"p", clean=True)
     await publisher.deliver(b"a", b"1")
     assert outcomes(await traced(broker, "a")) == {"$share/g/a": "waits"}
 
 
-async def test_what_cannot_be_traced_is_refused(broker: Broker) -> None:
+async def test_a_trace_without_arguments_or_of_an_unknown_message_is_refused(
+    broker: Broker,
+) -> None:
     for where, code in (({}, 400), ({"topic": "x"}, 404), ({"offset": 7}, 404)):
         with pytest.raises(OperationRefused) as refused:
             await trace(broker.core, **where)  # type: ignore[arg-type]

@@ -74,7 +74,7 @@ async def fleet(data: Path) -> None:
     await store.close()
 
 
-class Asked(NamedTuple):
+class ServedFleet(NamedTuple):
     """The broker process: its --data arguments, its dashboard URL and its admin token."""
 
     data: tuple[str, str]
@@ -83,7 +83,7 @@ class Asked(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def asked() -> Iterator[Asked]:
+def asked() -> Iterator[ServedFleet]:
     with TemporaryDirectory() as name:
         folder = Path(name)
         asyncio.run(fleet(folder / "data"))
@@ -96,11 +96,11 @@ def asked() -> Iterator[Asked]:
             resets = ("events", "--kind", "reset", *data)
             wait_until(lambda: "The session of pump was reset" in run(*resets).out)
             token = (folder / "data" / "admin.token").read_text().strip()
-            yield Asked(data, broker.line.split()[-1], token)
+            yield ServedFleet(data, broker.line.split()[-1], token)
 
 
 @pytest.mark.campaign
-def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
+def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None:
     data = asked.data
     # Who has lost messages, or will lose messages soon?
     history, lost, following, dropped = run("history", *data).out.splitlines()[:4]
@@ -136,7 +136,7 @@ def test_the_command_line_answers_the_five_questions(asked: Asked) -> None:
 
 
 @pytest.mark.campaign
-def test_the_page_answers_the_five_questions(asked: Asked, chromium: WebDriver) -> None:
+def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: WebDriver) -> None:
     page = Page(chromium)
     chromium.get(asked.url)
     # Who has lost messages, or will lose messages soon?

@@ -38,7 +38,7 @@ async def refusal(name, **arguments):
     return refused.value
 
 
-async def test_a_password_counts_at_once_and_stands_in_no_file_or_log(caplog):
+async def test_a_new_password_works_at_once_and_appears_in_no_file_or_log(caplog):
     caplog.set_level(logging.INFO)
     async with deployed(access=ACCESS) as broker:
         first = (await call("user_add", user="meter"))["password"]
@@ -70,7 +70,7 @@ async def test_a_deleted_user_is_disconnected_and_keeps_its_session():
         assert (await broker.login(b"alice", password=password)).connack.session_present
 
 
-async def test_the_list_has_what_others_wrote_by_page_and_search():
+async def test_the_user_list_shows_external_edits_with_paging_and_search():
     async with deployed(access=ACCESS):
         write("passwd", users("Pump-2", "alice", "pump-1", "pump-3"))
         page = await call("users", search="pump", limit=2)
@@ -98,13 +98,13 @@ async def test_a_refusal_changes_nothing():
         assert read("passwd") == before + "hunter2\n"
 
 
-async def test_a_file_that_is_gone_is_not_made_again_with_one_user():
+async def test_adding_a_user_fails_if_the_password_file_is_missing():
     async with deployed(access=ACCESS):
         await asyncio.to_thread(Path("passwd").unlink)
         assert "No such file" in str(await refusal("user_add", user="carol"))
 
 
-async def test_a_full_disk_is_not_taken_for_a_user_that_exists(monkeypatch):
+async def test_adding_a_user_on_a_full_disk_returns_503(monkeypatch):
     def write_nothing(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -126,7 +126,7 @@ async def test_a_change_names_one_of_several_files():
 
 
 @pytest.mark.parametrize("name", ["users", "user_add", "user_change", "user_delete"])
-async def test_who_may_not_manage_users_is_told_why(broker, name):
+async def test_user_operations_are_refused_with_a_reason_where_unavailable(broker, name):
     body = b"" if name == "users" else b'{"user": "a"}'
     for files, may_write, code, reason in (
         (UserFiles(), False, 401, "token"),
@@ -140,7 +140,7 @@ async def test_who_may_not_manage_users_is_told_why(broker, name):
 
 
 @pytest.mark.campaign
-async def test_a_user_comes_and_goes_on_every_shard():
+async def test_adding_and_deleting_a_user_takes_effect_on_every_shard():
     write("broker.yaml", f"plugins: {{{DURABLE}: {{access: {{password_file: passwd}}}}}}")
     arguments = "--config", "broker.yaml", "--bind", f"{HOST}:{free_port()}"
     with served(Path("data"), 2, *arguments) as broker, closing(Remote(broker.port)) as remote:

@@ -36,7 +36,7 @@ def certificates(tmp_path, monkeypatch):
     authority.issue("edge")
 
 
-async def test_the_connect_asks_for_a_lasting_session_under_a_stable_id(remote, disk):
+async def test_the_bridge_requests_a_persistent_session_with_a_stable_client_id(remote, disk):
     async with gateway(remote, backend=disk) as edge:
         end = await remote.accept()
         assert not end.hello.clean_start
@@ -82,7 +82,9 @@ async def test_try_private_falls_back_to_the_plain_protocol_level(remote):
         ("mqtts", b"this is no TLS record", "no connection (TLS"),
     ],
 )
-async def test_a_wrong_answer_is_named(remote, scheme, answer, trouble):
+async def test_a_bad_response_of_the_remote_broker_is_reported_with_its_cause(
+    remote, scheme, answer, trouble
+):
     address = f"{scheme}://127.0.0.1:{remote.port}"
     async with gateway(remote, addresses=[address], connect_timeout=5 if answer else 0.1) as edge:
         (await remote._accepted.get()).send_bytes(answer)

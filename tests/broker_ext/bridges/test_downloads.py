@@ -37,14 +37,14 @@ def test_only_a_message_that_the_link_never_carries_is_given_up(downloads, wante
     assert handling(downloads) is wanted
 
 
-def test_a_message_that_has_come_whole_leaves_no_count_for_its_packet_id():
+def test_a_completed_download_resets_the_count_for_its_packet_id():
     downloads = broken(7)
     downloads.completed(LARGE.packet_id)
     downloads.connection_ended(LARGE, 2000, 100)
     assert handling(downloads) is DownloadAction.TAKE
 
 
-def test_an_acknowledgement_goes_ahead_only_while_it_is_certainly_awaited():
+def test_an_early_puback_is_sent_only_while_the_remote_broker_certainly_awaits_it():
     downloads, answers = broken(8), []
     downloads.refuse(LARGE)
     for _ in range(4):

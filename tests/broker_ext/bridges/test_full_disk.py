@@ -49,7 +49,9 @@ async def test_inbound_messages_wait_while_the_backlog_drains(remote, disk, usag
 
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("dup", [8, 0])
-async def test_values_that_wait_for_space_are_not_taken_for_their_copy(remote, disk, usage, dup):
+async def test_retained_messages_deferred_by_a_full_disk_are_each_stored_once(
+    remote, disk, usage, dup
+):
     async with gateway(remote, IN, backend=disk) as edge:
         await edge.offline_session(b"valve", (b"in/#", 2))
         hub = await remote.accept()

@@ -33,7 +33,7 @@ async def test_no_message_is_written_before_the_rate_limit_allows_it(remote):
             assert loop.time() - begun_s >= number / 200 - 0.021  # load only makes it later
 
 
-async def test_a_message_that_is_dropped_in_silence_is_sent_again_after_the_deadline(remote):
+async def test_an_unacknowledged_message_is_resent_after_ack_timeout(remote):
     async with gateway(remote, ack_timeout=5) as edge:
         end = await remote.accept()
         await publish(edge, b"out/a", b"dropped", b"taken")
@@ -53,7 +53,7 @@ async def test_a_message_that_is_dropped_in_silence_is_sent_again_after_the_dead
         assert (bridge(edge).trouble, bridge(edge).metrics.ack_timeouts) == ("", 1)
 
 
-async def test_the_deadline_lets_a_slow_link_work_through_its_window(remote):
+async def test_each_acknowledgement_restarts_ack_timeout(remote):
     async with gateway(remote, ack_timeout=5) as edge:
         end = await remote.accept()
         await publish(edge, b"out/a", b"1", b"2", b"3")
@@ -95,7 +95,7 @@ async def test_a_long_upload_gets_twice_the_time_on_the_next_connection(remote):
             assert connection.ended
 
 
-async def test_a_subscribe_has_the_deadline_too(remote):
+async def test_ack_timeout_also_applies_to_subscribe(remote):
     async with gateway(remote, IN, ack_timeout=5) as edge:
         await remote.accept()
         await until(lambda: bridge(edge).link)
@@ -104,7 +104,7 @@ async def test_a_subscribe_has_the_deadline_too(remote):
         assert bridge(edge).trouble == "SUBSCRIBE was not answered within ack_timeout"
 
 
-async def test_a_silent_remote_broker_is_pinged_and_then_left(remote):
+async def test_a_silent_remote_broker_is_pinged_and_then_disconnected(remote):
     async with gateway(remote, ack_timeout=2) as edge:
         end = await remote.accept((Property.SERVER_KEEP_ALIVE, 4))
         await connected(edge)

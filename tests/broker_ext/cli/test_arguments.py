@@ -27,7 +27,7 @@ def run(*arguments: str, columns: int = 80) -> Result:
 
 @pytest.mark.parametrize("command", [[], *commands()], ids=" ".join)
 @pytest.mark.parametrize("columns", [40, 80])
-def test_help_is_whole_and_plain(command: list[str], columns: int) -> None:
+def test_help_has_no_truncation_or_escape_codes(command: list[str], columns: int) -> None:
     told = run(*command, "--help", columns=columns)
     assert told.exit_code == 0
     assert "\x1b" not in told.output
@@ -56,7 +56,7 @@ def test_the_options_of_a_store_are_the_same_everywhere(tmp_path: Path) -> None:
         assert "--key-file and --key-env are both given" in told
 
 
-def test_the_version_is_told() -> None:
+def test_version_prints_both_package_versions() -> None:
     told = run("--version")
     assert told.exit_code == 0
     assert told.output.startswith("amqtt-durable ")
@@ -81,7 +81,7 @@ def test_the_version_is_told() -> None:
     ],
     ids=" ".join,
 )
-def test_wrong_arguments_are_told_with_exit_code_2(arguments: list[str]) -> None:
+def test_invalid_arguments_exit_with_code_2(arguments: list[str]) -> None:
     told = run(*arguments)
     assert told.exit_code == 2
     assert "Error: " in told.output
@@ -98,7 +98,7 @@ def test_wrong_arguments_are_told_with_exit_code_2(arguments: list[str]) -> None
     ids=" ".join,
 )
 @pytest.mark.parametrize("kind", ["missing", "empty", "file"])
-def test_where_nothing_is_a_command_says_so_in_one_line(
+def test_a_missing_broker_or_database_is_reported_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], kind: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -19,7 +19,7 @@ HOOK: dict[str, Any] = {"type": "webhook", "filters": ["a"], "url": "https://exa
 AMQTT = ("-m", "amqtt.scripts.broker_script")
 
 
-def test_a_sound_configuration_is_told_beside_the_broker_that_runs(tmp_path: Path) -> None:
+def test_a_valid_configuration_passes_while_its_broker_is_running(tmp_path: Path) -> None:
     at = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0")
     with serving(*at) as broker:
         ended = run("serve", *at, "--bind", "{}:{}".format(*broker.address), "--check-config")
@@ -63,7 +63,7 @@ def test_a_sound_configuration_is_told_beside_the_broker_that_runs(tmp_path: Pat
         ),
     ],
 )
-def test_what_would_keep_the_broker_from_starting_is_told_in_one_line(
+def test_a_start_up_error_is_reported_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: dict[str, Any], told: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -86,7 +86,7 @@ def test_a_password_without_a_hash_is_not_logged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", [[*COMMAND[1:], "sessions"], [*AMQTT, "-c", "broker.yaml"]])
-def test_another_storage_is_told_by_name(tmp_path: Path, command: list[str]) -> None:
+def test_a_module_that_shadows_storage_is_named(tmp_path: Path, command: list[str]) -> None:
     (tmp_path / "storage.py").touch()
     (tmp_path / "broker.yaml").write_text(f"plugins: {{{PLUGIN}: {{}}}}")
     done = subprocess.run(

@@ -66,7 +66,7 @@ def test_without_the_plugin_the_loss_is_counted_and_the_log_is_kept(tmp_path: Pa
     assert (folder / "broker.log").stat().st_size > 0
 
 
-def test_a_broker_that_cannot_start_is_told_with_its_log(
+def test_a_broker_that_cannot_start_is_reported_with_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(
@@ -84,7 +84,7 @@ def test_a_broker_that_cannot_start_is_told_with_its_log(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_ends_it_and_its_broker_and_leaves_nothing(tmp_path: Path, number: int) -> None:
+def test_a_signal_ends_the_demo_and_leaves_no_files(tmp_path: Path, number: int) -> None:
     with subprocess.Popen(
         [*COMMAND, "demo", "--plain", *SHORT], stdout=subprocess.PIPE, text=True
     ) as demo:

@@ -18,7 +18,7 @@ def series(topic: str, *numbers: int) -> list[Reading]:
     return [Reading(topic, number) for number in numbers]
 
 
-def test_a_whole_stream_breaks_nothing() -> None:
+def test_a_complete_stream_passes() -> None:
     got = [*series("1/qos2", 1, 2), *series("1/qos1", 1, 2, 3), *series("2/qos1", 1)]
     found = run({"1/qos1": 3, "1/qos2": 2, "2/qos1": 1}, got)
     assert found.by_qos == {1: Facts(4, 4), 2: Facts(2, 2)}
@@ -38,7 +38,7 @@ def test_a_reading_that_was_never_acknowledged_breaks_a_promise() -> None:
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_only_a_reading_of_qos_2_may_not_come_twice(qos: int) -> None:
+def test_duplicates_break_a_promise_only_at_qos_2(qos: int) -> None:
     topic = f"1/qos{qos}"
     found = run({topic: 2}, series(topic, 1, 2, 1, 1))
     assert found.by_qos[qos] == Facts(2, 2, repeated=2)

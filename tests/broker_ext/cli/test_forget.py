@@ -51,5 +51,5 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
 
 
 @pytest.mark.parametrize("arguments", [[], ["a", "--user", "ann"], ["a", "--older-than", "3d"]])
-def test_what_is_to_be_deleted_must_be_told_once(arguments: list[str]) -> None:
+def test_missing_or_conflicting_session_selectors_exit_with_code_2(arguments: list[str]) -> None:
     assert run("forget", *arguments).code == 2

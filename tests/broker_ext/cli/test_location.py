@@ -30,7 +30,7 @@ def configure(*lines):
 
 
 @pytest.mark.parametrize("command", ["sessions", "check", "outbox audit", "backup copy"])
-def test_the_flag_counts_before_the_file_and_the_file_before_the_variable(command):
+def test_the_flag_overrides_the_file_and_the_file_overrides_the_variable(command):
     def told(*flags):
         return run(*command.split(), *flags, AMQTT_DURABLE_DATA="of-variable").output
 
@@ -40,7 +40,7 @@ def test_the_flag_counts_before_the_file_and_the_file_before_the_variable(comman
     assert "amqtt-durable-data" in told(*configure("data: of-file"), "--data", "amqtt-durable-data")
 
 
-def test_serve_takes_the_variable_likewise(monkeypatch):
+def test_serve_uses_the_variable_unless_the_file_sets_data(monkeypatch):
     monkeypatch.setenv("AMQTT_DURABLE_DATA", "/of-variable")
     assert serving_config({})["plugins"][PLUGIN]["data"] == "/of-variable"
     loaded = {"plugins": {PLUGIN: {"data": "of-file"}}}

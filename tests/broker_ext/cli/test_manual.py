@@ -32,7 +32,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     return tmp_path
 
 
-def test_commands_of_an_operator() -> None:
+def test_the_backup_commands_run() -> None:
     backup, *stopped = blocks("backup", "sh")
     assert len(stopped) == 4
     with serving(*ANYWHERE):
@@ -41,7 +41,7 @@ def test_commands_of_an_operator() -> None:
         sh(text)
 
 
-def test_commands_for_keys() -> None:
+def test_the_encryption_commands_run() -> None:
     make, change = blocks("encryption", "sh")
     sh(make)
     with serving(*ANYWHERE, "--key-file", "broker.keys"):
@@ -69,7 +69,7 @@ def test_calls_of_the_admin_api() -> None:
     assert Path("passwd").read_text().startswith("sensor-7:")
 
 
-def test_a_receiver_knows_who_sent_a_webhook() -> None:
+def test_the_webhook_example_verifies_signatures() -> None:
     is_genuine = made_by("webhooks", "is_genuine")
     secret, now_s = b"a secret of 24 bytes ...", int(time.time())
     headers = {"webhook-id": "1", "webhook-timestamp": str(now_s)}
@@ -79,7 +79,7 @@ def test_a_receiver_knows_who_sent_a_webhook() -> None:
     assert not is_genuine({**headers, "webhook-timestamp": str(now_s - 999)}, b"{}", secret)
 
 
-async def test_an_authentication_method() -> None:
+async def test_the_authentication_method_example_accepts_only_its_token() -> None:
     method = made_by("mqtt", "Token")
     exchange = method.authentication_exchange(None, client_id="dev")
     assert await exchange.proceed(None) == Challenge(b"your token?")

@@ -97,7 +97,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
 
 
 @pytest.mark.parametrize("content", [None, b"", b"whsec_???", b"short"])
-def test_a_secret_that_cannot_be_used_is_told_in_one_line(
+def test_an_unusable_secret_file_is_reported_in_one_line(
     tmp_path: Path, content: bytes | None
 ) -> None:
     secret = tmp_path / "secret"
@@ -123,7 +123,7 @@ def test_a_secret_that_cannot_be_used_is_told_in_one_line(
     assert str(secret) in told or "whsec_" in told or "16 bytes or more" in told
 
 
-def test_where_there_is_nothing_it_says_so(tmp_path: Path) -> None:
+def test_a_missing_data_directory_and_invalid_arguments_are_refused(tmp_path: Path) -> None:
     ended = run("outbox", "backlog", "--data", str(tmp_path / "none"))
     assert ended.code == 1
     assert "no broker is running on" in ended.err
@@ -132,7 +132,7 @@ def test_where_there_is_nothing_it_says_so(tmp_path: Path) -> None:
     assert run("outbox", "show", "0", "--data", str(tmp_path)).code == 2
 
 
-def test_a_queue_that_there_is_not_is_told_by_name(tmp_path: Path) -> None:
+def test_an_unknown_queue_is_named_in_the_error(tmp_path: Path) -> None:
     with serving("--data", str(tmp_path), "--bind", "127.0.0.1:0"):
         pass
     for arguments in (["dead-letters", "--queue"], ["purge", "--queue"], ["reissue", "--all"]):

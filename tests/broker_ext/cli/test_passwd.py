@@ -62,13 +62,13 @@ def test_generated_passwords_replace_those_of_their_users_only(file):
         ("--generate", "a", "b:c"),
     ],
 )
-def test_several_users_are_taken_all_or_not_at_all(file, arguments):
+def test_invalid_arguments_for_several_users_change_nothing(file, arguments):
     file.write_text("a:hash\n")
     assert passwd(file, *arguments).exit_code
     assert file.read_text() == "a:hash\n"
 
 
-def test_the_broker_may_read_the_file_as_before(file: Path) -> None:
+def test_an_edit_keeps_the_mode_the_owner_and_a_symlink(file: Path) -> None:
     file.write_text("")
     file.chmod(0o640)
     if os.geteuid() == 0:
@@ -95,7 +95,7 @@ def test_a_name_that_the_file_cannot_hold_is_refused(file: Path, user: str) -> N
 
 
 @pytest.mark.parametrize("typed", ["", "\n"])
-def test_a_password_is_not_empty(file: Path, typed: str) -> None:
+def test_an_empty_password_is_refused(file: Path, typed: str) -> None:
     refused = passwd(file, "alice", typed=typed)
     assert refused.exit_code == 1
     assert "there is no password" in refused.output

@@ -8,7 +8,7 @@ from tests.support.processes import run, serving
 
 
 @pytest.mark.campaign
-def test_rekey_says_who_did_it_and_with_which_key(tmp_path):
+def test_rekey_reports_whether_it_ran_online_and_the_key_id(tmp_path):
     keys = tmp_path / "keys"
     store = ("--data", str(tmp_path / "data"), "--key-file", str(keys))
     assert run("keygen", str(keys)).code == 0

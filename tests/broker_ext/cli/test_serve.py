@@ -50,7 +50,9 @@ def test_without_a_command_there_is_help() -> None:
 
 
 @pytest.mark.parametrize("bind", [":1883", "0.0.0.0:1883", "[::]:1883", "192.0.2.1"])
-def test_any_user_from_anywhere_is_refused_in_one_line(tmp_path: Path, bind: str) -> None:
+def test_a_public_listener_without_authentication_is_refused_in_one_line(
+    tmp_path: Path, bind: str
+) -> None:
     ended = run("serve", "--bind", bind, "--data", str(tmp_path / "data"))
     assert ended.code == 1
     assert ended.err.startswith("amqtt-durable: refusing to listen on ")
@@ -58,7 +60,7 @@ def test_any_user_from_anywhere_is_refused_in_one_line(tmp_path: Path, bind: str
     assert not (tmp_path / "data").exists()
 
 
-def test_it_says_where_it_listens_and_what_it_keeps_where(tmp_path: Path) -> None:
+def test_serve_prints_its_address_data_directory_and_store(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with serving(
         *("--data", str(data), "--bind", "127.0.0.1:0"),
@@ -76,7 +78,7 @@ def test_it_says_where_it_listens_and_what_it_keeps_where(tmp_path: Path) -> Non
 
 @pytest.mark.campaign
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="it needs /dev/full")
-def test_it_starts_while_the_disk_of_its_log_is_full(tmp_path, monkeypatch):
+def test_serve_starts_while_the_disk_of_its_log_is_full(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NOTIFY_SOCKET", "systemd")
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
@@ -98,7 +100,7 @@ def test_it_starts_while_the_disk_of_its_log_is_full(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_stops_it_with_code_0_also_when_a_client_is_connected(
+def test_a_signal_stops_serve_with_code_0_while_a_client_is_connected(
     tmp_path: Path, number: int
 ) -> None:
     arguments = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0")
@@ -112,9 +114,7 @@ def test_a_signal_stops_it_with_code_0_also_when_a_client_is_connected(
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
-def test_a_data_directory_that_is_served_is_refused_and_serves_on(
-    tmp_path: Path, store: str
-) -> None:
+def test_a_second_broker_on_the_same_data_directory_is_refused(tmp_path: Path, store: str) -> None:
     arguments = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0", "--store", store)
     with serving(*arguments) as broker:
         ended = run("serve", *arguments)
@@ -127,7 +127,7 @@ def test_a_data_directory_that_is_served_is_refused_and_serves_on(
         pass  # the first broker has released the directory
 
 
-def test_a_port_in_use_is_told_in_one_line(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_in_one_line(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         bind = f"127.0.0.1:{taken.getsockname()[1]}"
         ended = run("serve", "--bind", bind, "--data", str(tmp_path / "data"))
@@ -138,7 +138,7 @@ def test_a_port_in_use_is_told_in_one_line(tmp_path: Path) -> None:
     assert line.endswith("address already in use")
 
 
-def test_a_setting_that_does_not_exist_is_told_in_one_line(tmp_path: Path) -> None:
+def test_an_unknown_option_is_reported_in_one_line(tmp_path: Path) -> None:
     config = tmp_path / "broker.yaml"
     config.write_text("plugins: {broker_ext.DurableSessionPlugin: {no_such_setting: 1}}")
     ended = run("serve", "--bind", "127.0.0.1:0", "--config", str(config), "--data", str(tmp_path))
@@ -147,7 +147,7 @@ def test_a_setting_that_does_not_exist_is_told_in_one_line(tmp_path: Path) -> No
     assert ended.err.count("\n") == 1
 
 
-def test_a_file_and_options_together(tmp_path: Path) -> None:
+def test_command_line_options_are_merged_with_the_configuration_file(tmp_path: Path) -> None:
     config = tmp_path / "broker.yaml"
     config.write_text(
         "listeners:\n"
@@ -197,7 +197,7 @@ def test_a_second_signal_ends_a_shutdown_that_hangs_with_code_1(
 
 
 @pytest.mark.parametrize(("store", "file"), [("sqlite", "history.sqlite"), ("lmdb", "history.mdb")])
-def test_a_database_that_is_none_is_told_with_what_to_do(
+def test_a_corrupt_database_or_the_wrong_store_kind_is_reported_with_advice(
     tmp_path: Path, store: str, file: str
 ) -> None:
     (tmp_path / file).write_bytes(b"garbage " * 4096)
@@ -213,7 +213,7 @@ def test_a_database_that_is_none_is_told_with_what_to_do(
     assert f"`amqtt-durable migrate --from {store} --to {other}`" in ended.err
 
 
-def test_what_is_stored_is_for_nobody_else(tmp_path: Path) -> None:
+def test_a_new_data_directory_is_private_and_an_existing_one_keeps_its_mode(tmp_path: Path) -> None:
     with serving("--data", str(tmp_path / "a" / "data"), "--bind", "127.0.0.1:0"):
         assert (tmp_path / "a" / "data").stat().st_mode & 0o777 == 0o700
     (tmp_path / "open").mkdir(mode=0o755)
@@ -245,7 +245,7 @@ def is_accepted_as_websocket(broker: Serving) -> bool:
 @pytest.mark.parametrize(
     ("kind", "is_served"), [("tcp", is_accepted), ("ws", is_accepted_as_websocket)]
 )
-def test_clients_that_take_all_file_descriptors_are_told_of_once_and_cost_nothing_after(
+def test_running_out_of_file_descriptors_is_logged_once_and_the_broker_recovers(
     tmp_path: Path, kind: str, is_served: Callable[[Serving], bool]
 ) -> None:
     config, data = tmp_path / "config.yaml", tmp_path / "data"

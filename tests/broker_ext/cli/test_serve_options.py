@@ -65,19 +65,19 @@ def test_parse_bind_refuses(text: str, why: str) -> None:
         parse_bind(text)
 
 
-def test_bind_is_told_with_brackets_and_given_to_amqtt_without() -> None:
+def test_an_ipv6_address_is_printed_with_brackets_and_given_to_amqtt_without() -> None:
     bind = BindAddress("::1", 1883)
     assert str(bind) == "[::1]:1883"
     assert bind.for_amqtt() == "::1:1883"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "localhost"])
-def test_loopback_is_loopback(host: str) -> None:
+def test_loopback_addresses_are_recognized(host: str) -> None:
     assert BindAddress(host, 1883).is_loopback()
 
 
 @pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "192.0.2.1", "2001:db8::1"])  # noqa: S104
-def test_what_others_can_reach_is_not_loopback(host: str) -> None:
+def test_wildcard_and_public_addresses_are_not_loopback(host: str) -> None:
     assert not BindAddress(host, 1883).is_loopback()
 
 
@@ -117,14 +117,14 @@ def test_options_override_the_file_and_leave_it_as_it_is(tmp_path: Path) -> None
     assert loaded["listeners"]["default"]["bind"] == "127.0.0.1:1"
 
 
-def test_what_the_file_says_stays_without_an_option() -> None:
+def test_settings_of_the_file_are_kept_without_a_command_line_option() -> None:
     settings = {"data": "there", "store": "sqlite", "admin": False}
     config = serving_config({"plugins": {PLUGIN: settings}, "sys_interval": 3})
     assert config["plugins"][PLUGIN] == settings
     assert config["sys_interval"] == 3
 
 
-def test_the_address_of_the_page_overrides_the_one_in_the_file() -> None:
+def test_the_admin_option_overrides_the_address_in_the_file() -> None:
     loaded = {"plugins": {PLUGIN: {"admin": {"bind": "127.0.0.1:1", "token_file": "t"}}}}
     for given, expected in (
         ("127.0.0.1:2", {"bind": "127.0.0.1:2", "token_file": "t"}),
@@ -161,7 +161,7 @@ def test_times_of_amqtt_may_have_a_unit() -> None:
 
 
 @pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "192.0.2.1"])  # noqa: S104 - it is refused
-def test_any_user_from_anywhere_is_refused(host: str) -> None:
+def test_a_public_listener_without_authentication_is_refused(host: str) -> None:
     with pytest.raises(CannotServe, match="without authentication: give a --config"):
         serving_config({}, bind=BindAddress(host, 1883))
 
@@ -197,7 +197,7 @@ def test_the_old_sections_that_amqtt_would_ignore_are_refused(old: str) -> None:
         ({"listeners": {"default": {"bind": "127.0.0.1:x"}}}, "port must be"),
     ],
 )
-def test_a_file_that_cannot_be_meant_is_refused(loaded: dict[str, Any], why: str) -> None:
+def test_malformed_plugins_and_listeners_are_refused(loaded: dict[str, Any], why: str) -> None:
     with pytest.raises(CannotServe, match=why):
         serving_config(loaded)
 
@@ -257,7 +257,7 @@ def test_root_cause_is_the_innermost_and_one_line() -> None:
         ({"listeners": {"default": {"ssl": True}}}, "listener 'default': ssl needs a certfile"),
     ],
 )
-def test_what_amqtt_would_not_name_is_named(loaded: dict[str, Any], told: str) -> None:
+def test_errors_in_amqtts_own_options_name_the_option(loaded: dict[str, Any], told: str) -> None:
     with pytest.raises(CannotServe) as refused:
         serving_config(loaded)
     assert told in str(refused.value)
@@ -316,7 +316,7 @@ async def test_an_event_is_the_same_line_with_and_without_another_handler(
     assert [record.event.number for record in records] == [2]
 
 
-def test_a_log_that_nobody_reads_is_no_fault_of_the_loop(tmp_path: Path) -> None:
+def test_a_closed_or_missing_log_stream_raises_nothing_in_the_event_loop(tmp_path: Path) -> None:
     closed = (tmp_path / "log").open("w")
     closed.close()
     faults: list[dict[str, Any]] = []

@@ -31,7 +31,7 @@ FILTERS = """\
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
-def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
+def test_keep_latest_and_expire_after_apply_to_a_backlog_after_a_kill(
     tmp_path: Path, store: str
 ) -> None:
     # Without retain_for, compaction would count some of the drops before the kill.
@@ -56,7 +56,9 @@ def test_a_dashboard_that_was_offline_gets_last_values_over_a_kill(
 
 
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
-def test_a_message_that_kills_its_device_is_a_dead_letter(tmp_path: Path, store: str) -> None:
+def test_a_message_becomes_a_dead_letter_after_max_delivery_attempts(
+    tmp_path: Path, store: str
+) -> None:
     with broker(tmp_path, store, "    max_delivery_attempts: 2\n") as process:
         with Device(process.port, "device") as client:
             client.subscribe("t")

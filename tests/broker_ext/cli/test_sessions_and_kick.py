@@ -53,7 +53,7 @@ def test_sessions_are_listed_and_kicked(tmp_path: Path, store: str) -> None:
         assert "disconnected by an operator" in run("events", *data).out
 
 
-def test_metrics_are_told(tmp_path: Path) -> None:
+def test_figures_prints_the_metrics_as_text_and_json(tmp_path: Path) -> None:
     data = ("--data", str(tmp_path / "data"))
     with serving(*data, "--bind", "127.0.0.1:0") as broker, broker.connect() as client:
         connected(client)
@@ -63,7 +63,7 @@ def test_metrics_are_told(tmp_path: Path) -> None:
         assert json.loads(run("figures", *data, "--json").out)["connections"] == 1
 
 
-def test_top_counts_since_the_start_if_it_looks_once(tmp_path: Path) -> None:
+def test_top_once_shows_the_totals_since_the_start(tmp_path: Path) -> None:
     data = ("--data", str(tmp_path / "data"))
     with serving(*data, "--bind", "127.0.0.1:0") as broker, broker.connect() as client:
         connected(client)
@@ -86,7 +86,7 @@ def test_groups_are_listed(tmp_path: Path) -> None:
 
 
 @pytest.mark.unix_socket
-def test_no_broker_a_dead_one_and_one_that_hangs_are_told_apart(tmp_path: Path) -> None:
+def test_a_missing_or_killed_broker_is_distinguished_from_a_frozen_broker(tmp_path: Path) -> None:
     data = ("--data", str(tmp_path / "data"))
     ended = run("sessions", *data)
     assert ended.code == 1

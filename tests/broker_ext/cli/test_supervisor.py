@@ -11,7 +11,7 @@ import pytest
 from tests.support.processes import START_S, serving
 
 
-def news(systemd: socket.socket) -> str:
+def next_notification(systemd: socket.socket) -> str:
     """Return the next notification, skipping watchdog pings."""
     while (told := systemd.recv(4096)) == b"WATCHDOG=1":
         pass
@@ -21,7 +21,7 @@ def news(systemd: socket.socket) -> str:
 @pytest.mark.parametrize("is_abstract", [False, True])
 @pytest.mark.unix_socket
 @pytest.mark.linux("systemd")
-def test_systemd_is_told_of_start_life_and_stop(
+def test_systemd_gets_ready_watchdog_and_stopping_notifications(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_abstract: bool
 ) -> None:
     name = str(tmp_path / "notify")
@@ -31,8 +31,8 @@ def test_systemd_is_told_of_start_life_and_stop(
         systemd.settimeout(START_S)
         systemd.bind(f"\0{name}" if is_abstract else name)
         with serving("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0") as broker:
-            assert news(systemd) == f"READY=1\nSTATUS={broker.line}"
+            assert next_notification(systemd) == f"READY=1\nSTATUS={broker.line}"
             assert systemd.recv(4096) == b"WATCHDOG=1"
             broker.process.send_signal(signal.SIGTERM)
-            assert news(systemd) == "STOPPING=1"
+            assert next_notification(systemd) == "STOPPING=1"
             assert broker.process.wait(START_S) == 0

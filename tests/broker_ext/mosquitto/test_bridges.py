@@ -125,12 +125,12 @@ def test_names_that_differ_only_in_forbidden_characters_stay_apart():
         ("bridge_psk 00", True),
     ],
 )
-def test_what_a_bridge_loses_is_listed(line, stops):
+def test_an_unsupported_bridge_directive_is_listed(line, stops):
     (dropped,) = translated(OPEN + UP + line).dropped
     assert (dropped.directive.line, dropped.widens or dropped.loses) == (6, stops)
 
 
-def test_a_clean_bridge_is_told_that_it_queues_now():
+def test_a_bridge_with_cleansession_gets_a_note_that_messages_are_now_queued():
     assert "bridge up: messages are now queued" in said(translated(OPEN + UP + "cleansession true"))
 
 
@@ -217,7 +217,7 @@ def test_patterns_with_a_prefix_come_first():
     ]
 
 
-def test_a_shared_pattern_that_cannot_cross_is_named_and_the_others_are_kept():
+def test_an_outbound_shared_pattern_is_dropped_and_the_others_are_kept():
     translation = translated(f"{OPEN}{UP}topic $share/g/jobs/# out 1")
     assert [(one.directive.name, one.loses) for one in translation.dropped] == [("topic", True)]
     assert [one["pattern"] for one in translation.options["bridges"]["up"]["topics"]] == [
@@ -232,7 +232,9 @@ def queued_retained(number, topic, payload, origin=b"device"):
     return stored, chunk(3, pack("=q", number), fields, b"local.id")
 
 
-async def test_no_old_remote_value_undoes_a_queued_deletion_and_none_goes_back(tmp_path, remote):
+async def test_imported_retained_deletions_hold_and_remote_values_are_not_sent_back(
+    tmp_path, remote
+):
     messages, queue = zip(
         queued_retained(1, b"r/theirs", b"old", origin=b"local.id"),
         queued_retained(2, b"r/a", b"old"),

@@ -152,7 +152,7 @@ def test_a_wrong_line_is_named(translated, line):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_how_an_editor_saved_it_changes_nothing(translated, encoding):
+def test_the_encoding_and_whitespace_of_the_file_do_not_matter(translated, encoding):
     assert translated(SECURE.replace("\n", " \r\n\t"), encoding) == translated(SECURE)
 
 

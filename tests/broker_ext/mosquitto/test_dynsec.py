@@ -39,7 +39,7 @@ def translated(*arguments, anonymous=False, unknown=False, **more):
     return text, [loss.key for loss in losses]
 
 
-def test_a_fleet_becomes_the_file_that_an_operator_would_write():
+def test_typical_roles_become_a_compact_acl_file():
     roles = [
         role("admin", (SEND, "$CONTROL/#"), (PATTERN, "$CONTROL/#"), (PATTERN, "$SYS/#")),
         role("backend", (SEND, "#"), (PATTERN, "$share/workers/#")),

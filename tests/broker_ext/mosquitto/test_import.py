@@ -95,7 +95,7 @@ def test_a_message_for_many_sessions_is_stored_once():
     assert (plan.queued, len(entries), in_flight) == (100, 1, [])
 
 
-def test_what_has_expired_is_counted_and_the_rest_keeps_its_deadline():
+def test_expired_state_is_left_out_and_the_rest_keeps_its_deadline():
     plan, entries, _ = planned(
         database(
             message(1, b"t", expires_at=NOW_S - 1),
@@ -144,7 +144,7 @@ def test_a_changed_byte_is_read_or_refused_with_an_offset(real):
     assert all("at offset" in error for error in errors)
 
 
-def test_only_a_dry_run_goes_on_before_the_first_save(port, real):
+def test_a_missing_database_is_tolerated_only_in_a_dry_run(port, real):
     dry = imported(port, real, "--dry-run", "--db", "unsaved.db")
     assert (dry.code, "warning: unsaved.db is missing" in dry.out) == (0, True)
     assert f"bind: 127.0.0.1:{port}" in dry.out

@@ -36,7 +36,7 @@ def test_every_private_name_of_amqtt_that_is_used_is_in_the_list() -> None:
 @pytest.mark.parametrize(
     ("kind", "name"), [(k, n) for k, names in RELIES_ON.items() for n in names]
 )
-def test_what_lacks_a_name_is_refused_by_name(kind: str, name: str) -> None:
+def test_a_missing_attribute_is_named_in_the_error(kind: str, name: str) -> None:
     there = dict.fromkeys(RELIES_ON[kind])
     check(kind, SimpleNamespace(**there))
     del there[name]
@@ -53,7 +53,7 @@ def test_what_lacks_a_name_is_refused_by_name(kind: str, name: str) -> None:
         if hasattr(owner, name)
     ],
 )
-async def test_an_amqtt_that_lacks_a_name_makes_no_broker(
+async def test_creating_a_broker_fails_if_amqtt_lacks_an_attribute(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, name: str
 ) -> None:
     monkeypatch.delattr(owner, name)
@@ -66,7 +66,7 @@ async def test_an_amqtt_that_lacks_a_name_makes_no_broker(
 
 
 @pytest.mark.parametrize("name", ["_auth_plugins", "_topic_plugins", "_event_plugin_callbacks"])
-async def test_a_plugin_manager_that_lacks_a_name_lets_nothing_start(
+async def test_the_start_fails_if_the_plugin_manager_lacks_an_attribute(
     tmp_path: Path, name: str
 ) -> None:
     broker = Broker(configuration(tmp_path))

@@ -22,7 +22,7 @@ def shown(broker: Running) -> dict[str, list[tuple[str | None, int]]]:
     }
 
 
-async def test_broadcast_message_reaches_the_connected_and_waits_for_the_sleeping(
+async def test_broadcast_message_reaches_online_and_offline_sessions(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as broker:
@@ -62,7 +62,7 @@ LONG = {"long": 65_536 * "x", "long in bytes": 21_846 * "\u20ac"}
 @pytest.mark.parametrize(
     "topic", [*NO_TOPICS, *(pytest.param(topic, id=name) for name, topic in LONG.items())]
 )
-async def test_nothing_is_published_to_what_is_no_topic_name(tmp_path: Path, topic: str) -> None:
+async def test_an_invalid_topic_name_is_refused(tmp_path: Path, topic: str) -> None:
     async with running(tmp_path) as broker:
         with pytest.raises(ValueError, match=r"."):
             await broker.context.broadcast_message(topic, b"x")
@@ -71,7 +71,7 @@ async def test_nothing_is_published_to_what_is_no_topic_name(tmp_path: Path, top
 
 
 @pytest.mark.parametrize("qos", [-1, 3, 4])
-async def test_nothing_is_published_with_what_is_no_qos(tmp_path: Path, qos: int) -> None:
+async def test_an_invalid_qos_is_refused(tmp_path: Path, qos: int) -> None:
     async with running(tmp_path) as broker:
         await broker.subscriber(b"device", (b"a", 1))
         with pytest.raises(ValueError, match="QoS"):
@@ -128,7 +128,9 @@ async def test_a_retained_message_names_the_session_of_its_publisher(tmp_path: P
         assert session.client_id == "device"
 
 
-async def test_amqtts_monitor_takes_away_what_amqtt_would_not_keep(tmp_path: Path) -> None:
+async def test_an_offline_anonymous_session_leaves_the_context_but_still_resumes(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as broker:
         client = await broker.subscriber(b"device", (b"a", 1))
         await client.disconnect()
@@ -193,7 +195,7 @@ async def test_sessions_and_subscriptions_show_online_and_offline_sessions(
         assert shown(broker) == {"b": [("one", 0)]}
 
 
-async def test_offline_sessions_that_are_shown_have_a_maximum(
+async def test_the_context_shows_only_the_newest_offline_sessions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(behind, "OFFLINE_SHOWN_MAX", 3)
@@ -235,7 +237,7 @@ async def test_add_subscription_for_a_connected_client(tmp_path: Path) -> None:
         assert await client.payloads(1) == [b"y"]
 
 
-async def test_add_subscription_for_a_client_nobody_has_seen(tmp_path: Path) -> None:
+async def test_add_subscription_creates_a_session_for_an_unknown_client(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         context = broker.context
         await context.add_subscription("device", None, None)

@@ -46,13 +46,13 @@ from tests.support.mqtt import Client
 from tests.support.waiting import until
 
 
-async def test_tcp(tmp_path: Path) -> None:
+async def test_a_message_makes_a_round_trip_over_tcp(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         await there_and_back(await broker.dial())
 
 
 @pytest.mark.parametrize("is_tls", [False, True])
-async def test_a_connection_that_is_over_leaves_nothing_for_the_collector(
+async def test_a_closed_connection_is_freed_without_the_garbage_collector(
     tmp_path: Path, certificate: Certificate, is_tls: bool
 ) -> None:
     files = {"ssl": True, "certfile": certificate.certfile, "keyfile": certificate.keyfile}
@@ -74,7 +74,9 @@ async def test_a_connection_that_is_over_leaves_nothing_for_the_collector(
             gc.enable()
 
 
-async def test_tls(tmp_path: Path, certificate: Certificate) -> None:
+async def test_a_message_makes_a_round_trip_over_tls(
+    tmp_path: Path, certificate: Certificate
+) -> None:
     files = {"certfile": certificate.certfile, "keyfile": certificate.keyfile}
     async with running(tmp_path, listeners={"default": {**TCP, "ssl": True, **files}}) as broker:
         await there_and_back(await broker.dial(tls=certificate.client))
@@ -207,7 +209,7 @@ class Scripted(ReaderAdapter, WriterAdapter):
 EXTERNAL = {"default": TCP, "other": {"type": "external", "bind": "other"}}
 
 
-async def test_an_external_client_is_not_asked_for_more_than_it_may_send(tmp_path: Path) -> None:
+async def test_reads_from_an_external_client_are_bounded(tmp_path: Path) -> None:
     async with running(tmp_path, listeners=EXTERNAL) as broker:
         connect = encode(Connect(4, b"device"))
         large = Scripted(connect, encode(Publish(0, b"a", 0, b"x" * 300_000)), b"\xe0\x00")
@@ -222,7 +224,7 @@ async def test_an_external_client_is_not_asked_for_more_than_it_may_send(tmp_pat
         assert endless.closed.is_set()
 
 
-async def test_an_external_client_that_hangs_is_cut(
+async def test_a_hanging_external_client_is_closed_at_its_keep_alive_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transports, "LINGER_S", 0.01)
@@ -238,7 +240,9 @@ async def test_an_external_client_that_hangs_is_cut(
         assert not broker.core.connection_set.connections
 
 
-async def test_a_websocket_that_does_not_read_is_cut(tmp_path: Path) -> None:
+async def test_a_websocket_that_does_not_read_is_closed_at_its_keep_alive_timeout(
+    tmp_path: Path,
+) -> None:
     listeners = {"default": TCP, "web": {"type": "ws", "bind": "127.0.0.1:0", "max_connections": 1}}
     async with running(tmp_path, listeners=listeners) as broker:
         clock = broker.core.clock = ManualClock()
@@ -314,7 +318,7 @@ async def test_websocket_messages_are_not_compressed(tmp_path: Path) -> None:
         await websocket.close()
 
 
-async def test_a_port_scanner_on_a_websocket_listener_is_worth_a_line(
+async def test_a_failed_websocket_handshake_logs_one_line_without_a_traceback(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, listeners=WEB) as broker:
@@ -334,7 +338,7 @@ async def test_a_port_scanner_on_a_websocket_listener_is_worth_a_line(
 
 
 @pytest.mark.campaign
-async def test_websockets_that_are_not_accepted_are_bounded_together(
+async def test_unauthenticated_websockets_share_a_buffer_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unauthenticated, "BYTES_MAX", 1 << 20)
@@ -464,7 +468,7 @@ async def test_timeout_disconnect_delay_is_added_to_the_keep_alive(tmp_path: Pat
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-async def test_what_is_published_to_a_dollar_topic_is_answered_and_dropped(
+async def test_a_publish_to_a_dollar_topic_is_acknowledged_and_dropped(
     tmp_path: Path, qos: int
 ) -> None:
     async with running(tmp_path) as broker:
@@ -473,7 +477,7 @@ async def test_what_is_published_to_a_dollar_topic_is_answered_and_dropped(
         await client.quiet()
 
 
-async def test_a_client_without_a_listener_is_turned_away(
+async def test_a_client_is_closed_until_amqtt_has_registered_its_listener(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The test removes the listener's entry to imitate that moment of the start."""

@@ -39,7 +39,7 @@ from tests.support.amqtt_broker import ANONYMOUS, FILE_AUTH_PLUGIN, running
         (None, None, 0x87),
     ],
 )
-async def test_file_auth_is_the_same(
+async def test_file_auth_refusals_have_mqtt_5_reason_codes(
     tmp_path: Path, password_file: Path, user: bytes | None, password: bytes | None, code: int
 ) -> None:
     plugins = {FILE_AUTH_PLUGIN: {"password_file": str(password_file)}}
@@ -49,7 +49,7 @@ async def test_file_auth_is_the_same(
         assert connack.reason == code
 
 
-async def test_topic_plugins_say_what_they_do_not_permit(tmp_path: Path) -> None:
+async def test_denials_by_topic_plugins_have_reason_code_0x87(tmp_path: Path) -> None:
     plugins = lists(publish_acl={"alice": ["allowed/#"]}, subscribe_acl={"alice": ["allowed/#"]})
     async with running(tmp_path, plugins=plugins) as broker:
         alice = await broker.connect(b"alice", version=5, user=b"alice")
@@ -65,7 +65,7 @@ async def test_topic_plugins_say_what_they_do_not_permit(tmp_path: Path) -> None
         await alice.quiet()
 
 
-async def test_events_show_what_amqtt_knows_of_a_client(tmp_path: Path) -> None:
+async def test_plugin_events_work_for_an_mqtt_5_client_with_topic_aliases(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         recorder = broker.recorder
         asked = properties(
@@ -97,7 +97,7 @@ async def test_events_show_what_amqtt_knows_of_a_client(tmp_path: Path) -> None:
             assert topics == {"a/long"}
 
 
-def test_a_packet_is_shown_as_3_1_1_can_say_it() -> None:
+def test_mqtt_5_packets_are_converted_to_3_1_1_for_plugins() -> None:
     def shown(*packets: Any, server: bool = True) -> list[Any]:
         version = 0 if isinstance(packets[0], Connect) else 4
         return Decoder(server=server, version=version).feed(b"".join(map(as_mqtt3, packets)))
@@ -152,7 +152,7 @@ async def test_topic_plugins_see_the_user_that_a_method_found(tmp_path: Path) ->
         assert (view.username, view.password, view.is_anonymous) == ("alice", None, False)
 
 
-async def test_configured_words_reach_the_client(tmp_path: Path) -> None:
+async def test_configured_connack_properties_reach_the_client(tmp_path: Path) -> None:
     options = {"response_information": "answers/{client_id}", "topic_alias_maximum": 3}
     asked = properties((Property.REQUEST_RESPONSE_INFORMATION, 1))
     async with running(tmp_path, options=options, session_expiry_interval=60) as broker:
@@ -163,7 +163,7 @@ async def test_configured_words_reach_the_client(tmp_path: Path) -> None:
         assert client.connack.properties.get(Property.SESSION_EXPIRY_INTERVAL) == 60
 
 
-async def test_0x98_a_session_that_amqtt_stops_is_told_so(tmp_path: Path) -> None:
+async def test_0x98_is_sent_when_a_plugin_stops_the_clients_handler(tmp_path: Path) -> None:
     async with running(tmp_path, plugins=ANONYMOUS) as broker:
         client = await broker.connect(b"dev", version=5)
         _, handler = broker.broker._sessions["dev"]
@@ -171,7 +171,9 @@ async def test_0x98_a_session_that_amqtt_stops_is_told_so(tmp_path: Path) -> Non
         assert (await client.next(Disconnect)).reason == 0x98
 
 
-async def test_one_that_goes_on_sending_reads_why_its_connection_ended(tmp_path: Path) -> None:
+async def test_a_client_that_keeps_sending_still_receives_the_disconnect_packet(
+    tmp_path: Path,
+) -> None:
     """If the broker closed the socket at once, a TCP reset could discard the DISCONNECT."""
     async with running(tmp_path, plugins=ANONYMOUS) as broker:
         wire = await asyncio.to_thread(socket.create_connection, ("127.0.0.1", broker.port()), 5)
@@ -207,7 +209,7 @@ async def test_mqtt_5_over_a_websocket(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_one_that_is_refused_and_goes_on_sending_reads_why(
+async def test_a_refused_client_that_keeps_sending_still_receives_its_connack(
     tmp_path: Path, version: int
 ) -> None:
     anonymous = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}

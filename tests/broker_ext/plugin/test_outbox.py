@@ -30,7 +30,7 @@ async def test_a_plugin_has_a_queue_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("queue", ["", "$sessions", "$mine", "x" * 256])
-async def test_a_queue_that_is_not_its_own_is_refused(tmp_path: Path, queue: str) -> None:
+async def test_a_reserved_or_invalid_queue_name_is_refused(tmp_path: Path, queue: str) -> None:
     async with running(tmp_path) as broker:
         with pytest.raises(ValueError, match="queue"):
             broker.plugin.producer(queue)
@@ -38,7 +38,7 @@ async def test_a_queue_that_is_not_its_own_is_refused(tmp_path: Path, queue: str
             broker.plugin.worker(queue)
 
 
-async def test_a_queue_of_a_sink_is_the_sinks(tmp_path: Path) -> None:
+async def test_a_plugin_cannot_consume_the_queue_of_a_sink(tmp_path: Path) -> None:
     async with running(tmp_path, options={"sinks": SINK}) as broker:
         with pytest.raises(ValueError, match="sink"):
             broker.plugin.worker("bridge1")

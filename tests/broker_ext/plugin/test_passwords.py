@@ -61,7 +61,9 @@ def plugins(users: Path) -> dict[str, Any]:
     return {FILE_AUTH_PLUGIN: {"password_file": str(users)}}
 
 
-async def test_nobody_waits_for_the_passwords_of_others(tmp_path: Path, users: Path) -> None:
+async def test_slow_hashes_delay_neither_connected_clients_nor_cached_logins(
+    tmp_path: Path, users: Path
+) -> None:
     async with running(tmp_path / "data", plugins=plugins(users)) as broker:
         hasher = Hasher(broker)
         alice = await broker.connect(b"alice", **ALICE)
@@ -127,9 +129,7 @@ def change(users: Path) -> None:
     new.replace(users)
 
 
-async def test_what_was_verified_ends_with_a_change_of_the_file(
-    tmp_path: Path, users: Path
-) -> None:
+async def test_a_change_of_the_file_invalidates_cached_logins(tmp_path: Path, users: Path) -> None:
     async with running(tmp_path / "data", plugins=plugins(users)) as broker:
         await broker.connect(b"a", **ALICE)
         await broker.connect(b"b", **BOB)
@@ -165,7 +165,7 @@ async def from_address(broker: Running, address: str) -> Client:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere there is one loopback address")
-async def test_0x9f_an_address_that_fails_too_often_is_not_looked_at(
+async def test_0x9f_an_address_with_too_many_failed_logins_is_refused_without_hashing(
     tmp_path: Path, users: Path
 ) -> None:
     options = {"max_failed_logins": 3}

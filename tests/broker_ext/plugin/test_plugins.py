@@ -113,7 +113,7 @@ async def test_a_filter_that_may_not_be_subscribed_is_refused(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("clean", [True, False])
-async def test_what_may_not_be_received_is_not_delivered_live(tmp_path: Path, clean: bool) -> None:
+async def test_a_denied_message_is_not_delivered_live(tmp_path: Path, clean: bool) -> None:
     plugins = lists(receive_acl={"alice": ["allowed/#"]})
     async with running(tmp_path, plugins=plugins) as broker:
         alice = await broker.subscriber(b"alice", (b"#", 2), user=b"alice", clean=clean)
@@ -126,7 +126,7 @@ async def test_what_may_not_be_received_is_not_delivered_live(tmp_path: Path, cl
         await alice.quiet()
 
 
-async def test_what_may_not_be_received_is_not_delivered_from_the_backlog(tmp_path: Path) -> None:
+async def test_a_denied_message_is_not_delivered_from_the_backlog(tmp_path: Path) -> None:
     plugins = lists(receive_acl={"alice": ["allowed/#"]})
     async with running(tmp_path, plugins=plugins) as broker:
         alice = await broker.subscriber(b"alice", (b"#", 1), user=b"alice")
@@ -160,7 +160,7 @@ async def test_a_retained_message_that_may_not_be_received_is_not_delivered(
 
 
 @pytest.mark.parametrize("right", ["subscribe_acl", "receive_acl"])
-async def test_a_right_that_was_taken_away_ends_what_waits_and_what_was_subscribed(
+async def test_a_revoked_right_blocks_in_flight_queued_and_new_messages(
     tmp_path: Path, right: str
 ) -> None:
     """The ACL changes during a restart, as most configuration does."""
@@ -355,7 +355,7 @@ async def test_a_message_that_is_not_permitted_is_received_but_not_broadcast(
         assert "broker_message_broadcast" not in [name for name, _ in broker.recorder.events]
 
 
-async def test_all_four_packets_of_a_qos_2_delivery_are_told_both_ways(tmp_path: Path) -> None:
+async def test_all_four_qos_2_packets_fire_plugin_events_in_both_directions(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         client = await broker.subscriber(b"device", (b"a", 2))
         number = client.publish(b"a", b"x", qos=2)

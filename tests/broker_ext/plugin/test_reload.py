@@ -108,7 +108,9 @@ async def test_the_secrets_of_a_sink_are_read_again(
         await reload("sink 'hook' keeps what it had: ")
 
 
-def test_serve_says_what_it_read_and_drops_nobody(tmp_path: Path, password_file: Path) -> None:
+def test_sighup_makes_serve_reload_and_keeps_clients_connected(
+    tmp_path: Path, password_file: Path
+) -> None:
     config = tmp_path / "broker.yaml"
     config.write_text(f"plugins: {{{FILE_AUTH_PLUGIN}: {{password_file: {password_file}}}}}")
     at = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0", "--config", str(config))

@@ -82,7 +82,7 @@ async def test_an_id_is_free_again_when_its_owner_ends_the_session(
         assert not bob.connack.session_present
 
 
-async def test_a_name_that_nobody_checked_owns_nothing(tmp_path: Path) -> None:
+async def test_an_unverified_user_name_does_not_own_a_session(tmp_path: Path) -> None:
     """If no login is verified, a user name must not lock other clients out."""
     async with running(tmp_path) as broker:
         first = await broker.connect(b"device", user=b"alice")
@@ -91,7 +91,7 @@ async def test_a_name_that_nobody_checked_owns_nothing(tmp_path: Path) -> None:
         assert (await broker.connect(b"device")).connack.session_present
 
 
-async def test_a_name_that_was_checked_owns_though_anonymous_clients_are_welcome(
+async def test_a_verified_user_owns_its_session_where_anonymous_clients_are_allowed(
     tmp_path: Path, users: dict[str, Any]
 ) -> None:
     async with running(tmp_path, plugins={**ANONYMOUS, **users}) as broker:

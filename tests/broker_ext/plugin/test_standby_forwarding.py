@@ -29,7 +29,7 @@ KEY = b"k" * 16
 
 
 @asynccontextmanager
-async def passing_on(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
+async def standby_port(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
     """Yield a port that forwards its clients to the broker, as a standby does."""
     listeners: Any = broker.broker._create_server_instance
     peer_listener, port = peers.PeerListener(HOST, 0, Path(broker.core.settings.data)), free_port()
@@ -48,14 +48,14 @@ async def passing_on(broker: Running, key: bytes = KEY) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("is_tls", [False, True])
-async def test_the_owner_meets_a_client_that_another_node_passes_on(
+async def test_a_forwarded_client_is_served_with_its_own_address(
     tmp_path: Path, certificate: Certificate, *, is_tls: bool
 ) -> None:
     files = {"certfile": certificate.certfile, "keyfile": certificate.keyfile}
     listener = {**TCP, **({"ssl": True, **files} if is_tls else {})}
     async with (
         running(tmp_path, listeners={"default": listener}) as broker,
-        passing_on(broker) as port,
+        standby_port(broker) as port,
     ):
         tls = {"ssl": certificate.client, "server_hostname": "localhost"} if is_tls else {}
         reader, writer = await open_connection(port, **tls)
@@ -69,11 +69,11 @@ async def test_the_owner_meets_a_client_that_another_node_passes_on(
         await client.disconnect()
 
 
-async def test_the_owner_meets_a_websocket_client_that_another_node_passes_on(
+async def test_a_forwarded_websocket_client_is_served_with_its_own_address(
     tmp_path: Path,
 ) -> None:
     listeners = {"default": {"type": "ws", "bind": f"{HOST}:0"}}
-    async with running(tmp_path, listeners=listeners) as broker, passing_on(broker) as port:
+    async with running(tmp_path, listeners=listeners) as broker, standby_port(broker) as port:
         mqtt = websockets.Subprotocol("mqtt")
         async with websockets.connect(f"ws://{HOST}:{port}", subprotocols=[mqtt]) as websocket:
             client = WebSocketClient(websocket)
@@ -89,7 +89,7 @@ async def test_0x9c_an_mqtt_5_client_is_told_where_the_owner_is(
     tmp_path: Path, reference: str, port_told: int | None
 ) -> None:
     own = {"default": {"type": "tcp", "bind": f"{HOST}:{free_port()}"}}
-    async with running(tmp_path, listeners=own) as broker, passing_on(broker) as port:
+    async with running(tmp_path, listeners=own) as broker, standby_port(broker) as port:
         listeners: Any = broker.broker._create_server_instance
         listeners.__self__.reference = reference
         device = Paho()
@@ -123,7 +123,7 @@ class Paho:
 
 
 async def test_a_node_that_does_not_know_the_key_is_refused(tmp_path: Path) -> None:
-    async with running(tmp_path) as broker, passing_on(broker, b"x" * 16) as port:
+    async with running(tmp_path) as broker, standby_port(broker, b"x" * 16) as port:
         reader, writer = await open_connection(port)
         assert await reader.read() == b""
         writer.close()

@@ -29,7 +29,7 @@ START_S = 60
 STORES = ["sqlite", "lmdb"]
 
 
-async def spoil(data: Path, store: str) -> None:
+async def write_corrupt_store(data: Path, store: str) -> None:
     """Make a database, and write garbage over it."""
     made = open_store(store, data)  # type: ignore[arg-type]
     await made.open(now_ms=1)
@@ -43,9 +43,7 @@ async def spoil(data: Path, store: str) -> None:
 
 
 @pytest.mark.parametrize("store", STORES)
-async def test_a_store_that_is_held_keeps_the_broker_from_starting(
-    tmp_path: Path, store: str
-) -> None:
+async def test_a_locked_store_keeps_the_broker_from_starting(tmp_path: Path, store: str) -> None:
     options = {"store": store}
     async with running(tmp_path, options=options) as holder:
         second = Broker(configuration(tmp_path, options=options))
@@ -62,7 +60,7 @@ async def test_a_store_that_is_held_keeps_the_broker_from_starting(
 async def test_a_store_that_is_garbage_keeps_the_broker_from_starting(
     tmp_path: Path, store: str
 ) -> None:
-    await spoil(tmp_path, store)
+    await write_corrupt_store(tmp_path, store)
     broker = Broker(configuration(tmp_path, options={"store": store}))
     with pytest.raises(BrokerError, match=str(tmp_path)):
         await broker.start()
@@ -78,7 +76,7 @@ async def test_a_directory_that_cannot_be_made_keeps_the_broker_from_starting(
         await broker.start()
 
 
-async def test_listeners_that_cannot_bind_let_go_of_the_store(
+async def test_a_listener_that_cannot_bind_releases_the_store(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path / "other") as other:
@@ -112,7 +110,9 @@ async def test_one_broker_object_starts_again_after_it_stopped(tmp_path: Path) -
         assert not broker._sessions
 
 
-async def test_a_stop_ends_connections_and_publishes_no_will(tmp_path: Path) -> None:
+async def test_a_stop_closes_connections_and_their_wills_arrive_after_the_restart(
+    tmp_path: Path,
+) -> None:
     from tests.support.mqtt import will  # noqa: PLC0415 - here only
 
     async with running(tmp_path) as broker:
@@ -211,7 +211,7 @@ async def test_a_signal_stops_the_script_with_everything_stored(
 
 
 @pytest.mark.campaign
-async def test_a_script_that_hangs_up_reads_again_and_serves_on(tmp_path: Path) -> None:
+async def test_the_script_keeps_serving_after_sighup(tmp_path: Path) -> None:
     async with script(tmp_path) as broker:
         client = await broker.connect(b"device")
         broker.process.send_signal(signal.SIGHUP)
@@ -229,7 +229,7 @@ async def rest(client: Client) -> Any:
 
 
 @pytest.mark.parametrize("store", STORES)
-async def test_a_script_whose_store_is_held_says_so_and_ends(tmp_path: Path, store: str) -> None:
+async def test_the_script_reports_a_locked_store_and_exits(tmp_path: Path, store: str) -> None:
     options = {"store": store}
     async with (
         running(tmp_path / "data", options=options),
@@ -243,7 +243,7 @@ async def test_a_script_whose_store_is_held_says_so_and_ends(tmp_path: Path, sto
 
 
 async def test_a_script_whose_store_is_garbage_says_so_and_ends(tmp_path: Path) -> None:
-    await spoil(tmp_path / "data", "sqlite")
+    await write_corrupt_store(tmp_path / "data", "sqlite")
     async with script(tmp_path) as broker:
         code, log = await broker.ended()
     assert code == 1
@@ -280,14 +280,14 @@ async def test_a_script_with_a_bad_option_says_so_and_ends(
     assert "Traceback" not in log
 
 
-async def test_signals_of_another_program_are_left_alone(tmp_path: Path) -> None:
+async def test_an_embedded_broker_leaves_the_signal_handlers_alone(tmp_path: Path) -> None:
     logging.getLogger().debug("only `amqtt -c` is ours to stop")
     before = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
     async with running(tmp_path):
         assert (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)) == before
 
 
-async def test_the_collector_of_another_program_is_left_alone(tmp_path: Path) -> None:
+async def test_an_embedded_broker_leaves_the_garbage_collector_alone(tmp_path: Path) -> None:
     thresholds, frozen = gc.get_threshold(), gc.get_freeze_count()
     async with running(tmp_path):
         assert gc.get_threshold() == thresholds
@@ -295,7 +295,7 @@ async def test_the_collector_of_another_program_is_left_alone(tmp_path: Path) ->
         assert gc.get_freeze_count() <= frozen
 
 
-async def test_the_collector_of_a_broker_process_still_finds_rings() -> None:
+async def test_the_tuned_garbage_collector_still_frees_cycles() -> None:
     code = """
 import gc, weakref
 from broker_ext.plugin.process import calm_collector
@@ -328,7 +328,9 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("store", STORES)
-async def test_a_program_that_ends_without_a_shutdown_ends(tmp_path: Path, store: str) -> None:
+async def test_a_program_can_exit_without_shutting_the_broker_down(
+    tmp_path: Path, store: str
+) -> None:
     """The samples of amqtt do this at Ctrl-C. The plugin must not keep the process alive."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", ENDS, str(tmp_path), store),
