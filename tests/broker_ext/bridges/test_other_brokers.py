@@ -1,4 +1,8 @@
-"""Remote brokers that do not behave as this one does, and sessions that the store does not know."""
+"""A bridge copes with the quirks of other brokers, and with remote sessions older than its store.
+
+Such a session may hold QoS 2 packet ids that the gateway does not know, so the bridge first
+releases every packet id with a PUBREL. Most tests play the remote broker packet by packet.
+"""
 
 import asyncio
 
@@ -391,7 +395,7 @@ async def test_overlapping_patterns_share_a_filter_unless_that_is_refused(remote
 
 
 async def test_a_remote_session_keeps_the_filters_that_it_was_first_granted(remote):
-    """Else a message comes through both, until the others are removed."""
+    """Otherwise a message would match both old and new filters during the change."""
     async with gateway(remote, IN | {"pattern": "a/b/#"}, IN | {"pattern": "a/+/c"}) as edge:
         end = await remote.accept()
         for codes in (b"\x87", b"\2\2"):

@@ -1,4 +1,4 @@
-"""The reader of a bridge, however the bytes are cut."""
+"""The packet reader of a bridge skips oversized packets and reports malformed packets."""
 
 import pytest
 

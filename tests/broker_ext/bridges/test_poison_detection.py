@@ -1,4 +1,9 @@
-"""Only the message that the remote broker cannot take becomes a dead letter."""
+"""Only a message that the remote broker keeps refusing (a poison message) becomes a dead letter.
+
+The bridge puts a suspected message on trial: it resends the message alone, and uses other messages
+as controls. `hub.decide` gives the fake remote broker's reaction to each PUBLISH: 0 accepts,
+another reason code refuses, "drop" disconnects, and "keep" withholds the answer.
+"""
 
 from collections import Counter
 

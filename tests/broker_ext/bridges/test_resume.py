@@ -90,7 +90,7 @@ async def test_a_pubrec_that_is_repeated_on_resume_cancels_the_retransmission(re
 
 @pytest.mark.parametrize(("present", "dup"), [(False, True), (True, False)])
 async def test_a_packet_id_of_a_lost_remote_session_hides_no_new_message(remote, present, dup):
-    """With Session Present 1, the CONNACK that said 0 was lost."""
+    """Session Present can be 1 here if the CONNACK with Session Present 0 was lost."""
     async with gateway(remote, IN) as edge:
         await edge.offline_session(b"device", b"in")
         end = await remote.accept(subscribes=True)

@@ -1,4 +1,12 @@
-"""Retained messages cross a bridge by the five rules of the manual."""
+"""A bridge keeps the retained messages of a gateway (`edge`) and its remote broker (hub) in sync.
+
+A "value" is the retained message of a topic: "ours" was published at the gateway, and "theirs" at
+the hub. In a "download", the bridge subscribes in order to receive a "copy" of each of the hub's
+values. If both sides write a topic at once, the bridge resolves the conflict by "reading" that
+topic with a temporary subscription.
+
+The fixture `broker` is a real hub, and `remote` is a fake hub that the test drives.
+"""
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -104,7 +112,7 @@ async def test_changes_and_deletions_of_an_outage_reach_the_other_end(broker, qo
             await retain(both.edge, qos, a=b"new", b=b"", d=b"new", g=b"new")
             await retain(broker, qos, c=b"new", e=b"new", f=b"", h=b"new")
             if mishap == "crash":
-                await bridge(both.edge)._tasks.cancel()  # they end with a real process
+                await bridge(both.edge)._tasks.cancel()  # a real crash would end these tasks
                 await both.edge.crash_and_restart()
             elif mishap == "lost session":
                 await broker.core.forget(b"edge")
@@ -611,7 +619,7 @@ async def test_a_remote_broker_that_clears_retain_doubles_no_value_and_deletes_n
 
 @pytest.mark.parametrize("is_session_lost", [False, True])
 async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, is_session_lost):
-    """That of an earlier release, or of an import."""
+    """A store from an earlier release or from an import has no stored bridge state."""
     async with deployment(broker, version=4, try_private=False) as both:
         await retain(both.edge, a=b"old", b=b"old", c=b"old")
         await both.settle()

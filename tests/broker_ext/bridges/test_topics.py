@@ -1,4 +1,4 @@
-"""Prefixes, as mosquitto.conf(5) describes them."""
+"""A bridge maps topic prefixes as mosquitto.conf(5) describes, and merges overlapping filters."""
 
 from itertools import combinations, product
 

@@ -1,4 +1,4 @@
-"""A bridge to a second broker of this kind."""
+"""A bridge between two real amqtt-durable brokers, a gateway (`edge`) and a `hub`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A real HTTP server that does what a test wants: answers, stalls, cuts, goes, and comes back."""
+"""A real HTTP server as a webhook endpoint. A test can make it fail, stall, stop and restart."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Request:
 
 @dataclass
 class Answer:
-    """status 0: the connection is cut after the request was taken. stall: until the gate opens."""
+    """A response. Status 0 aborts the connection. ``stall`` delays it until that event is set."""
 
     status: int = 204
     headers: dict[str, str] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class Answer:
 
 
 class Receiver:
-    """It answers what ``answers`` has, in turn, and then ``default``; or what ``decide`` says."""
+    """Records requests. Responds with ``decide`` if set, else ``answers``, and then ``default``."""
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
@@ -73,7 +73,7 @@ class Receiver:
         return self
 
     async def stop(self) -> None:
-        """Go away: nobody listens on the port."""
+        """Stop listening, so that connections are refused."""
         runner, self._runner = self._runner, None
         if runner is not None:
             await runner.cleanup()
@@ -102,14 +102,14 @@ class Receiver:
             self.in_flight -= 1
 
     async def until(self, condition: Callable[[Self], Any]) -> None:
-        """Wait until the requests are such."""
+        """Wait until the condition holds, checking after each request."""
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             while not condition(self):
                 self._came.clear()
                 await self._came.wait()
 
     async def count(self, number: int) -> list[Request]:
-        """Wait for so many requests."""
+        """Wait for at least ``number`` requests, and return all requests."""
         await self.until(lambda r: len(r.requests) >= number)
         return self.requests
 

@@ -1,4 +1,4 @@
-"""Another MQTT broker as a test wants it: a scripted one, on a real socket."""
+"""A fake remote MQTT broker on a real socket, whose reaction to each PUBLISH a test chooses."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ from tests.support.waiting import REPLY_TIMEOUT_S
 
 
 class Remote:
-    """Takes CONNECT and PUBLISH.
+    """A fake broker that handles CONNECT and PUBLISH.
 
-    seen: every PUBLISH, repetitions included. taken: those that it took, as a broker does: a QoS 2
-    packet id that it has already is not taken again, as long as the session lives.
-    decide: PUBLISH -> reason code, "drop" (close the connection), or "keep" (no answer for now).
+    ``seen`` lists every PUBLISH. ``taken`` lists the accepted messages, without QoS 2 duplicates
+    within a session.
+
+    ``decide`` maps a PUBLISH to a reason code, to "drop" (close the connection), or to "keep" (hold
+    the packet in ``kept``, unacknowledged until ``answer_kept``).
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class Remote:
         self.cut()
 
     def cut(self) -> None:
-        """Every connection is lost, and what was kept on it."""
+        """Abort every connection, and forget the unacknowledged packets."""
         for peer in list(self.peers):
             peer.transport.abort()
         self.kept.clear()

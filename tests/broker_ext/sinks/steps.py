@@ -30,19 +30,19 @@ def _without(options: dict[str, Any], name: str) -> dict[str, Any]:
 
 
 async def drained(broker: Broker) -> None:
-    """Everything that was written is committed."""
+    """Wait until all pending writes are committed."""
     await broker.core.committer.drain()
     await broker.core.committer.drain()
 
 
 async def advance(broker: Broker, *, ms: int) -> None:
-    """Time goes on, and the broker looks at its sinks."""
+    """Advance the clock, and run the broker's periodic check of its sinks."""
     broker.clock.advance(ms=ms)
     await broker.core.sinks.look()
 
 
 async def after_pauses(broker: Broker, condition: Callable[[], Any], *, ms: int = 4_000) -> None:
-    """Let time go on whenever nothing is in flight, until something is so."""
+    """Advance the clock whenever no message is in flight, until the condition holds."""
 
     async def is_so() -> bool:
         if condition():
@@ -79,7 +79,7 @@ async def record(broker: Broker, name: str = "alerts") -> Snapshot | None:
 
 
 async def done(broker: Broker, number: int, name: str = "alerts") -> None:
-    """Wait until so many messages were delivered and settled, as long as the count rises."""
+    """Wait until ``number`` messages are settled as done. Any progress restarts the timeout."""
     reached = 0
 
     async def has_risen() -> bool:

@@ -1,4 +1,8 @@
-"""The bridge: to a scripted broker, and between two real ones."""
+"""The one-way bridge sink, which forwards messages from the outbox to a remote MQTT broker.
+
+`remote.decide` gives the fake remote broker's reaction to each PUBLISH: a reason code, "drop" to
+disconnect, or "keep" to withhold the acknowledgement.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +37,14 @@ from tests.support.certificates import self_signed
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
-SECRET = "hunter2-the-secret"  # noqa: S105 - what must not be told
+SECRET = "hunter2-the-secret"  # noqa: S105 - must never be logged
 VERSIONS = pytest.mark.parametrize("version", [4, 5])
 QOS = pytest.mark.parametrize("qos", [1, 2])
 
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A bridge comes back soon."""
+    """Shorten the delay between reconnects."""
     monkeypatch.setattr(bridge_module, "BACK_OFF_S", (0.01, 0.05))
 
 
@@ -122,7 +126,7 @@ async def test_after_a_lost_connection_what_was_in_flight_comes_first_in_order(
 
 @pytest.mark.promise("P17")
 async def test_qos_2_is_exactly_once_over_lost_connections(backend: Backend) -> None:
-    """MQTT 5: PUBREC came, then the connection is lost before PUBCOMP; again and again."""
+    """The connection breaks after every seventh PUBLISH, in the middle of the QoS 2 handshake."""
     async with (
         scripted() as remote,
         running(backend, sinks=to(remote, qos=2, inflight=5)) as broker,
@@ -219,7 +223,7 @@ async def test_a_refused_bridge_tries_again_with_a_clean_start(
 ) -> None:
     refusal = 0x87 if version == 5 else 5
     async with scripted(refuse=refusal) as remote:
-        remote.ids = {1, 2, 3}  # of a process before, or of another client
+        remote.ids = {1, 2, 3}  # left by an earlier process, or by another client
         async with running(backend, sinks=to(remote, version=version, qos=2)) as broker:
             await publish(broker, b"1", qos=2)
             await remote.until(lambda r: len(r.connects) >= 3)

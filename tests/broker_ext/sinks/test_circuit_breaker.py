@@ -1,4 +1,8 @@
-"""When a destination that fails gets no messages."""
+"""The circuit breaker, which pauses a sink while its destination fails.
+
+`note` records the result of a send, and returns whether a pause begins. `limit` returns how many
+messages may be in flight.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ def test_only_errors_in_a_row_begin_a_pause() -> None:
     pauses = CircuitBreaker()
     errors = [pauses.note(ERROR, 0) for _ in range(ERRORS_BEFORE_PAUSE - 1)]
     assert not any(errors)
-    pauses.note(SendResult(Failure.REJECTED), 0)  # it is up
+    pauses.note(SendResult(Failure.REJECTED), 0)  # a rejection shows that the destination is up
     assert [pauses.note(ERROR, 0) for _ in range(ERRORS_BEFORE_PAUSE)] == [False] * (
         ERRORS_BEFORE_PAUSE - 1
     ) + [True]

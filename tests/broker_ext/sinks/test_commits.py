@@ -1,4 +1,4 @@
-"""How many commits a delivery takes: where the disk decides, that is what it costs."""
+"""A webhook delivery needs few commits, which matters on a slow disk."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def receiver() -> AsyncIterator[Receiver]:
 
 @pytest.fixture(autouse=True)
 def quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody looks for what has expired: that is a commit each second."""
+    """Disable the periodic expiry, whose commits would disturb the counts."""
 
     async def expire(_: object) -> None: ...
 

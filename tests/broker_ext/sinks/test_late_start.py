@@ -1,4 +1,4 @@
-"""A sink that starts in the past, beside sessions with the same filter."""
+"""A new sink with `start: earliest` does not harm sessions that have the same filter."""
 
 from broker_ext.config.filters import FilterRule
 from tests.broker_ext.sinks.receiver import answering

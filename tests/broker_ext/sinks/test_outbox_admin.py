@@ -1,4 +1,4 @@
-"""The operator's view of the outbox, over every store."""
+"""The admin operations of the outbox: listing, showing, reissuing and purging messages."""
 
 from __future__ import annotations
 

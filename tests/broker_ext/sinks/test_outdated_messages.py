@@ -1,4 +1,4 @@
-"""What time, newer messages and a new generation do to the messages of the outbox."""
+"""Outbox messages that expire, are superseded, or are retried after a restore."""
 
 import asyncio
 import json

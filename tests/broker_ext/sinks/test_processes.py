@@ -1,4 +1,4 @@
-"""Sinks of real broker processes that are killed, and of brokers that are killed behind them."""
+"""Sinks of real broker processes lose no message when either broker is killed."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_broker_that_is_killed_delivers_everything_acknowledged(
             wait_until(lambda: sent <= set(server.bodies))
             wait_until(lambda: done(tmp_path) == 300)
         assert set(server.bodies) == sent
-        # at most what was claimed at each death comes again: 4 workers and as many that wait
+        # Only claimed messages are repeated: at each kill, 4 in flight and 4 waiting for a worker.
         assert len(server.bodies) <= 300 + 3 * 8
 
 

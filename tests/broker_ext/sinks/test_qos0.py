@@ -1,4 +1,4 @@
-"""A webhook takes QoS 0 if it is told to, and says so if it does not."""
+"""A webhook sends QoS 0 messages only with `qos0: true`, and otherwise logs that it skips them."""
 
 from storage.api.errors import StoreUnavailable
 from tests.broker_ext.sinks.receiver import answering

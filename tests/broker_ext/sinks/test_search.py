@@ -1,4 +1,8 @@
-"""Healthy messages pass failing messages, and an outage keeps its order and its attempts."""
+"""Healthy messages pass failing messages, and an outage keeps its order and its attempts.
+
+Repeated 5xx responses pause a webhook. The cause may be an outage or only some bad messages, so
+during the pause the sink "searches" its queue for a message that the endpoint accepts.
+"""
 
 from contextlib import asynccontextmanager
 
@@ -28,7 +32,7 @@ async def webhook(**options):
 
 
 async def run_for(broker, seconds):
-    """Let the sink finish what it can do in each second."""
+    """Advance the clock a second at a time, and wait after each second until the sink is idle."""
     dispatcher = sink(broker).dispatcher
 
     async def is_idle():

@@ -1,4 +1,8 @@
-"""Sinks in one process: what reaches a real HTTP server, and what the outbox says of it."""
+"""A webhook sink against a real HTTP server: delivery, retries, crashes and its history position.
+
+The sink "feeds" messages from the history into the outbox, at most `outstanding` at a time. Its
+workers then claim, send and settle them. A "released" message has used no attempt.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +91,7 @@ async def test_a_receiver_that_is_down_costs_a_cursor_and_no_attempts(backend: B
         snapshot = await record(broker)
         assert snapshot is not None
         assert snapshot.consumer.cursor == 20
-        await broker.restart()  # and over a restart
+        await broker.restart()  # the limit also applies after a restart
         await until(lambda: sink(broker).metrics.released)
         queue = await backlog(broker)
         assert queue.waiting + queue.claimed == 20
@@ -269,7 +273,7 @@ async def test_a_stop_gives_back_what_was_not_begun_and_leaves_the_rest_to_its_l
         gate.set()
         receiver.answers.clear()
         await broker.restart()
-        await done(broker, 3)  # at the start nobody can have a lease
+        await done(broker, 3)  # a restart ends all leases
         assert [(r.body, r.attempt) for r in receiver.requests] == [
             (b"1", 1),
             (b"1", 2),
@@ -370,7 +374,7 @@ async def test_while_the_disk_is_full_nothing_is_lost_and_it_goes_on_by_itself(
         await publish(broker, b"3")
         await receiver.count(3)
         broker.store.fail_submit(StoreFull("no space"), times=3)
-        gate.set()  # it is settled when the disk is there again
+        gate.set()  # the settlement is committed once the disk has space again
         await done(broker, 3)
         assert bodies(receiver) == [b"1", b"2", b"3"]
 
@@ -384,7 +388,8 @@ async def test_what_a_failed_write_had_is_fed_again_in_order(
         await publish(broker, b"1")
         await done(broker, 1)
         broker.store.fail_submit(ValueError("a bug of ours"))
-        broker.store.fail_submit(ValueError("a bug of ours"), nth=3)  # what feeds, by itself
+        # The failed batch is split. Also fail the part that enqueues the message.
+        broker.store.fail_submit(ValueError("a bug of ours"), nth=3)
         broker.core.router.publish(b"alerts/a", b"2", 1)
         await broker.turns(lambda: len(broker.store.batches[-1].ops) == 1)
         broker.core.router.publish(b"alerts/a", b"3", 1)
@@ -684,7 +689,7 @@ async def test_no_mqtt_client_can_have_the_id_of_a_sink(backend: Backend) -> Non
         assert sink(broker).client_id not in broker.core.registry.owners
 
 
-# ------------------------------------------------------------------------------ the rest
+# ---------------------------------------------------------- purging, logs and compaction
 
 
 async def test_what_ended_long_ago_is_purged(backend: Backend) -> None:

@@ -1,4 +1,8 @@
-"""The webhook's transport alone, against a real HTTP server."""
+"""The HTTP side of a webhook, without a broker: requests, signatures and kinds of failure.
+
+UNAVAILABLE means that the endpoint cannot have processed the message. INDETERMINATE means that the
+endpoint may have processed it.
+"""
 
 from __future__ import annotations
 
@@ -190,7 +194,7 @@ async def test_a_raw_body_is_the_payload(content_type: bytes | None, expected: s
 
 
 async def test_a_request_is_signed_by_every_secret(tmp_path: Path) -> None:
-    """Verified as the README says, and as Standard Webhooks has it."""
+    """The test computes the signatures itself, as Standard Webhooks specifies."""
     key = b"0123456789abcdef0123456789abcdef"
     secrets = tmp_path / "secrets"
     secrets.write_bytes(b"the first secret\nwhsec_" + base64.b64encode(key) + b"\n")
