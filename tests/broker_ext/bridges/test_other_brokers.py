@@ -58,7 +58,7 @@ async def release(end, count):
 
 
 @pytest.mark.promise("P5")
-async def test_a_new_card_loses_no_message_in_either_direction(broker):
+async def test_a_gateway_with_a_new_store_loses_no_message_in_either_direction(broker):
     old = await broker.connect(b"site-7")
     await old.subscribe((b"in/#", 2))
     for packet_id in (1, 65_535):
@@ -77,7 +77,7 @@ async def test_a_new_card_loses_no_message_in_either_direction(broker):
 
 
 @pytest.mark.usefixtures("few_ids")
-async def test_the_release_survives_a_restart_and_a_repeated_pubrec_is_no_answer(remote, disk):
+async def test_the_release_of_packet_ids_survives_a_restart_and_ignores_a_pubrec(remote, disk):
     async with gateway(remote, backend=disk) as edge:
         await publish(edge, b"out/a", b"new", qos=2)
         await release(await remote.accept(present=True), 3)
@@ -119,7 +119,7 @@ async def test_broken_downloads_do_not_cancel_the_release_of_packet_ids(remote):
 
 
 @pytest.mark.usefixtures("few_ids")
-async def test_the_ids_are_released_after_a_time_at_another_broker(remote):
+async def test_packet_ids_are_released_after_returning_from_another_address(remote):
     other = Scripted()
     await other.listen()
     addresses = [f"mqtt://127.0.0.1:{one.port}" for one in (remote, other)]
@@ -170,7 +170,7 @@ async def test_a_message_whose_pubrel_goes_to_another_session_is_a_recorded_loss
         assert await losses(edge) == [(SESSION, 410, "remote-session-replaced")]
 
 
-async def test_packet_identifier_in_use_confirms_only_a_repetition(remote):
+async def test_packet_identifier_in_use_counts_as_success_only_for_a_retransmission(remote):
     async with gateway(remote) as edge:
         await publish(edge, b"out/a", b"x", qos=2)
         end = await remote.accept()
@@ -235,7 +235,9 @@ async def test_a_packet_id_that_a_crashed_broker_uses_again_hides_no_message(rem
 
 
 @pytest.mark.promise("P5")
-async def test_a_repeated_session_present_0_doubles_nothing_and_a_true_one_hides_nothing(remote):
+async def test_after_session_present_0_a_duplicate_is_dropped_and_a_new_payload_is_delivered(
+    remote,
+):
     async with gateway(remote, IN) as edge:
         await edge.offline_session(b"device", b"in")
         for flags, payload, is_repeated in [(4, b"x", False), (12, b"x", True), (12, b"y", False)]:
@@ -290,7 +292,9 @@ async def test_an_inbound_message_that_is_refused_is_a_dead_letter(
 @pytest.mark.promise("P17")
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize(("bytes_max", "breaks"), [(10_000, 0), (1_000_000, 2)])
-async def test_a_message_that_never_comes_whole_is_given_up(remote, qos, bytes_max, breaks):
+async def test_an_inbound_message_that_never_arrives_completely_is_a_dead_letter(
+    remote, qos, bytes_max, breaks
+):
     """The last connections end before the remote broker has read the acknowledgement."""
     bridges = bridged(remote.port, IN, max_delivery_attempts=2)
     answer = (Puback if qos == 1 else Pubrec)(1)
@@ -324,7 +328,9 @@ async def test_an_inbound_message_without_a_local_topic_is_a_dead_letter(remote,
 
 
 @pytest.mark.parametrize(("options", "flags"), [({}, 3), ({"version": 4, "try_private": False}, 2)])
-async def test_a_refused_value_has_one_dead_letter_although_a_fetch_is_cut(remote, options, flags):
+async def test_a_refused_retained_message_that_arrives_twice_has_one_dead_letter(
+    remote, options, flags
+):
     topic = b"in" + 200 * b"/a"
     async with gateway(remote, IN, **options) as edge:
         for number, first in enumerate([flags, 11]):
@@ -338,7 +344,7 @@ async def test_a_refused_value_has_one_dead_letter_although_a_fetch_is_cut(remot
 # -------------------------------------------------------------------------- CONNECT and SUBSCRIBE
 
 
-async def test_the_connect_does_without_what_the_remote_broker_lacks(remote):
+async def test_the_bridge_retries_connect_without_the_refused_features(remote):
     async with gateway(remote, state_topic="state") as edge:
         hellos = []
         for refusal in (b"\x20\3\0\x9a\0", b"\x20\3\0\x90\0", b"\x20\2\0\1", b"\x20\2\0\1"):
@@ -412,7 +418,7 @@ async def test_a_remote_session_keeps_the_filters_that_it_was_first_granted(remo
         await until(lambda: "'a/+/#' is refused" in bridge(edge).trouble)
 
 
-async def test_a_refusal_of_all_filters_does_not_give_up_the_shared_one(remote):
+async def test_the_merged_filter_is_kept_if_the_separate_filters_are_refused_too(remote):
     async with gateway(remote, IN | {"pattern": "a/b/#"}, IN | {"pattern": "a/+/c"}) as edge:
         end = await remote.accept()
         for codes in (b"\x80", b"\x80\x80"):
@@ -445,7 +451,7 @@ async def test_a_broker_that_hangs_up_at_try_private_is_dialled_without(remote, 
     assert "refuses try_private" in caplog.text
 
 
-async def test_hang_ups_do_not_cost_try_private_once_it_was_accepted(remote):
+async def test_try_private_is_kept_through_disconnects_once_it_was_accepted(remote):
     async with gateway(remote, version=4) as edge:
         end = await remote.accept()
         await connected(edge)

@@ -44,7 +44,9 @@ async def dead(edge):
 @pytest.mark.parametrize(
     "odd", [{b"0"}, {b"11"}, {b"3", b"4", b"5", b"9"}], ids=lambda bad: str(sorted(bad))
 )
-async def test_the_others_arrive_in_order(hub, fault, qos, odd):
+async def test_poison_messages_become_dead_letters_and_the_others_arrive_in_order(
+    hub, fault, qos, odd
+):
     hub.decide = lambda packet: fault if packet.payload in odd else 0
     async with gateway(hub, inflight=4) as edge:
         await publish(edge, b"out/a", *NUMBERS, qos=qos)
@@ -58,7 +60,7 @@ async def test_the_others_arrive_in_order(hub, fault, qos, odd):
 
 
 @FAULTS
-async def test_a_bad_topic_that_fills_the_window_holds_up_no_other(hub, fault):
+async def test_a_refused_topic_that_fills_the_window_does_not_block_other_topics(hub, fault):
     hub.decide = lambda packet: fault if packet.topic == b"out/bad" else 0
     async with gateway(hub, inflight=3) as edge:
         await publish(edge, b"out/bad", *NUMBERS)
@@ -109,7 +111,7 @@ async def test_good_messages_do_not_wait_for_the_trial_of_each_bad_topic(hub):
 
 
 @FAULTS
-async def test_nothing_is_given_up_while_the_remote_broker_takes_nothing(hub, fault):
+async def test_no_message_becomes_a_dead_letter_while_all_messages_are_refused(hub, fault):
     hub.decide = lambda _: fault
     async with gateway(hub, inflight=3) as edge:
         await publish(edge, b"out/a", *NUMBERS[:5])
@@ -140,7 +142,7 @@ async def test_a_quota_for_each_ten_seconds_makes_no_dead_letter(hub, quota):
 
 
 @pytest.mark.parametrize("answer", ["drop", Reason.QUOTA_EXCEEDED])
-async def test_a_run_of_bad_messages_beyond_what_a_session_claims_is_passed(
+async def test_good_messages_pass_more_poison_messages_than_the_session_claims(
     hub, answer, monkeypatch
 ):
     monkeypatch.setattr("broker_ext.sessions.subscriber.AHEAD_MIN", 1)
@@ -153,7 +155,7 @@ async def test_a_run_of_bad_messages_beyond_what_a_session_claims_is_passed(
         assert len(await dead(edge)) == 5
 
 
-async def test_the_window_holds_after_a_search_for_controls(hub):
+async def test_the_inflight_limit_still_applies_after_poison_detection(hub):
     hub.decide = lambda _: Reason.QUOTA_EXCEEDED if len(hub.seen) < 8 else 0
     async with gateway(hub, inflight=2) as edge:
         await publish(edge, b"out/a", b"1", b"2")
@@ -185,7 +187,7 @@ async def test_a_single_message_that_ends_each_connection_is_given_up_and_its_id
         assert [one.failure for one in await dead_letters(edge)] == [Failure.UNDELIVERABLE]
 
 
-async def test_a_link_that_also_breaks_between_the_attempts_condemns_no_message(hub):
+async def test_a_link_that_also_breaks_between_attempts_causes_no_dead_letter(hub):
     hub.decide = lambda _: "drop"
     async with gateway(hub) as edge:
         await publish(edge, b"out/a", b"x")
@@ -198,7 +200,7 @@ async def test_a_link_that_also_breaks_between_the_attempts_condemns_no_message(
         assert await dead(edge) == []
 
 
-async def test_an_odd_retained_value_with_qos_0_ends_only_a_few_connections(hub):
+async def test_a_retained_qos_0_poison_message_becomes_a_dead_letter(hub):
     hub.decide = lambda packet: "drop" if packet.topic == b"out/odd" else 0
     async with gateway(hub, {"pattern": "out/#", "qos": 0}, clean_start=True) as edge:
         await connected(edge)
@@ -208,7 +210,7 @@ async def test_an_odd_retained_value_with_qos_0_ends_only_a_few_connections(hub)
         assert (await dead(edge), set(hub.payloads())) == ([b"odd"], {b"on"})
 
 
-async def test_values_beyond_the_hubs_quota_share_one_trial():
+async def test_retained_messages_beyond_the_hubs_quota_share_one_trial():
     async with running(max_retained_messages=1) as hub, gateway(hub) as edge:
         await hub.offline_session(b"office", b"out/count")
         await publish(hub, b"other", b"x", retain=True)

@@ -140,7 +140,9 @@ async def test_an_unchecked_resume_is_recorded_once(remote):
 
 
 @pytest.mark.parametrize("queue_qos0", [True, False])
-async def test_at_the_cap_an_offline_bridge_skips_and_no_bystander_loses(remote, disk, queue_qos0):
+async def test_at_max_messages_an_offline_bridge_skips_and_other_sessions_lose_nothing(
+    remote, disk, queue_qos0
+):
     offline = {"bridges": bridged(free_port()), "queue_qos0": queue_qos0}
     async with running(disk, max_messages=100, **offline) as edge:
         await edge.offline_session(b"device", b"own")
@@ -158,7 +160,7 @@ async def test_at_the_cap_an_offline_bridge_skips_and_no_bystander_loses(remote,
 
 
 @pytest.mark.promise("P5", "P6")
-async def test_at_the_cap_a_stalled_bridge_skips_no_more_than_it_must(remote, disk):
+async def test_at_max_messages_a_stalled_bridge_skips_no_more_than_necessary(remote, disk):
     bridges = bridged(remote.port, inflight=3)
     async with running(disk, max_messages=2000, bridges=bridges) as edge:
         end = await remote.accept()
@@ -182,7 +184,7 @@ async def test_at_the_cap_a_stalled_bridge_skips_no_more_than_it_must(remote, di
         assert set(await losses(edge)) == {(SESSION, 410, "max_messages")}
 
 
-async def test_a_refused_subscription_is_trouble_and_outbound_messages_still_cross(remote):
+async def test_a_refused_subscription_is_reported_and_outbound_messages_still_cross(remote):
     async with gateway(remote, {"pattern": "a", "direction": "both"}) as edge:
         end = await remote.accept()
         end.send(Suback((await end.next(Subscribe)).packet_id, b"\x87"))
@@ -197,7 +199,7 @@ async def test_a_refused_subscription_is_trouble_and_outbound_messages_still_cro
         assert bridge(edge).trouble == ""
 
 
-async def test_a_message_that_no_pattern_takes_is_acknowledged_and_counted(remote):
+async def test_a_message_that_matches_no_pattern_is_acknowledged_and_counted(remote):
     async with gateway(remote) as edge:
         await edge.offline_session(b"device", b"#")
         end = await remote.dialled()
@@ -208,7 +210,7 @@ async def test_a_message_that_no_pattern_takes_is_acknowledged_and_counted(remot
 
 
 @pytest.mark.promise("P17")
-async def test_a_new_store_whose_first_connack_is_lost_is_a_recorded_loss(broker):
+async def test_a_replaced_hub_is_a_recorded_loss_even_if_its_first_connack_is_lost(broker):
     async with running() as new_hub, gateway(broker, OUT, client_id="site") as edge:
         await connected(edge)
         await publish(edge, b"out/a", b"value", retain=True)

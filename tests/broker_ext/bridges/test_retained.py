@@ -129,7 +129,9 @@ async def test_changes_and_deletions_of_an_outage_reach_the_other_end(broker, qo
 @pytest.mark.parametrize(
     ("ours", "theirs"), [(b"ours", b"theirs"), (b"", b"theirs"), (b"ours", b"")]
 )
-async def test_a_change_of_an_outage_outlasts_a_queued_remote_one(broker, version, ours, theirs):
+async def test_a_local_change_during_an_outage_wins_over_a_queued_remote_change(
+    broker, version, ours, theirs
+):
     async with deployment(broker, version=version) as both:
         await both.edge.offline_session(b"device", b"a")
         await both.settle()
@@ -161,7 +163,7 @@ async def test_an_immediate_answer_is_delivered_once_retained_and_not_sent_back(
         await device.quiet()
 
 
-async def test_a_second_conflict_while_a_topic_is_read_has_it_read_again(broker):
+async def test_a_second_conflict_during_a_read_causes_another_read(broker):
     async with deployment(broker) as both:
         await both.settle()
         metrics = bridge(both.edge).metrics
@@ -176,7 +178,7 @@ async def test_a_second_conflict_while_a_topic_is_read_has_it_read_again(broker)
 
 
 @pytest.mark.parametrize("switches_back", [False, True])
-async def test_a_familiar_payload_is_delivered_while_its_topic_is_read(broker, switches_back):
+async def test_a_repeated_payload_is_delivered_while_its_topic_is_read(broker, switches_back):
     async with deployment(broker) as both:
         await both.edge.offline_session(b"device", b"a")
         await both.settle()
@@ -243,7 +245,7 @@ async def test_a_restart_leaves_neither_a_conflict_nor_its_subscription(broker, 
         assert remote_filters(broker) == {b"#"}
 
 
-async def test_values_that_pass_each_other_on_the_link_end_as_one(broker):
+async def test_both_brokers_converge_after_simultaneous_writes(broker):
     async with deployment(broker) as both:
         await both.settle()
         for end, payload in ((both.edge, b"ours"), (broker, b"theirs")):
@@ -255,7 +257,7 @@ async def test_values_that_pass_each_other_on_the_link_end_as_one(broker):
 
 @pytest.mark.promise("P5")
 @pytest.mark.parametrize("version", [4, 5])
-async def test_a_download_repeats_no_message_and_swallows_no_repetition(broker, version):
+async def test_a_download_adds_no_duplicate_and_drops_no_repeated_publish(broker, version):
     async with deployment(broker, 2, version=version) as both:
         await both.edge.offline_session(b"device", (b"a", 2))
         await both.settle()
@@ -293,7 +295,7 @@ async def test_a_hub_that_has_lost_everything_gets_our_values_and_deletes_none(b
     ],
     ids=str,
 )
-async def test_when_a_connection_downloads(broker, options, qos, downloads):
+async def test_downloads_depend_on_qos_version_and_retained_sync(broker, options, qos, downloads):
     """The first two connections resume the session, and the third finds it lost."""
     async with deployment(broker, 1, "in", **options) as both:
         await both.settle()
@@ -312,7 +314,7 @@ async def test_when_a_connection_downloads(broker, options, qos, downloads):
 async def test_only_the_pattern_with_an_unqueued_change_is_downloaded(broker, tmp_path):
     patterns = [{"pattern": name, "direction": "in", "qos": qos} for qos, name in enumerate("ab")]
     await retain(broker, a=b"old", b=b"old")
-    async with card(broker, tmp_path / "data", *patterns) as both:
+    async with gateway_on_disk(broker, tmp_path / "data", *patterns) as both:
         async with both.outage():
             await retain(broker, a=b"new")
         assert both.values() == 2 * [{b"a": b"new", b"b": b"old"}]
@@ -330,7 +332,7 @@ async def test_a_hub_with_too_many_values_to_search_is_downloaded(broker, monkey
 
 
 @pytest.mark.promise("P5")
-async def test_a_copy_is_recognised_however_late_it_comes(broker):
+async def test_a_late_downloaded_copy_is_not_delivered_as_a_new_message(broker):
     async with deployment(broker, 2, "in") as both:
         await retain(broker, 2, a=b"x")
         await both.settle()
@@ -382,7 +384,9 @@ async def test_a_value_with_qos_0_that_is_lost_on_the_link_is_sent_again(remote)
 
 
 @pytest.mark.parametrize(("first", "second"), [(2, 0), (2, 1), (1, 0), (1, 2)])
-async def test_a_value_waits_for_one_of_its_topic_with_another_qos(remote, first, second):
+async def test_a_value_waits_for_an_earlier_value_of_its_topic_with_another_qos(
+    remote, first, second
+):
     """Mosquitto applies a message with QoS 2 at its PUBREL, and aedes each QoS at its own pace."""
     async with gateway(remote, {"pattern": "a", "qos": 2}) as edge:
         end = await remote.accept()
@@ -399,7 +403,7 @@ async def test_a_value_waits_for_one_of_its_topic_with_another_qos(remote, first
         assert (deletion.payload, deletion.qos) == (b"", second)
 
 
-async def test_a_value_that_is_ignored_holds_up_its_topic_for_one_connection(remote):
+async def test_an_unacknowledged_value_blocks_its_topic_only_until_the_reconnect(remote):
     async with gateway(remote, {"pattern": "a", "qos": 2}, ack_timeout=1) as edge:
         end = await remote.accept()
         await retain(edge, 1, a=b"ignored")
@@ -444,7 +448,7 @@ async def test_a_value_that_an_operator_deletes_is_deleted_at_the_hub(broker):
 
 
 @asynccontextmanager
-async def card(hub, path, *patterns):
+async def gateway_on_disk(hub, path, *patterns):
     """A gateway whose store is in this directory."""
     uplink = Uplink(free_port(), hub.port, 0)
     await uplink.restore()
@@ -462,7 +466,7 @@ async def card(hub, path, *patterns):
 async def test_a_restored_gateway_downloads_what_it_has_written_since(broker, tmp_path):
     pattern = {"pattern": "#", "direction": "both"}
     data, backup = tmp_path / "data", tmp_path / "backup"
-    async with card(broker, data, pattern) as both:
+    async with gateway_on_disk(broker, data, pattern) as both:
         await retain(both.edge, a=b"1", b=b"1")
         await both.settle()
         async with both.outage():
@@ -471,7 +475,7 @@ async def test_a_restored_gateway_downloads_what_it_has_written_since(broker, tm
         await retain(both.edge, a=b"newer", b=b"")
         await both.settle()
     restore(backup, data / "sqlite", keep_in=tmp_path / "replaced")
-    async with card(broker, data, pattern) as both:
+    async with gateway_on_disk(broker, data, pattern) as both:
         at_hub = {b"a": b"newer", b"c": b"pending"}
         assert both.values() == [at_hub | {b"b": b"1"}, at_hub]
 
@@ -484,7 +488,7 @@ async def test_the_changes_in_a_backup_replace_only_older_values(
     pattern = {"pattern": "#", "direction": "both", "qos": qos}
     data, backup = tmp_path / "data", tmp_path / "backup"
     wanted = dict.fromkeys([b"a", b"c", b"new"], b"pending")
-    async with card(broker, data, pattern) as both:
+    async with gateway_on_disk(broker, data, pattern) as both:
         await retain(both.edge, a=b"old", b=b"old", c=b"old", d=b"old")
         await both.settle()
         both.uplink.cut()
@@ -505,13 +509,13 @@ async def test_the_changes_in_a_backup_replace_only_older_values(
     ) as edge:
         await retain(edge, d=b"after the restore")
     await broker.offline_session(b"backend", b"a")
-    async with card(broker, data, pattern) as both:
+    async with gateway_on_disk(broker, data, pattern) as both:
         await both.settle()
         assert both.values() == 2 * [wanted | {b"d": b"after the restore"}]
         assert (b"first" in await broker.history()) == bool(qos)
 
 
-async def test_a_new_card_gets_the_values_of_the_old_one_and_no_echo(broker):
+async def test_a_gateway_with_a_new_store_downloads_its_old_values_and_gets_no_echo(broker):
     async with deployment(broker) as old:
         await retain(old.edge, ours=b"1")
         await retain(broker, theirs=b"2")
@@ -618,7 +622,9 @@ async def test_a_remote_broker_that_clears_retain_doubles_no_value_and_deletes_n
 
 
 @pytest.mark.parametrize("is_session_lost", [False, True])
-async def test_a_store_without_notes_replaces_only_what_its_backlog_has(broker, is_session_lost):
+async def test_without_bridge_state_only_topics_in_the_backlog_overwrite_the_hub(
+    broker, is_session_lost
+):
     """A store from an earlier release or from an import has no stored bridge state."""
     async with deployment(broker, version=4, try_private=False) as both:
         await retain(both.edge, a=b"old", b=b"old", c=b"old")
@@ -682,7 +688,7 @@ async def test_an_old_value_that_was_never_acknowledged_does_not_undo_a_change(r
         assert edge.core.retained.get(b"a").payload == b"new"
 
 
-async def test_a_value_that_this_broker_has_no_room_for_is_not_deleted_at_the_hub(broker):
+async def test_a_value_beyond_the_gateways_retained_limit_is_not_deleted_at_the_hub(broker):
     bridges = bridged(broker.port, {"pattern": "#"})
     async with running(bridges=bridges, max_retained_messages=1) as edge:
         await retain(edge, a=b"1", b=b"2")
@@ -691,7 +697,7 @@ async def test_a_value_that_this_broker_has_no_room_for_is_not_deleted_at_the_hu
 
 
 @pytest.mark.promise("P5")
-async def test_a_download_does_not_repeat_a_value_that_this_broker_has_no_room_for(broker):
+async def test_a_download_does_not_repeat_a_value_beyond_the_gateways_retained_limit(broker):
     bridges = bridged(broker.port, {"pattern": "#", "direction": "in", "qos": 2}, version=4)
     async with running(bridges=bridges, max_retained_messages=1) as edge:
         await edge.offline_session(b"device", (b"#", 2))
@@ -706,7 +712,7 @@ async def test_a_download_does_not_repeat_a_value_that_this_broker_has_no_room_f
         assert await edge.history() == [b"1", b"2"]
 
 
-async def test_the_notes_name_no_topic_in_their_keys_and_end_with_the_session(remote, disk):
+async def test_bridge_state_has_no_topic_in_its_keys_and_expires_with_the_session(remote, disk):
     async with gateway(remote, backend=disk) as edge:
         await publish(edge, b"out/secret", b"x", retain=True)
         await edge.restart(bridges=())

@@ -32,7 +32,7 @@ def test_a_topic_is_mapped_there_and_back(pattern, local_prefix, remote_prefix, 
     assert topics.to_local(remote) == local
 
 
-def test_the_first_pattern_of_the_direction_maps():
+def test_the_first_matching_pattern_of_the_direction_applies():
     topics = topic_map(("a", "in", "", "0/"), ("a", "out", "", "1/"), ("#", "out", "", "2/"))
     assert [topics.to_remote(name) for name in (b"a", b"b")] == [b"1/a", b"2/b"]
     assert topics.to_local(b"1/a") is None
@@ -62,6 +62,6 @@ def test_covering_filters_match_each_topic_of_qos_2_once():
                 assert sum(matches(name, topic) for name in merged) == 1, (own, topic)
 
 
-def test_below_qos_2_no_filter_brings_or_queues_more():
+def test_below_qos_2_merging_widens_no_filter_and_raises_no_qos():
     own = {b"#": 0, b"a/#": 1, b"+/b": 1}
     assert covering(own | {b"a/c": 0}) == own

@@ -70,7 +70,7 @@ async def test_messages_arrive_in_order_and_are_done_when_acknowledged(
         assert remote.connects[0].version == version
 
 
-async def test_a_message_waits_for_one_of_its_topic_with_another_qos() -> None:
+async def test_a_message_waits_for_an_earlier_message_of_its_topic_with_another_qos() -> None:
     async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
         remote.decide = lambda _: "keep"
         for topic, qos in [(b"alerts/a", 2), (b"alerts/b", 1), (b"alerts/a", 1)]:
@@ -83,7 +83,7 @@ async def test_a_message_waits_for_one_of_its_topic_with_another_qos() -> None:
         await done(broker, 3, "up")
 
 
-async def test_packet_identifier_in_use_confirms_a_repetition() -> None:
+async def test_packet_identifier_in_use_counts_as_success_for_a_retransmission() -> None:
     async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
         remote.decide = lambda _: "keep"
         await publish(broker, b"1", qos=2)
@@ -248,13 +248,13 @@ async def test_a_refused_bridge_tries_again_with_a_clean_start(
         (0x99, Failure.REJECTED),
     ],
 )
-async def test_a_reason_code_is_a_class_of_failure(reason: int, failure: Failure) -> None:
+async def test_each_reason_code_maps_to_a_kind_of_failure(reason: int, failure: Failure) -> None:
     assert failure_of(reason) is failure
 
 
 @QOS
 @pytest.mark.promise("P17")
-async def test_a_refused_message_is_no_done_one_and_the_others_go_on(
+async def test_refused_messages_become_dead_letters_and_the_others_are_delivered(
     backend: Backend, qos: int
 ) -> None:
     async with (
@@ -275,7 +275,7 @@ async def test_a_refused_message_is_no_done_one_and_the_others_go_on(
 @pytest.mark.case("HK-09")
 @VERSIONS
 @pytest.mark.promise("P17")
-async def test_a_message_that_costs_the_connection_each_time_does_not_block_the_others(
+async def test_a_message_that_always_causes_a_disconnect_does_not_block_the_others(
     backend: Backend, version: int
 ) -> None:
     async with (
@@ -293,7 +293,7 @@ async def test_a_message_that_costs_the_connection_each_time_does_not_block_the_
         assert set(remote.payloads()) == {b"1", b"2", b"3"}
 
 
-async def test_no_more_are_in_flight_than_the_other_broker_takes(backend: Backend) -> None:
+async def test_the_remote_receive_maximum_limits_the_messages_in_flight(backend: Backend) -> None:
     async with (
         scripted(receive_max=7) as remote,
         running(backend, sinks=to(remote, inflight=50)) as broker,
@@ -309,7 +309,7 @@ async def test_no_more_are_in_flight_than_the_other_broker_takes(backend: Backen
 
 
 @pytest.mark.promise("P17")
-async def test_a_message_that_the_other_broker_has_no_room_for_costs_no_connection(
+async def test_a_message_above_the_remote_packet_size_is_a_dead_letter_without_a_disconnect(
     backend: Backend,
 ) -> None:
     async with (
@@ -326,7 +326,7 @@ async def test_a_message_that_the_other_broker_has_no_room_for_costs_no_connecti
 
 
 @VERSIONS
-async def test_a_bridge_looks_at_the_certificate(
+async def test_the_server_certificate_is_verified(
     backend: Backend, version: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate, key = self_signed(tmp_path)
@@ -342,7 +342,7 @@ async def test_a_bridge_looks_at_the_certificate(
         assert remote.payloads() == [b"%d" % n for n in range(20)]
 
 
-async def test_what_belongs_to_a_message_goes_with_it(backend: Backend) -> None:
+async def test_qos_retain_expiry_and_properties_are_forwarded(backend: Backend) -> None:
     pairs = (
         (Property.PAYLOAD_FORMAT_INDICATOR, 1),
         (Property.CONTENT_TYPE, b"text/plain"),
@@ -375,7 +375,7 @@ async def test_retain_is_left_out_where_so_configured(backend: Backend) -> None:
         assert not remote.taken[0].retain
 
 
-async def test_user_and_password_are_sent_and_not_told(
+async def test_credentials_are_sent_and_the_password_is_not_logged(
     backend: Backend, tmp_path: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -401,7 +401,7 @@ async def test_two_brokers_of_one_configuration_have_two_client_ids() -> None:
 
 
 @pytest.mark.case("HK-06")
-async def test_a_stop_leaves_what_was_sent_to_its_lease(
+async def test_messages_in_flight_at_a_stop_stay_claimed_and_are_resent_after_the_restart(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from broker_ext.sinks import sink as sink_module  # noqa: PLC0415
@@ -447,7 +447,9 @@ async def test_a_broker_that_does_not_answer_delays_no_stop(backend: Backend) ->
                 await broker.core.sinks.stop()
 
 
-async def test_between_two_brokers_of_ours(backend: Backend) -> None:
+async def test_messages_reach_a_real_broker_in_order_with_the_topic_prefix(
+    backend: Backend,
+) -> None:
     async with running() as upstream:
         reader = await upstream.subscriber(b"reader", (b"site/#", 2))
         settings = BridgeSettings(
@@ -466,7 +468,7 @@ async def test_between_two_brokers_of_ours(backend: Backend) -> None:
             await done(broker, 200, "up")
 
 
-async def test_a_broker_that_answers_pings_but_no_publish_gets_it_again() -> None:
+async def test_an_unacknowledged_message_is_resent_although_pings_are_answered() -> None:
     async with scripted() as remote, running(sinks=to(remote, keep_alive=1)) as broker:
         remote.decide = lambda packet: 0 if packet.dup else "keep"
         await publish(broker, b"1")

@@ -41,13 +41,13 @@ def test_only_errors_in_a_row_begin_a_pause() -> None:
 
 
 @pytest.mark.parametrize("failure", [Failure.THROTTLED, Failure.INDETERMINATE])
-def test_a_destination_may_ask_for_a_time(failure: Failure) -> None:
+def test_a_retry_time_from_the_destination_sets_the_pause(failure: Failure) -> None:
     pauses = CircuitBreaker()
     assert pauses.note(SendResult(failure, retry_at_ms=90_000), 0)
     assert pauses.until_ms == 90_000
 
 
-def test_sends_that_were_in_flight_make_a_pause_no_longer_unless_they_are_asked_to() -> None:
+def test_late_failures_extend_a_pause_only_with_a_retry_time() -> None:
     pauses = CircuitBreaker()
     pauses.note(BUSY, 0)
     assert not any(pauses.note(BUSY, 500) for _ in range(20))
@@ -57,7 +57,7 @@ def test_sends_that_were_in_flight_make_a_pause_no_longer_unless_they_are_asked_
     assert (pauses.until_ms, pauses.limit(16, 5_000)) == (5_000, 1)
 
 
-def test_what_is_about_one_message_is_no_reason_for_a_pause() -> None:
+def test_expired_messages_and_internal_errors_cause_no_pause() -> None:
     pauses = CircuitBreaker()
     for failure in (Failure.EXPIRED, Failure.UNEXPECTED):
         assert not any(pauses.note(SendResult(failure), 0) for _ in range(2 * ERRORS_BEFORE_PAUSE))

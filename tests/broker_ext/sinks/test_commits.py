@@ -51,7 +51,7 @@ async def test_a_lone_message_costs_one_commit_beside_its_own(broker: Broker) ->
     assert broker.core.committer.batches - before == 2
 
 
-async def test_a_hundred_in_a_row_cost_no_commit_but_their_own(
+async def test_consecutive_messages_need_no_additional_commit(
     broker: Broker, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "SETTLE_S", 60)  # however slow the machine is
@@ -65,7 +65,7 @@ async def test_a_hundred_in_a_row_cost_no_commit_but_their_own(
     assert sink(broker).metrics.done == 100, "the last one waits for another message"
 
 
-async def test_a_hundred_at_once_cost_half_as_many_commits(
+async def test_a_burst_of_100_messages_needs_at_most_50_commits(
     broker: Broker, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "SETTLE_S", 60)
@@ -80,7 +80,7 @@ async def test_a_hundred_at_once_cost_half_as_many_commits(
 
 
 @pytest.mark.promise("P17")
-async def test_a_crash_before_an_answer_is_written_sends_the_message_again(
+async def test_a_crash_before_the_settlement_is_committed_resends_the_message(
     broker: Broker, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     receiver.decide = lambda request: Answer(422 if request.body == b"poison" else 204)
@@ -100,7 +100,7 @@ async def test_a_crash_before_an_answer_is_written_sends_the_message_again(
 
 
 @pytest.mark.campaign
-async def test_no_commit_takes_all_of_a_flood_and_nothing_is_missed(
+async def test_a_burst_is_enqueued_in_bounded_batches_without_loss(
     backend: Backend, receiver: Receiver
 ) -> None:
     async with running(backend, sinks=hook(receiver, workers=1, outstanding=700)) as broker:

@@ -34,20 +34,22 @@ def rejecting(receiver: Receiver, *payloads: bytes) -> None:
     receiver.decide = decide
 
 
-async def died(broker: Broker, number: int) -> None:
+async def wait_for_dead_letters(broker: Broker, number: int) -> None:
     async def enough() -> bool:
         return (await backlog(broker)).dead >= number
 
     await until(enough)
 
 
-async def test_metrics_and_dead_letters_are_told_without_a_payload(backend: Backend) -> None:
+async def test_dead_letters_are_listed_and_the_payload_is_shown_only_on_request(
+    backend: Backend,
+) -> None:
     async with answering() as receiver:
         rejecting(receiver, b"poison")
         async with running(backend, sinks=hook(receiver, workers=1)) as broker:
             await publish(broker, b"1", b"poison", b"poison", b"poison", b"2")
             await done(broker, 2)
-            await died(broker, 3)
+            await wait_for_dead_letters(broker, 3)
             (told,) = await ask(broker, "outbox_backlog")
             assert (told["queue"], told["done"], told["dead"]) == ("alerts", 2, 3)
             assert told["destination"] == f"http://127.0.0.1:{receiver.port}"
@@ -75,7 +77,7 @@ async def test_a_reissue_is_a_fresh_message_due_at_once_and_in_the_audit(backend
         rejecting(receiver, b"poison")
         async with running(backend, sinks=hook(receiver)) as broker:
             await publish(broker, b"poison")
-            await died(broker, 1)
+            await wait_for_dead_letters(broker, 1)
             receiver.decide = None
             told = await ask(broker, "outbox_reissue", message_id=1, actor="alice")
             assert told == {"message_id": 1, "new_id": 2, "queue": "alerts"}
@@ -94,7 +96,7 @@ async def test_a_reissue_is_a_fresh_message_due_at_once_and_in_the_audit(backend
             assert record["at_ms"] == broker.clock.now_ms()
 
 
-async def test_what_is_not_there_is_refused_in_our_words(backend: Backend) -> None:
+async def test_an_unknown_message_or_an_invalid_page_cursor_is_refused(backend: Backend) -> None:
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
         for name in ("outbox_show", "outbox_reissue"):
             more = {"actor": "a"} if name == "outbox_reissue" else {}
@@ -164,7 +166,7 @@ async def test_a_purge_deletes_what_is_old_enough_of_one_sink_or_all(
             await publish(broker, b"1", topic=b"more")
             await done(broker, 30)
             await done(broker, 1, "more")
-            await died(broker, 1)
+            await wait_for_dead_letters(broker, 1)
             await drained(broker)
             keep: dict[str, Any] = {"done_kept_ms": 1000, "dead_kept_ms": 1000}
             assert await ask(broker, "outbox_purge", **keep) == {"messages": 0, "more": False}

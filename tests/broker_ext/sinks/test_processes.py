@@ -66,7 +66,9 @@ def test_a_broker_that_is_killed_delivers_everything_acknowledged(
 
 @STORES
 @pytest.mark.promise("P17")
-def test_a_bridge_outlives_the_broker_behind_it_and_its_own(tmp_path: Path, store: str) -> None:
+def test_a_bridge_sink_loses_nothing_when_both_brokers_are_killed(
+    tmp_path: Path, store: str
+) -> None:
     got: list[bytes] = []
     subscribed = threading.Event()
     upstream_arguments = configured(tmp_path, "upstream", {}, store)

@@ -8,7 +8,7 @@ from tests.support.mqtt import running
 from tests.support.waiting import until
 
 
-async def test_qos_0_is_sent_in_its_place_with_ids_of_its_own(backend):
+async def test_qos_0_is_sent_in_order_with_unique_webhook_ids(backend):
     async with (
         answering() as receiver,
         running(backend, sinks=hook(receiver, workers=1, qos0=True)) as broker,
@@ -22,7 +22,7 @@ async def test_qos_0_is_sent_in_its_place_with_ids_of_its_own(backend):
         assert await broker.store.check() == []
 
 
-async def test_qos_0_yields_when_the_outbox_is_full():
+async def test_qos_0_is_dropped_when_the_outbox_is_full():
     async with (
         answering() as receiver,
         running(sinks=hook(receiver, workers=1, qos0=True, outstanding=2)) as broker,

@@ -44,7 +44,7 @@ from tests.support.waiting import until
 SECRET = b"hunter2-the-secret"
 
 
-async def test_what_matches_is_delivered_once_and_its_history_may_go(backend: Backend) -> None:
+async def test_matching_messages_are_delivered_once_and_then_compacted(backend: Backend) -> None:
     async with (
         answering() as receiver,
         running(backend, sinks=hook(receiver, workers=1)) as broker,
@@ -65,7 +65,7 @@ async def test_what_matches_is_delivered_once_and_its_history_may_go(backend: Ba
         assert (await broker.store.log()).floor == (await broker.store.log()).head == 50
 
 
-async def test_workers_send_at_once_and_no_more_than_there_are(backend: Backend) -> None:
+async def test_the_number_of_workers_limits_concurrent_requests(backend: Backend) -> None:
     gate = asyncio.Event()
     async with answering() as receiver:
         receiver.default = Answer(stall=gate)
@@ -80,7 +80,9 @@ async def test_workers_send_at_once_and_no_more_than_there_are(backend: Backend)
 
 
 @pytest.mark.promise("P17")
-async def test_a_receiver_that_is_down_costs_a_cursor_and_no_attempts(backend: Backend) -> None:
+async def test_during_an_outage_the_backlog_stays_in_the_history_and_uses_no_attempts(
+    backend: Backend,
+) -> None:
     receiver = await Receiver().start()
     await receiver.stop()
     options = hook(receiver, outstanding=20)
@@ -103,7 +105,7 @@ async def test_a_receiver_that_is_down_costs_a_cursor_and_no_attempts(backend: B
     await receiver.stop()
 
 
-async def test_what_is_claimed_while_a_pause_begins_is_given_back(backend: Backend) -> None:
+async def test_a_message_claimed_as_a_pause_begins_is_released(backend: Backend) -> None:
     gate = asyncio.Event()
     receiver = await Receiver().start()
     receiver.answers.append(Answer(429, {"retry-after": "60"}, stall=gate))
@@ -122,7 +124,7 @@ async def test_what_is_claimed_while_a_pause_begins_is_given_back(backend: Backe
     await receiver.stop()
 
 
-async def test_one_goes_first_after_a_pause(backend: Backend) -> None:
+async def test_a_single_message_probes_the_endpoint_after_a_pause(backend: Backend) -> None:
     receiver = await Receiver().start()
     await receiver.stop()
     async with running(backend, sinks=hook(receiver)) as broker:
@@ -177,7 +179,9 @@ async def test_a_retry_after_of_more_than_a_day_does_not_stop_a_sink(
 
 
 @pytest.mark.promise("P17")
-async def test_a_rejected_message_is_dead_at_once_and_the_others_go_on(backend: Backend) -> None:
+async def test_a_rejected_message_is_a_dead_letter_at_once_and_the_others_are_delivered(
+    backend: Backend,
+) -> None:
     def decide(request: Request) -> Answer:
         return Answer(422 if request.body == b"poison" else 204)
 
@@ -196,7 +200,7 @@ async def test_a_rejected_message_is_dead_at_once_and_the_others_go_on(backend: 
 
 
 @pytest.mark.promise("P17")
-async def test_attempts_follow_the_schedule_and_end(backend: Backend) -> None:
+async def test_retries_follow_the_schedule_and_end_in_a_dead_letter(backend: Backend) -> None:
     async with answering() as receiver:
         receiver.default = Answer(500)
         async with running(backend, sinks=hook(receiver, retry=(5, 30))) as broker:
@@ -215,7 +219,7 @@ async def test_attempts_follow_the_schedule_and_end(backend: Backend) -> None:
 
 @pytest.mark.parametrize("how", ["stalls", "cuts"])
 @pytest.mark.promise("P17")
-async def test_what_may_have_been_taken_is_sent_again_under_the_same_id(
+async def test_a_request_without_a_response_is_retried_with_the_same_webhook_id(
     backend: Backend, how: str
 ) -> None:
     gate = asyncio.Event()
@@ -253,7 +257,7 @@ async def test_a_message_is_not_repeated_while_it_is_being_sent(backend: Backend
 
 
 @pytest.mark.case("HK-06")
-async def test_a_stop_gives_back_what_was_not_begun_and_leaves_the_rest_to_its_lease(
+async def test_a_stop_releases_unsent_messages_and_keeps_those_in_flight_claimed(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sink_module, "GRACE_S", 0.05)
@@ -299,7 +303,7 @@ async def test_a_crash_repeats_what_was_in_flight_and_loses_nothing(backend: Bac
 
 
 @pytest.mark.promise("P16")
-async def test_what_a_plugin_had_leased_when_the_broker_died_is_due_at_once(
+async def test_a_message_leased_by_a_plugin_is_due_at_once_after_a_crash(
     backend: Backend,
 ) -> None:
     async with running(backend) as broker:
@@ -312,7 +316,9 @@ async def test_what_a_plugin_had_leased_when_the_broker_died_is_due_at_once(
 
 @pytest.mark.case("HK-09")
 @pytest.mark.promise("P17")
-async def test_a_message_that_kills_the_broker_each_time_ends(backend: Backend) -> None:
+async def test_a_message_that_is_in_flight_at_every_crash_becomes_a_dead_letter(
+    backend: Backend,
+) -> None:
     gate = asyncio.Event()
     async with answering() as receiver:
         receiver.decide = lambda one: Answer(stall=gate if one.body == b"poison" else None)
@@ -330,7 +336,7 @@ async def test_a_message_that_kills_the_broker_each_time_ends(backend: Backend) 
 
 @pytest.mark.case("HK-09")
 @pytest.mark.promise("P17")
-async def test_a_message_that_our_own_code_fails_on_ends_without_a_word_of_it(
+async def test_an_internal_error_causes_a_dead_letter_and_logs_no_payload(
     backend: Backend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -359,7 +365,7 @@ async def test_a_message_that_our_own_code_fails_on_ends_without_a_word_of_it(
 
 
 @pytest.mark.promise("P17")
-async def test_while_the_disk_is_full_nothing_is_lost_and_it_goes_on_by_itself(
+async def test_delivery_resumes_without_loss_after_a_full_disk(
     backend: Backend,
 ) -> None:
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
@@ -380,7 +386,7 @@ async def test_while_the_disk_is_full_nothing_is_lost_and_it_goes_on_by_itself(
 
 
 @pytest.mark.promise("P17")
-async def test_what_a_failed_write_had_is_fed_again_in_order(
+async def test_messages_of_a_failed_write_are_enqueued_again_in_order(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sink_module, "AGAIN_S", 0.01)
@@ -398,7 +404,7 @@ async def test_what_a_failed_write_had_is_fed_again_in_order(
         assert sink(broker).metrics.fed == 3
 
 
-async def test_what_expired_in_the_outbox_takes_no_room(
+async def test_expired_messages_free_their_space_in_the_outbox(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sink_module, "OUTSTANDING_BYTES_MAX", 3_000)
@@ -436,7 +442,9 @@ async def test_after_an_outage_each_request_has_the_time_of_its_message(backend:
     assert {one["payload"]: one["time_ms"] for one in map(json.loads, bodies(receiver))} == times
 
 
-async def test_what_expired_in_the_history_does_not_enter_the_outbox(backend: Backend) -> None:
+async def test_a_message_that_expired_in_the_history_does_not_enter_the_outbox(
+    backend: Backend,
+) -> None:
     receiver = await Receiver().start()
     await receiver.stop()
     async with running(backend, sinks=hook(receiver, outstanding=1)) as broker:
@@ -479,7 +487,7 @@ async def test_a_message_is_not_sent_after_its_deadline(backend: Backend) -> Non
 # ------------------------------------------------------------------------- the position
 
 
-async def test_a_new_sink_begins_at_the_head_or_where_it_is_told(backend: Backend) -> None:
+async def test_a_new_sink_begins_at_the_position_of_its_start_option(backend: Backend) -> None:
     async with running(backend, history_filters=("alerts/#",)) as broker:
         await publish(broker, *(b"%d" % n for n in range(1, 6)))
         for start, expected in (
@@ -507,7 +515,7 @@ async def test_a_new_sink_begins_at_the_head_or_where_it_is_told(backend: Backen
                 await broker.start(history_filters=("alerts/#",))
 
 
-async def test_filters_may_change_and_what_they_had_is_not_repeated(backend: Backend) -> None:
+async def test_changing_the_filters_repeats_no_message(backend: Backend) -> None:
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
         await publish(broker, b"1")
         await done(broker, 1)
@@ -563,7 +571,9 @@ async def test_a_sink_that_is_no_longer_configured_skips_before_a_session_is_res
         assert sorted(bodies(receiver), key=int) == payloads[skipped:]
 
 
-async def test_a_sink_that_was_offline_for_long_has_its_position(backend: Backend) -> None:
+async def test_a_configured_sink_still_delivers_after_a_long_broker_downtime(
+    backend: Backend,
+) -> None:
     async with answering() as receiver, running(backend, sinks=hook(receiver)) as broker:
         await publish(broker, b"1")
         await done(broker, 1)
@@ -577,7 +587,7 @@ async def test_a_sink_that_was_offline_for_long_has_its_position(backend: Backen
 
 @pytest.mark.parametrize("policy", ["reset", "skip"])
 @pytest.mark.promise("P17")
-async def test_history_that_is_pruned_behind_a_sink_is_told(
+async def test_messages_deleted_before_a_sink_reads_them_are_reported_as_skipped(
     backend: Backend, policy: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     receiver = await Receiver().start()
@@ -664,7 +674,9 @@ async def test_another_generation_is_resumed_or_reset_as_for_sessions(
     await receiver.stop()
 
 
-async def test_a_quiet_sink_follows_the_head(backend: Backend) -> None:
+async def test_the_cursor_of_a_sink_advances_past_messages_that_do_not_match(
+    backend: Backend,
+) -> None:
     async with (
         answering() as receiver,
         running(backend, sinks=hook(receiver), history_filters=("other",)) as broker,
@@ -692,7 +704,9 @@ async def test_no_mqtt_client_can_have_the_id_of_a_sink(backend: Backend) -> Non
 # ---------------------------------------------------------- purging, logs and compaction
 
 
-async def test_what_ended_long_ago_is_purged(backend: Backend) -> None:
+async def test_done_messages_are_purged_after_30_days_and_dead_letters_after_90(
+    backend: Backend,
+) -> None:
     def decide(request: Request) -> Answer:
         return Answer(400 if request.body == b"dead" else 204)
 

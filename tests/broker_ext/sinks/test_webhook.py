@@ -57,7 +57,7 @@ def properties(*pairs: tuple[int, Any]) -> bytes:
         *((status, Failure.INDETERMINATE) for status in (500, 501, 502, 503, 504, 599)),
     ],
 )
-async def test_a_status_is_a_class_of_failure(status: int, failure: Failure) -> None:
+async def test_each_http_status_maps_to_a_kind_of_failure(status: int, failure: Failure) -> None:
     assert failure_of(status) is failure
     if status in {304, 204}:
         return
@@ -101,7 +101,7 @@ def test_retry_after_is_seconds_or_a_date(value: str | None, expected: int) -> N
 
 
 @pytest.mark.parametrize("status", [429, 503, 408])
-async def test_retry_after_is_told_with_what_is_retried(status: int) -> None:
+async def test_retry_after_sets_the_retry_time_of_the_result(status: int) -> None:
     async with (
         answering(Answer(status, {"retry-after": "9"})) as receiver,
         webhook(receiver.url) as sender,
@@ -110,7 +110,7 @@ async def test_retry_after_is_told_with_what_is_retried(status: int) -> None:
 
 
 @pytest.mark.parametrize("ms", [3_600_000, -3_600_000])
-async def test_the_time_that_is_told_and_heard_is_the_one_that_others_have(ms: int) -> None:
+async def test_timestamps_and_retry_after_dates_use_the_corrected_wall_clock(ms: int) -> None:
     """The wall clock was wrong when the broker started, and was set right since."""
     clock = ManualClock(NOW_MS - ms)
     clock.set_right(ms=ms)
@@ -125,7 +125,7 @@ async def test_the_time_that_is_told_and_heard_is_the_one_that_others_have(ms: i
     assert clock.now_ms() == NOW_MS - ms, "no deadline has moved"
 
 
-async def test_what_is_sent() -> None:
+async def test_a_request_has_the_expected_headers_and_json_body() -> None:
     message = outgoing("grün".encode(), topic="alerts/küche 1".encode(), attempt=3, flags=RETAINED)
     async with answering() as receiver:
         async with webhook(receiver.url, headers={"X-Site": "north"}) as sender:
@@ -157,7 +157,7 @@ async def test_what_is_sent() -> None:
     }
 
 
-def test_what_is_no_text_is_base64_and_properties_are_told() -> None:
+def test_the_json_body_has_properties_and_base64_for_binary_payloads() -> None:
     raw = properties(
         (Property.CONTENT_TYPE, b"application/cbor"),
         (Property.RESPONSE_TOPIC, b"r/1"),
@@ -212,7 +212,7 @@ async def test_a_request_is_signed_by_every_secret(tmp_path: Path) -> None:
     assert headers["webhook-signature"].split(" ") == expected
 
 
-def test_the_example_of_standard_webhooks_is_signed_as_there() -> None:
+def test_the_standard_webhooks_example_is_reproduced_and_bad_keys_are_refused() -> None:
     key = signing_key(b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")
     assert (
         sign([key], "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, b'{"test": 2432232314}')
@@ -225,7 +225,7 @@ def test_the_example_of_standard_webhooks_is_signed_as_there() -> None:
             signing_key(short)
 
 
-async def test_a_secret_that_cannot_be_read_is_told_at_once(tmp_path: Path) -> None:
+async def test_a_missing_or_invalid_secret_file_is_refused_at_the_start(tmp_path: Path) -> None:
     for options in (
         {"secret_file": str(tmp_path / "none")},
         {"header_files": {"Authorization": str(tmp_path / "none")}},
@@ -260,7 +260,7 @@ async def test_a_header_from_a_file_is_sent_as_it_was_read_last(tmp_path: Path) 
     assert told == ["Bearer abc", "Bearer def", "Bearer def"]
 
 
-async def test_without_a_connection_nothing_was_sent() -> None:
+async def test_a_failed_connection_is_unavailable() -> None:
     async with answering() as receiver:
         pass
     async with webhook(receiver.url) as sender:
@@ -293,7 +293,7 @@ async def test_a_host_that_does_not_answer_is_unavailable() -> None:
     assert (sent.failure, sent.detail) == (Failure.UNAVAILABLE, "timed out")
 
 
-async def test_a_listener_that_accepts_and_says_nothing_may_have_taken_it() -> None:
+async def test_a_timeout_after_the_connection_is_accepted_is_indeterminate() -> None:
     async def silent(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await gone.wait()
         writer.close()
@@ -308,14 +308,14 @@ async def test_a_listener_that_accepts_and_says_nothing_may_have_taken_it() -> N
         gone.set()
 
 
-async def test_a_connection_that_is_cut_after_the_request_may_have_taken_it() -> None:
+async def test_a_connection_that_breaks_after_the_request_is_indeterminate() -> None:
     async with answering(Answer(0)) as receiver, webhook(receiver.url) as sender:
         sent = await sender.send(outgoing())
         assert (sent.failure, sent.detail) == (Failure.INDETERMINATE, "the connection broke")
         assert await sender.send(outgoing()) == SendResult()
 
 
-async def test_a_stalled_answer_may_have_taken_it() -> None:
+async def test_a_stalled_response_is_indeterminate() -> None:
     gate = asyncio.Event()
     async with (
         answering(Answer(stall=gate)) as receiver,
@@ -325,7 +325,7 @@ async def test_a_stalled_answer_may_have_taken_it() -> None:
         gate.set()
 
 
-async def test_a_long_answer_is_not_read_to_its_end() -> None:
+async def test_a_large_response_body_does_not_fail_the_delivery() -> None:
     async with (
         answering(Answer(200, body=b"x" * (8 << 20))) as receiver,
         webhook(receiver.url) as sender,
