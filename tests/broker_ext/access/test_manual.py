@@ -1,4 +1,4 @@
-"""Runs the manual's examples of logins, ACLs, TLS and embedding, with only the addresses changed."""
+"""Runs the manual's examples of logins, ACLs, TLS and embedding, changing only addresses."""
 
 import asyncio
 import re

@@ -166,7 +166,7 @@ async def test_external_listener(tmp_path: Path) -> None:
 
 
 class Scripted(ReaderAdapter, WriterAdapter):
-    """A fake client of an external listener. It sends fixed bytes, and can hang in drain and close."""
+    """A fake client of an external listener. It sends fixed bytes, and can hang on writes."""
 
     def __init__(self, *says: bytes, hangs: bool = False) -> None:
         self._says = bytearray(b"".join(says))
