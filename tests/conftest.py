@@ -1,5 +1,8 @@
-"""What every test shares: the options ``--long`` and ``--slow-store``, what is left to campaigns,
-files in memory, and no task left behind."""
+"""Configuration for all tests.
+
+Adds ``--long`` and ``--slow-store``, marks slow tests as campaigns, keeps temporary files in
+memory, and fails a test that leaves a task running.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from tests.support.commands import commands_of
 from tests.support.platforms import IS_LINUX, SHARDS
 
 EXAMPLES, EXAMPLES_LONG = 50, 1000
-"""For each test of Hypothesis that names no number."""
+"""The default number of examples in a Hypothesis test, without and with ``--long``."""
 
 DATABASES = Path(__file__).parent / "storage" / "disk"
 """The tests of the code that differs between SQLite and LMDB."""
@@ -47,13 +50,13 @@ sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
-# a shell that runs the tests in the background has them ignore SIGINT, and with them each broker
-# they start, which is then not stopped by it
+# A shell makes background jobs ignore SIGINT. The brokers that tests start would inherit that
+# setting, and could not be stopped with SIGINT.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# a child that reads a damaged file may die of it: without a traceback among the dots
+# A child that reads a damaged file may crash. Keep its traceback out of pytest's output.
 os.register_at_fork(after_in_child=faulthandler.disable)
 
 
@@ -67,7 +70,7 @@ SLOW_S = 0.005
 SLOWED = {"reads": "_read_encrypted", "writes": "_commit"}
 """``--slow-store``: how long a thread of the store waits, and before which method."""
 
-# where pytest makes its directories: a sync costs nothing in memory, and nothing here loses power
+# Keep temporary directories in memory, where fsync is free. No test needs a real disk's durability.
 IN_MEMORY = Path("/dev/shm")  # noqa: S108 - what is made there has a name of its own
 if IN_MEMORY.is_dir() and shutil.disk_usage(IN_MEMORY).free > 2 << 30:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(IN_MEMORY))
@@ -189,7 +192,7 @@ def _log_levels() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _tidy(request: pytest.FixtureRequest) -> None:
-    """Watch the tasks of coroutine tests; others have no loop to look at."""
+    """Check async tests for leaked tasks. Other tests have no event loop."""
     if inspect.iscoroutinefunction(getattr(request, "function", None)):
         request.getfixturevalue("_no_task_left_behind")
 

@@ -71,7 +71,7 @@ class BrokerProcess:
             await self._process.wait()
 
     async def interrupt(self):
-        """End the process as roughly as it is meant to survive."""
+        """Stop the process in the harshest way that should lose no data."""
         await self.kill()
 
     def log(self):
@@ -185,7 +185,7 @@ class RabbitMq(BrokerProcess):
         self._mapper_port = free_port()
 
     async def start(self):
-        """Erlang would start its port mapper as a daemon, and leave it running."""
+        """Start the port mapper first, because Erlang would leave its own running as a daemon."""
         mapper = "epmd", "-address", HOST, "-port", str(self._mapper_port)
         self._mapper = await asyncio.create_subprocess_exec(*mapper)
         await super().start()

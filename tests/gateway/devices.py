@@ -30,7 +30,7 @@ class ResumingClient:
     def __init__(self, port, client_id):
         self.resets = 0
         self.port = port
-        self._client_id = re.sub(rb"\W", b"-", client_id)  # NATS takes no other
+        self._client_id = re.sub(rb"\W", b"-", client_id)  # NATS refuses other characters
         self._writer = None
         self._has_session = False
 
@@ -73,7 +73,7 @@ class ResumingClient:
 
 
 class Meter(ResumingClient):
-    """Publishes the numbers 0, 1, 2, ... as far as ``allow`` says."""
+    """Publishes the numbers 0, 1, 2, ... up to the count that ``allow`` sets."""
 
     def __init__(self, port, topic, qos):
         super().__init__(port, b"meter-" + topic)

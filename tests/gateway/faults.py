@@ -1,6 +1,6 @@
 """Messages cross the bridge both ways while the uplink is cut and both brokers are killed.
 
-Some are odd, so that one broker does not take them, and some are retained.
+Some messages are retained. Others are "odd": one of the brokers refuses their topic or size.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 
 DAY_S = 86_400
 SKEWS_S = (-3 * DAY_S, 0, 9 * 365 * DAY_S)
-"""The gateway's clock is wrong by one of these at each start, by the first one at first."""
+"""Errors of the gateway's clock. The first start uses the first, and restarts a random error."""
 STATES_EACH = 6
 """Changes of each publisher of retained values, before a fault and during it."""
 SETTLE_S = 90
@@ -48,7 +48,7 @@ class Scenario(NamedTuple):
 
 
 class Stream(NamedTuple):
-    """One direction and QoS. recorder: None = every number is due once."""
+    """The messages of one direction and QoS. With a recorder, only recorded messages must arrive."""
 
     name: str
     qos: int
@@ -90,7 +90,8 @@ def _brokers(scenario, folder):
         {"pattern": "catalogue/#", "direction": "in", "qos": 2},
         {"pattern": "up/#", "direction": "out", "qos": 2},
         {"pattern": "down/#", "direction": "in", "qos": 2},
-        {"pattern": "down/+", "direction": "in", "qos": 2},  # a copy for each would be a duplicate
+        # overlapping patterns must not duplicate messages
+        {"pattern": "down/+", "direction": "in", "qos": 2},
     ]
     uplink = Uplink(free_port(), remote.port, scenario.round_trip_s, scenario.bytes_per_s)
     uplink.recorder = Recorder() if remote.needs_recorder else None
@@ -212,7 +213,7 @@ async def _odd_findings(odd_streams, gateway, recorder):
 
 
 async def _last_outage(values, uplink, change):
-    """Change the values while the uplink is down, so that nothing but the bridge mends them."""
+    """Change retained values during an outage, and check that the bridge synchronizes them."""
     uplink.cut()
     count = change()
     await until_or_stalled(lambda: all(meter.acknowledged == count for meter in values.meters))
@@ -238,7 +239,7 @@ async def run(scenario, folder, say=print):
         return sum(len(stream.logger.distinct) for stream in streams)
 
     def progress():
-        """A download holds the messages up. Mere pings are no progress."""
+        """Count messages and, on a slow link, any download that is larger than pings."""
         return arrived(), uplink.carried_bytes // 10_000 if scenario.bytes_per_s else 0
 
     def change_values():

@@ -11,10 +11,7 @@ from broker_ext.wire import Decoder, Publish, Pubrel
 
 
 class Recorder:
-    """Watches all connections of an uplink.
-
-    payloads: by topic, the payloads in their order. With QoS 2, without proper repetitions.
-    """
+    """Records the payloads on an uplink by topic and in order, without valid QoS 2 resends."""
 
     def __init__(self):
         self.payloads = defaultdict(list)

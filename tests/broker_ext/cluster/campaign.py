@@ -1,5 +1,8 @@
-"""The crash campaign on a cluster: owners and members of the engine die, and the oracle decides by
-what clients saw. ``python -m tests.broker_ext.cluster.campaign [SEED [KILLS]]``."""
+"""The crash campaign on a cluster.
+
+Owners and NATS servers are killed, and the oracle checks the packets that clients received. Run
+``python -m tests.broker_ext.cluster.campaign [SEED [KILLS]]``.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from tests.crash.campaign import WINDOWS, Campaign, Verdict
 
 
 class ClusterCampaign(Campaign):
-    """kills: of owners."""
+    """A crash campaign that kills, stops or pauses the current owner ``kills`` times."""
 
     def __init__(self, folder: Path, seed: int, kills: int) -> None:
         super().__init__(folder, "sqlite", seed, kills)
@@ -36,7 +39,7 @@ class ClusterCampaign(Campaign):
         return f"{await super()._one_life(fate)} {fate}"
 
     async def _inspect(self) -> None:
-        """Copies are compared at the end."""
+        """Skip the store check after each kill. The replicas are compared at the end."""
 
     async def _live(self) -> None:
         try:
@@ -50,7 +53,7 @@ class ClusterCampaign(Campaign):
 async def run(
     folder: Path, seed: int, kills: int, tell: Callable[[str], None] = lambda _: None
 ) -> Verdict:
-    """Run it and judge; a history that breaks a promise is left in ``history.txt``."""
+    """Run the campaign. If a promise is broken, the trace is saved in ``history.txt``."""
     campaign = ClusterCampaign(folder, seed, kills)
     campaign.tell = tell
     return await campaign.run()

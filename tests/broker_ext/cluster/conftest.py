@@ -12,7 +12,7 @@ def idle(tmp_path_factory):
 
 @pytest.fixture
 def trio(idle):
-    """The same with NATS running."""
+    """Three hosts whose NATS servers are running. The nodes are not started."""
     for host in idle:
         host.start("nats")
     return idle

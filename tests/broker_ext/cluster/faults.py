@@ -75,7 +75,7 @@ class Campaign:
         self.probes = {host: Probe(host) for host in hosts}
 
     async def run(self):
-        """Returns whether it has passed."""
+        """Inject all faults, and return whether the campaign passed."""
         fleet = self.fleet
         for host in self.hosts:
             host.start("nats")
@@ -168,7 +168,7 @@ class Campaign:
         return await until(steady, timeout_s=120)
 
     def elections(self):
-        """By the servers' own logs."""
+        """Yield the time of each NATS leader election, from the servers' logs."""
         for host in self.hosts:
             for stamp in ELECTED.findall(host.log("nats")):
                 yield datetime.strptime(stamp, "%Y/%m/%d %H:%M:%S.%f").astimezone().timestamp()

@@ -18,7 +18,7 @@ def _text(value):
 
 
 class Wire:
-    """One connection. received: the (topic, payload) that it has acknowledged."""
+    """One MQTT connection. ``received`` lists the (topic, payload) of each incoming message."""
 
     def __init__(self, reader, writer):
         self._reader, self._writer = reader, writer
@@ -147,7 +147,7 @@ class Fleet:
 
 
 class Probe:
-    """Four times a second a new client connects to a host, and has a message stored."""
+    """Measures a host's availability: four times a second, a new client publishes with QoS 1."""
 
     GAP_S = 1.0
 
@@ -178,7 +178,7 @@ class Probe:
             self._served.append((begun, time.time()))
 
     def serves_since(self, fault):
-        """When service was back after a fault, with no gap up to now. Infinite if it is not."""
+        """Return since when the host has served without a gap after the fault, or infinity."""
         since, later = float("inf"), time.time()
         for ended in reversed([ended for begun, ended in self._served if begun > fault]):
             if later - ended > self.GAP_S:

@@ -1,5 +1,8 @@
-"""``python -m tests.broker_ext.cluster.full_disk SERVERS CELL FOLDER``: an owner whose disk is
-full for a moment, right after the log took a record. FOLDER: on a small disk of its own."""
+"""Runs an owner whose disk is briefly full, right after the log has accepted a record.
+
+Usage: ``python -m tests.broker_ext.cluster.full_disk SERVERS CELL FOLDER``. FOLDER must be on a
+small, separate file system.
+"""
 
 from __future__ import annotations
 

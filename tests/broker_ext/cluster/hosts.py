@@ -31,14 +31,14 @@ NATS = (shutil.which("nats-server", path=BIN) or "nats-server", "-c", "nats.conf
 
 
 def loopback_names():
-    """Addresses of their own, so that the generated ports are free."""
+    """Return three random loopback addresses, on which the generated ports are free."""
     chance = SystemRandom()
     network = f"127.{chance.randrange(2, 255)}.{chance.randrange(255)}"
     return [f"{network}.{number}" for number in (1, 2, 3)]
 
 
 class Host:
-    """prefix: a command that runs another one on this host."""
+    """The files and processes of one host. ``prefix`` is prepended to each command."""
 
     def __init__(self, folder):
         self.name = folder.name
@@ -98,7 +98,7 @@ class Host:
         return await until(attempt, timeout_s=60)
 
     async def failing(self, data=None):
-        """Why the node is not ready, "" = it is. data: the directory of one of its shards."""
+        """Return why the node is not ready, or "". Pass a shard's ``data`` to ask that shard."""
         try:
             with address((data or self.data) / "control.sock") as where:
                 async with (

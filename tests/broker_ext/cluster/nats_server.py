@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 
 @asynccontextmanager
 async def server(folder: Path, config: str, sync: str = "always") -> AsyncIterator[int]:
-    """A NATS server until the block ends; its port."""
+    """Run a NATS server, and yield its port."""
     port = free_port()
     store = f'jetstream {{ store_dir: "{folder}/js", sync_interval: {sync} }}'
     file = folder / "nats.conf"
@@ -30,7 +30,7 @@ async def server(folder: Path, config: str, sync: str = "always") -> AsyncIterat
 
 
 async def logs(log: JetStream) -> None:
-    """A record goes there and back."""
+    """Assert that a record can be appended and read back, and then close the log."""
     try:
         end = (await log.ends()).last
         assert await asyncio.to_thread(log.append, end, b"record")

@@ -24,7 +24,7 @@ def is_possible():
 
 
 def isolate():
-    """Returns inside the new namespaces."""
+    """Restart this program in new namespaces, unless it already runs in them."""
     if not os.environ.get("IS_ISOLATED"):
         command = [*UNSHARE, sys.executable, *sys.orig_argv[1:]]
         os.execvpe(command[0], command, os.environ | {"IS_ISOLATED": "1"})  # noqa: S606
@@ -38,7 +38,7 @@ def run(*commands):
 
 
 def build(folder, hosts, delay_ms, mbit):
-    """delay_ms: of each cable, each way. mbit: its bandwidth, 0 = unlimited."""
+    """Connect the hosts by links with a one-way delay and a bandwidth (0 = unlimited)."""
     addresses = {host.name: _address(host) for host in hosts}
     run(
         "mount -t tmpfs tmpfs /run",
@@ -99,13 +99,13 @@ def _cable(folder, name, delay_ms):
 
 
 def sent_bytes():
-    """What all hosts have put on their cables."""
+    """Return the number of bytes that all hosts have sent."""
     rows = (line.split() for line in Path("/proc/net/dev").read_text().splitlines())
     return sum(int(row[1]) for row in rows if row[0].startswith("v-"))
 
 
 def unplug(host):
-    """Drop all its packets, and tell nobody."""
+    """Silently drop all packets from and to a host."""
     run(f"ip link set v-{host.name} nomaster")
 
 

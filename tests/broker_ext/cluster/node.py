@@ -1,8 +1,8 @@
-"""``python -m tests.broker_ext.cluster.node DATA PORT NAME SERVERS WINDOW STORE AHEAD_S
-OPTION...``: a node that dies, and whose clock is ahead.
+"""Runs a cluster node that can kill itself at a chosen step, and whose clock may be ahead.
 
-A file ``die`` in its data directory has the name of a step, and how often it is taken before. A
-process that starts anew runs this again.
+Usage: ``python -m tests.broker_ext.cluster.node DATA PORT NAME SERVERS WINDOW STORE AHEAD_S
+OPTION...``. If the file DATA/die contains "STEP N", the node is killed the Nth time that it reaches
+the step. A node that restarts itself runs this module again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Two nodes and three members of NATS, as real processes, used as the one broker of a campaign."""
+"""Two nodes and three NATS servers, as processes, which the crash campaign treats as one broker."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from tests.support.ports import HOST, free_port
 PAUSED: Final = "owner paused"
 NAMES: Final = ("site-1", "site-2")
 STORES: Final[dict[str, Literal["lmdb", "sqlite"]]] = {"site-1": "sqlite", "site-2": "lmdb"}
-"""The copies are equal whatever they are kept in."""
+"""The nodes use different databases, because their replicas must still be equal."""
 UP_S: Final = 60.0
 ROOT: Final = Path(__file__).parents[3]
 
 
 class Nodes:
-    """See tests.crash.broker.Broker: ``kill`` and ``send`` mean the owner of this life.
+    """A cluster with the interface of ``tests.crash.broker.Broker``.
 
-    ahead_s: of the clock of the second node.
+    ``kill`` and ``send`` act on the current owner. The second node's clock is ``ahead_s`` ahead.
     """
 
     keys = None
@@ -51,7 +51,7 @@ class Nodes:
         self.ports = {name: free_port() for name in NAMES}
         self.port = 0
         self._member = -1
-        """Of the engine, that is dead in this life."""
+        """The index of the NATS server that was killed in this round, or -1."""
         self._fate = Fate()
         self._rng = rng
         self._options = options
@@ -63,7 +63,7 @@ class Nodes:
         self._paused: list[str] = []
 
     def start(self, fate: Fate) -> None:
-        """Start what is dead."""
+        """Start each node and NATS server that is not running."""
         self._fate = fate
         self._owner = ""
         self._heartbeats.clear()
@@ -98,7 +98,7 @@ class Nodes:
             )
 
     async def listens(self) -> bool:
-        """Wait until a node owns the cell; clients may come to any node."""
+        """Wait until an owner serves clients, and then prepare the faults of this round."""
         if self._ear is None:
             self._ear = await connect(self.engine.servers)
             await self._ear.listen(self._hear)
@@ -125,11 +125,11 @@ class Nodes:
     def _hear(self, said: bytes) -> None:
         heartbeat = read_heartbeat(said)
         if heartbeat.node in self._paused:
-            return  # it was in flight
+            return  # the heartbeat was sent before the pause
         self._heartbeats[heartbeat.node] = heartbeat
 
     async def _answers(self, port: int) -> bool:
-        """Whether it is a broker that listens there, and no node that passes clients on."""
+        """Return whether a CONNECT on this port is accepted."""
         try:
             reader, writer = await asyncio.open_connection(HOST, port)
             writer.write(b"\x10\x11\x00\x04MQTT\x04\x02\x00\x05\x00\x05probe")
@@ -161,7 +161,7 @@ class Nodes:
     async def kill(self) -> None:
         if not self._owner or self._owner in self._paused:
             return
-        if self._fate.point == PAUSED:  # until another one serves; then it goes on
+        if self._fate.point == PAUSED:  # listens() resumes the node after the failover
             self.send(signal.SIGSTOP)
             self._paused.append(self._owner)
             return
@@ -169,7 +169,7 @@ class Nodes:
         await self.died(UP_S)
 
     async def differences(self) -> list[str]:
-        """Kill the nodes, have the copies apply the rest of the log, and compare them."""
+        """Kill the nodes, apply the rest of the log to their replicas, and compare the rows."""
         for process in self._processes.values():
             process.kill()
             process.wait()

@@ -1,8 +1,7 @@
-"""Owners die, stop and pause, and members of the engine with them: nothing acknowledged is lost.
+"""No acknowledged message is lost when owners are killed, stopped or paused, and NATS servers die.
 
-Short: 4 owners, in less than a minute. ``--long``: 200.
-``python -m tests.broker_ext.cluster.campaign SEED KILLS`` repeats a run's decisions, and tells of
-each death.
+The test causes 4 failovers, or 200 with ``--long``. To repeat a run's random decisions and print
+each failover, run ``python -m tests.broker_ext.cluster.campaign SEED KILLS``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What real servers make of a damaged file and of a lost stream, and what nodes make of that."""
+"""How nodes on real NATS servers handle damaged files, a lost or purged stream, and a full disk."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatsServers]:
 
 
 class Hosts:
-    """Nodes in this process, over a log that real servers have."""
+    """Nodes that run in this process and replicate through real NATS servers."""
 
     def __init__(self, servers: NatsServers, folder: Path) -> None:
         self.servers = servers
         self.cell = next(CELLS)
         self.stream = f"CELL-{self.cell}"
         self.log: JetStream
-        """To look at it from outside."""
+        """The test's own connection to the log."""
         self._folder = folder
         self._hosts: dict[str, Host] = {}
 
     async def join(self, name: str, heartbeat_s: float = 0.2) -> Host:
-        """Start a node, perhaps once more. It may own the log some time."""
+        """Start or restart a node. Its ``opening`` completes when it becomes the owner."""
         host = self._hosts.setdefault(name, Host(name, self._folder, SharedLog()))
         host.heartbeat_s = heartbeat_s
         host.start(await connect(self.servers.servers, self.cell))
@@ -60,7 +60,7 @@ class Hosts:
         await self.log.close()
 
     async def settled(self) -> str:
-        """Wait until every server has everything; the one that leads."""
+        """Wait until all NATS servers have the whole log, and return the leader's name."""
         while True:
             with suppress(StoreUnavailable):
                 members = {one.state: one.name for one in await self.log.members()}
@@ -73,7 +73,7 @@ class Hosts:
 async def hosts(
     servers: NatsServers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Hosts]:
-    monkeypatch.setattr(jetstream, "LOG_BYTES_MAX", 8 << 20)  # which the servers keep free for it
+    monkeypatch.setattr(jetstream, "LOG_BYTES_MAX", 8 << 20)  # NATS reserves this much disk space
     found = Hosts(servers, tmp_path)
     found.log = await connect(servers.servers, found.cell)
     yield found
@@ -140,7 +140,7 @@ async def test_of_two_standbys_that_claim_at_once_one_wins(hosts: Hosts) -> None
     others = [await hosts.join(name) for name in ("two", "three")]
     await one.database.append(message())
     await equal(one, *others)
-    await one.stop()  # it says that it leaves, and both hear it in the same moment
+    await one.stop()  # both standbys learn of the stop at the same moment
     await asyncio.wait([host.opening for host in others], return_when=asyncio.FIRST_COMPLETED)
     first, second = sorted(others, key=lambda host: not host.opening.done())
     await first.database.append(message())

@@ -1,4 +1,8 @@
-"""Real nodes on the files of `cluster-init`, on hosts that differ or go silent."""
+"""Failover between real nodes that run the files of `cluster-init`.
+
+The hosts may differ in options, files and stores. The first host, ``a``, is normally the first
+owner.
+"""
 
 import asyncio
 import os
@@ -262,7 +266,7 @@ async def test_a_store_that_comes_after_an_empty_cluster_is_kept_and_can_begin_a
     b.start()
     assert await b.exit_code() != 0
     assert "Keep this directory" in b.log()
-    # the steps of the manual
+    # Follow the manual's recovery steps.
     await a.stop()
     shutil.move(a.data, a.folder / "aside")
     for host in trio:
@@ -329,7 +333,8 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
             await host.ask("cluster_move", node=host.name)
             await until_owner_is(host)
         taken = a.log().count("owns the sessions")
-        while a.log().count("owns the sessions") == taken:  # the host blocks its loop
+        # the embedding program blocks its event loop
+        while a.log().count("owns the sessions") == taken:
             time.sleep(0.1)  # noqa: ASYNC251
         await until(broker.transitions.is_starting, timeout_s=60)
         await until_owner_is(a)

@@ -1,4 +1,8 @@
-"""Options by which a new owner could delete what the last one kept."""
+"""A new owner inherits looser retention options, so that a failover deletes no messages.
+
+``take_over`` returns the new owner's effective settings, and the limits that the next owner
+inherits.
+"""
 
 import asyncio
 

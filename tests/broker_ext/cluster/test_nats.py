@@ -1,4 +1,4 @@
-"""The generated NATS configuration: whom it refuses, how that is named, and silent servers."""
+"""A node against the NATS configuration of `cluster-init`: refusals, TLS, trimming and outages."""
 
 import asyncio
 import re

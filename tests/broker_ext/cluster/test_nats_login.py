@@ -1,4 +1,4 @@
-"""Logging in to a NATS server, and its settings: one real server for each test."""
+"""A node logs in to NATS and checks the server's settings. The tests use real NATS servers."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Nkey:
         self.seed = nkey(head + self._key.private_bytes_raw())
 
     def states(self, kind: str, about: str, **limits: Any) -> str:
-        """A JWT of NATS, signed with this key. about: a public key."""
+        """Return a NATS JWT for the public key ``about``, signed with this key."""
         claims = {"iss": self.public, "sub": about, "name": kind, "iat": 0}
         claims["nats"] = {"type": kind, "version": 2, **limits}
         parts = ({"typ": "JWT", "alg": "ed25519-nkey"}, claims)
@@ -131,7 +131,7 @@ async def test_a_node_says_what_it_waits_for(
 
 @pytest.fixture
 def _late_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The question for the settings is delayed, and the wait for answers has no limit."""
+    """Delay the request for the server's settings, and remove that request's timeout."""
     publish = Client.publish
 
     async def delayed(client: Client, subject: str, *rest: Any, **named: Any) -> None:
@@ -173,7 +173,7 @@ async def test_a_server_that_syncs_later_is_refused_by_name(tmp_path: Path) -> N
         where = [f"nats://broker:secret@127.0.0.1:{port}"]
         with pytest.raises(StoreUnusable, match=r"nats-0.*`sync_interval: always`"):
             await connect(where)
-        # a password that stands once is for all servers
+        # The password in one URL applies to all servers.
         where = [f"nats://broker:secret@127.0.0.1:{free_port()}", f"nats://127.0.0.1:{port}"]
         await logs(await connect(where, must_sync=False))
         with pytest.raises(StoreUnusable, match="refuses this node") as refusal:

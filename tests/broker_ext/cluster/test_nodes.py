@@ -41,22 +41,22 @@ async def run(nodes: Nodes, node: str, *command: str) -> tuple[int | None, str]:
 
 
 async def ask(nodes: Nodes, of: str, operation: str, **arguments: Any) -> Any:
-    """What a node answers, when it does."""
+    """Call an admin operation on a node, and retry until the node answers."""
     while True:
-        with suppress(NoBroker, NoAnswer):  # it starts
+        with suppress(NoBroker, NoAnswer):  # the node is still starting
             return await asyncio.to_thread(call, nodes.folder / of, operation, **arguments)
         await asyncio.sleep(0.1)
 
 
 async def look(nodes: Nodes, node: str, is_it: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """What a node knows of its cluster, as soon as it is what is waited for."""
+    """Wait until a node's cluster status satisfies the condition, and return the status."""
     while not is_it(found := await ask(nodes, node, "cluster")):  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.1)
     return found  # type: ignore[no-any-return]
 
 
 async def happened(nodes: Nodes, of: str, kind: str, node: str) -> None:
-    """Wait until a node has recorded an event of another one."""
+    """Wait until the node ``of`` has recorded an event about ``node``."""
     while not any(  # noqa: ASYNC110 - another process
         one["about"]["node"] == node
         for one in (await ask(nodes, of, "events", kind=kind))["events"]
@@ -65,7 +65,7 @@ async def happened(nodes: Nodes, of: str, kind: str, node: str) -> None:
 
 
 async def shows(nodes: Nodes, node: str, path: str, *texts: str) -> None:
-    """Wait until the site of a node answers with status 200 and all the texts."""
+    """Wait until a node's admin API answers with status 200 and all the texts."""
 
     async def is_shown() -> bool:
         log = (nodes.folder / f"{node}.log").read_text()
@@ -86,7 +86,7 @@ def is_settled(found: dict[str, Any]) -> bool:
 
 
 async def connects(nodes: Nodes, node: str) -> bool:
-    """Whether a device finds its session. It is kept for ten minutes."""
+    """Connect with a session expiry of ten minutes, and return Session Present."""
     client = Client(cast("Broker", None), *await open_connection(nodes.ports[node]))
     try:
         return (await client.connect(b"device", version=5, expiry=600)).session_present
@@ -111,7 +111,7 @@ async def test_an_operator_looks_at_every_node_and_moves_the_sessions(tmp_path: 
             standby: "standby",
         }
 
-        # a standby answers for itself, and says who knows the rest
+        # A standby reports its own status, and refers other requests to the owner.
         assert (await look(nodes, standby, lambda it: it["owner"] == owner))["node"] == standby
         code, told = await run(nodes, standby, "sessions")
         assert (code, f"ask node {owner}, which owns the sessions" in told) == (1, True), told
@@ -125,7 +125,7 @@ async def test_an_operator_looks_at_every_node_and_moves_the_sessions(tmp_path: 
             )
             await shows(nodes, node, "/metrics", *metrics)
 
-        # each node seals its own copy anew: the standby first, so that it knows the new key
+        # Each node re-encrypts its own replica. The standby is first, so that it knows the new key.
         add_key(keys, "second")
         for node in (standby, owner):
             found = await ask(nodes, node, "rekey")
@@ -133,7 +133,7 @@ async def test_an_operator_looks_at_every_node_and_moves_the_sessions(tmp_path: 
                 found = await ask(nodes, node, "rekey_progress")
             assert found["key_ids"] == ["second"]
 
-        # two clocks that differ by an hour end no session of ten minutes
+        # A session with an expiry of ten minutes survives, although the clocks differ by an hour.
         assert not await connects(nodes, standby)
         with pytest.raises(OperationRefused, match=f"there are {', '.join(NAMES)}"):
             await ask(nodes, owner, "cluster_move", node="nobody")

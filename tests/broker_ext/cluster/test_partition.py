@@ -1,6 +1,6 @@
-"""The owner and a member of NATS are cut off from the others: two hosts, and a cable between them.
+"""A network partition cuts off one NATS server, with or without the owner.
 
-With ``--long``, where root may make network namespaces.
+The two hosts, "here" and "there", are network namespaces. The tests need root and ``--long``.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ CUTS: Final = {
     ),
 }
 HOSTS: Final = (THERE, HERE, HERE)
-"""Of the members of NATS."""
+"""The host of each NATS server."""
 
 
 def run(command: str) -> None:
@@ -91,7 +91,7 @@ class Hosts:
 def hosts(tmp_path: Path, *, long: bool) -> Iterator[Hosts]:
     if not long or os.geteuid() != 0 or not shutil.which("ip"):
         pytest.skip("--long, as root")
-    _pull_out()  # where a run was killed
+    _pull_out()  # a killed run may have left its namespace behind
     for command in CABLE:
         run(command)
     found = Hosts(tmp_path)
@@ -107,20 +107,20 @@ def _pull_out() -> None:
 
 
 class Ear:
-    """Hears the nodes, from the host that has two members of NATS."""
+    """Observes the nodes' heartbeats from the host that has the majority of the NATS servers."""
 
     def __init__(self) -> None:
         self.heard: asyncio.Queue[bytes] = asyncio.Queue()
         self.log: JetStream
 
     async def heartbeat(self, is_it: Callable[[Heartbeat], object]) -> Heartbeat:
-        """Wait for a beat."""
+        """Wait for a heartbeat that satisfies the condition."""
         while not is_it(found := read_heartbeat(await self.heard.get())):
             pass
         return found
 
     async def lead(self, server: str) -> None:
-        """Have a member lead the log."""
+        """Make a NATS server the leader of the log's stream."""
         subject = "$JS.API.STREAM.LEADER.STEPDOWN.CELL-0"
         wanted = {"placement": {"preferred": server}}
         while await self.leader() != server:
@@ -129,7 +129,7 @@ class Ear:
             await asyncio.sleep(0.2)
 
     async def leader(self) -> str:
-        """The member that leads the log, as this host sees it."""
+        """Return the name of the stream's leader, or "" if it is unknown."""
         with suppress(StoreUnavailable):
             return (await self.log.members())[0].name
         return ""
@@ -151,7 +151,7 @@ async def ear(hosts: Hosts) -> AsyncIterator[Ear]:
 async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
     way: str, leader: str, hosts: Hosts, ear: Ear
 ) -> None:
-    """nats-0 is cut off with it."""
+    """The server nats-0 is on the owner's side of the partition."""
     cut, heal = CUTS[way]
     hosts.node("there", THERE)
     first = await ear.heartbeat(lambda heartbeat: heartbeat.node == "there" and heartbeat.owns)

@@ -1,4 +1,4 @@
-"""The links between nodes, over real sockets."""
+"""The tunnel through which a standby forwards clients to the owner, over real sockets."""
 
 import asyncio
 import socket
@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 
 class Pair:
-    """An owner, and a standby that hears ``heartbeat``."""
+    """An owner's peer listener, and a standby's forwarder that finds it through ``heartbeat``."""
 
     def __init__(self, folder):
         self.listener = PeerListener(HOST, 0, folder)

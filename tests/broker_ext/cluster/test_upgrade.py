@@ -51,7 +51,7 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old):
             return not any(node["behind"] for node in (await a.ask())["nodes"])
 
         await until(has_caught_up, timeout_s=60)
-        await b.stop(SIGKILL)  # while a session is connected, which goes on in the log
+        await b.stop(SIGKILL)  # a session is online, and its later changes are only in the log
         await queue_messages(a)
         await c.stop(SIGKILL)
         await busy.publish("busy", b"after")

@@ -1,4 +1,7 @@
-"""Shards whose log is on a small file system of its own: python -m ... SCENARIO FOLDER DISK."""
+"""The scenarios of ``test_log_disk.py``, in which the disk of the shared log fills up.
+
+They run in a mount namespace: ``python -m tests.broker_ext.shards.full_log SCENARIO FOLDER DISK``.
+"""
 
 import asyncio
 import shutil
@@ -38,7 +41,7 @@ async def is_refused(shards):
 
 
 async def log_fills_the_disk_of_the_shards(shards, disk, nats):
-    """Other files came after the start. The shard returns, and has lost nothing."""
+    """The log fills the remaining space while a shard is down. That shard loses nothing."""
     name = await shards.offline_session(1, b"kept")
     await shards[1].crash()
     await (await shards.connect(0)).deliver(b"kept", b"m")
@@ -57,7 +60,7 @@ async def others_fill_the_disk_of_the_log(shards, disk, nats):
     await flood(shards, 200)
     publisher, log_disk = await shards.connect(0), shards[0].member.stream.disk
     with disks.filled(disk):
-        log_disk.takes = lambda _: True  # it has not looked yet
+        log_disk.takes = lambda _: True  # as if the free space had not been checked yet
         publisher.publish(b"t", bytes(SIZE))
         await until(lambda: nats.restarts)
         del log_disk.takes

@@ -1,4 +1,4 @@
-"""Shards in this process, on a real nats-server. Their stores fail when they are told to."""
+"""Runs shards in the test's process, on a real nats-server, with stores that can inject faults."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Nats:
 
 
 class InProcessShard(Broker):
-    """has_given_way: the shard has asked to be restarted."""
+    """One shard. ``has_given_way`` is true once the shard has asked to be restarted."""
 
     def __init__(self, backend, keys, **settings):
         super().__init__(backend, **settings)
@@ -114,7 +114,7 @@ class InProcessShard(Broker):
 
 
 class Shards(list):
-    """The shards of one broker. url: of a server that the caller runs, in place of ``nats``."""
+    """The shards of one broker. With ``url``, they use the caller's NATS server."""
 
     def __init__(
         self, folder, count, keys=None, log_max_bytes=1 << 26, give_up_after=60, url="", **settings
@@ -130,12 +130,12 @@ class Shards(list):
             self.append(InProcessShard(backend, keys, shards=options, **settings))
 
     def name_on(self, index):
-        """A new client id whose home is a shard."""
+        """Return a new client id that belongs to the given shard."""
         names = (b"client-%d" % number for number in self._names)
         return next(name for name in names if home_of(name, len(self)) == index)
 
     async def connect(self, where, **options):
-        """where: a client id, or the number of a shard for a new one."""
+        """Connect a client. ``where`` is its client id, or a shard index for a new client id."""
         name = self.name_on(where) if isinstance(where, int) else where
         return await self[home_of(name, len(self))].connect(name, **options)
 
@@ -170,7 +170,7 @@ class Shards(list):
 
 @asynccontextmanager
 async def sharded(folder, count=2, **options):
-    """Shards that run. At the end their stores are sound."""
+    """Yield running shards, and check their stores when the block ends."""
     require_linux(SHARDS)
     shards = Shards(folder, count, **options)
     await shards.nats.start()

@@ -1,4 +1,4 @@
-"""A command that dies at a chosen step. Its process imports this module, so that imports little."""
+"""Kills a command at a chosen step. Each child process imports this module, so keep it small."""
 
 import os
 import signal

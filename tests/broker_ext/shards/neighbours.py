@@ -22,7 +22,7 @@ ROOT = Path("a-path-that-is-longer-than-the-address-of-a-unix-socket" * 2)
 
 
 def at_home_on(index, prefix=b"device", shards=COUNT):
-    """A client id of this shard."""
+    """Return a client id that belongs to the given shard."""
     ids = (b"%s-%d" % (prefix, number) for number in count())
     return next(one for one in ids if home_of(one, shards) == index)
 

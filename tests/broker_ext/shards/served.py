@@ -29,11 +29,11 @@ T = TypeVar("T")
 
 SHARDS_TIMEOUT_S: Final = 90.0
 NATS: Final = "nats-server"
-"""In place of a shard's number."""
+"""Selects the NATS server in methods that take a shard index."""
 
 
 def client_id_on(index: int, count: int, prefix: str = "device") -> str:
-    """A client id whose home is a shard."""
+    """Return a client id that belongs to the given shard."""
     names = (f"{prefix}-{number}" for number in numbers())
     return next(name for name in names if home_of(name.encode(), count) == index)
 
@@ -86,7 +86,7 @@ class Served:
         return self.line.partition("; page ")[2]
 
     def pid(self, child: int | str) -> int:
-        """The process of a shard or of NATS that has served last; 0 = none has."""
+        """Return the latest pid of a shard or of NATS, or 0 if it has never served."""
         name = child if child == NATS else f"shard {child}"
         found = re.findall(rf"{name} runs as process (\d+)", self.log)
         return int(found[-1]) if found else 0

@@ -1,4 +1,4 @@
-"""Fixtures for tests of shards in this process.."""
+"""Fixtures for shards that run in the test's process: short timers and a simulated disk."""
 
 import shutil
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ def _quick_timers(monkeypatch):
 
 @pytest.fixture
 def short_timeouts(monkeypatch):
-    """Shards soon take another one for down, and a member for stuck."""
+    """Shorten the timeouts after which a shard counts as down, and a group member as stuck."""
     monkeypatch.setattr(heartbeats, "SILENT_S", 0.5)
     monkeypatch.setattr(heartbeats, "BEHIND_S", 0.3)
     monkeypatch.setattr(groups, "STUCK_S", 0.3)
@@ -30,7 +30,7 @@ def short_timeouts(monkeypatch):
 
 @pytest.fixture
 def patient(monkeypatch):
-    """Shards never take another one for down."""
+    """Prevent the shards from ever considering another shard down."""
     monkeypatch.setattr(heartbeats, "SILENT_S", 3600)
 
 

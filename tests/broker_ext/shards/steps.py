@@ -7,7 +7,7 @@ from tests.support.waiting import until
 
 
 async def trimmed(shards, index, number):
-    """Wait until the log has lost a record."""
+    """Wait until the record ``number`` has been trimmed from the shared log."""
 
     async def is_gone():
         return await shards[index].member.stream.record(number) is None

@@ -85,7 +85,7 @@ def put_state(directory, op, keys=None):
 
 
 async def write_fleet(directory, kind="sqlite"):
-    """Leave DEVICES offline. Each is owed a command of its own between two for all."""
+    """Create offline sessions for DEVICES, and queue a broadcast, a command and a broadcast."""
     async with running(Files(kind, directory)) as broker:
         for name in DEVICES:
             await broker.offline_session(name, b"cmd/" + name, b"cmd/all")
@@ -97,7 +97,7 @@ async def write_fleet(directory, kind="sqlite"):
 
 
 async def must_resume(data, shards, *, only=None, **options):
-    """Each device of ``write_fleet`` gets its backlog from the store of its home."""
+    """Assert that each device of ``write_fleet`` receives its backlog from its shard's store."""
     for index in range(shards) if only is None else [only]:
         async with alone(data / f"shard-{index}", **options) as broker:
             own = [name for name in DEVICES if home_of(name, shards) == index]

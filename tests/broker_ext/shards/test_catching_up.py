@@ -37,7 +37,9 @@ async def test_a_subscriber_that_keeps_up_with_the_publisher_loses_nothing(
 async def test_a_subscriber_that_takes_nothing_holds_no_other_one_back(
     tmp_path, monkeypatch, gap_ms, queue
 ):
-    """Either its queue is full, or the time of the records is over."""
+    """The shard stops waiting once the queue is full, or the original gap between the records has
+    passed.
+    """
     monkeypatch.setattr(pacing, "GAP_S_MAX", 20)
     async with sharded(tmp_path, max_inflight=2, max_queued_messages=queue) as shards:
         await shards.subscriber(1, b"t", clean=True)

@@ -1,4 +1,4 @@
-"""How the supervisor keeps a child, with a shell for the child."""
+"""How the supervisor starts, watches and restarts a child process. Shell scripts act as children."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ from tests.support.waiting import until
 
 
 def shell(script, heard, **options):
-    """A child whose stdin is the channel. Its lines are added to ``heard``."""
+    """Return a child that runs a script. Its status lines are appended to ``heard``."""
 
     def read(line):
         heard.append(line)

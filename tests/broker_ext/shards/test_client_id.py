@@ -1,4 +1,4 @@
-"""The client id in the first bytes of a connection."""
+"""``read_head`` finds the client id in a partial CONNECT, so that a shard can route the client."""
 
 import pytest
 from hypothesis import given

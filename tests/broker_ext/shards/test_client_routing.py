@@ -1,4 +1,8 @@
-"""A client connects to shard 0, and its home is shard 1."""
+"""A client that connects to the wrong shard reaches its home, the shard that owns its client id.
+
+Clients connect to shard 0 (``other``), and their home is shard 1. A plain TCP socket is handed over
+to the home. TLS and WebSocket connections are relayed.
+"""
 
 import asyncio
 import socket

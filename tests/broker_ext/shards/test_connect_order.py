@@ -1,4 +1,7 @@
-"""A CONNECT that has lain at a shard that hung takes no newer session over."""
+"""A CONNECT that was delayed in a hung shard must not take over a newer connection's session.
+
+CONNECTs are ordered by ``reached_s``, the time at which their bytes reached the host.
+"""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""What a data directory of shards may look like, and that a refusal changes nothing."""
+"""Validation of a sharded data directory: its manifest, and the label in each shard's directory."""
 
 import re
 import shutil

@@ -1,4 +1,8 @@
-"""One sick shard does not stop the others, and only what it has really missed is lost."""
+"""A failed shard does not stop the other shards, and loses only the messages that it missed.
+
+A shard that does not read pins the shared log: its unread records cannot be trimmed. Giving up the
+shard releases these records, and its sessions are reset when it returns.
+"""
 
 import asyncio
 import os
@@ -40,7 +44,7 @@ def _soon_stuck(monkeypatch):
 
 
 async def flood(publisher, size=100_000):
-    """Have twice as much acknowledged as the small log takes."""
+    """Publish twice the capacity of the small log, and wait for all PUBACKs."""
     count = 2_000_000 // size
     for _ in range(count):
         publisher.publish(b"flood", bytes(size))
@@ -212,7 +216,7 @@ async def test_the_wills_of_a_given_up_shard_replace_no_newer_retained_message(s
     await pass_by(shards, 1)
     await shards[1].start()
     await shards.settle()
-    shards[1].clock.advance(ms=1000)  # they have waited for the shard to catch up
+    shards[1].clock.advance(ms=1000)  # the wills have waited for the shard to catch up
     shards[1].core.wills.publish_due()
     await shards.settle()
     expected = {b"changed": b"newer", b"same": b"online", b"untouched": b"offline"}
@@ -220,7 +224,7 @@ async def test_the_wills_of_a_given_up_shard_replace_no_newer_retained_message(s
 
 
 async def write_will_and_crash(shards, payload_bytes=0):
-    """The log gets a will of shard 1 and further records, and its store none of them."""
+    """Crash shard 1 after a will and further records reached the log, but not its store."""
     watcher = await shards.subscriber(0, b"state")
     device, chatty = await shards.connect(1, will=will(b"state")), await shards.connect(1)
     await shards.settle()

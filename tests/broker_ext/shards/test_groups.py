@@ -1,4 +1,8 @@
-"""A shared subscription with members on several shards."""
+"""A shared subscription with members on several shards.
+
+Each message is assigned to one shard, which stores a private copy under ``$shard/``. A shard that
+cannot deliver its messages hands them back through the shared log.
+"""
 
 import asyncio
 import random
@@ -28,7 +32,7 @@ def numbered(count, begin=0):
 
 
 async def gathered(shards, members, count):
-    """The payloads of each member, when they have so many together and no more come."""
+    """Wait for ``count`` messages in total, and return the payloads that each member received."""
     payloads = [[] for _ in members]
 
     async def read():
@@ -151,7 +155,7 @@ async def test_a_crash_while_a_backlog_is_handed_back_neither_loses_nor_doubles(
 
 
 async def test_a_stop_while_a_backlog_is_handed_back_doubles_nothing(shards):
-    """The record comes back only when the sessions have ended."""
+    """The record with the backlog reaches the log only after the shard's sessions have ended."""
     await shards.offline_session(0, (GROUP, 2))
     await (await shards.connect(0)).deliver(b"t/a", *numbered(10), qos=2)
     await shards.settle()

@@ -6,7 +6,7 @@ from broker_ext.shards.coordination.heartbeats import ShardHeartbeat, ShardWatch
 
 
 async def test_only_a_stored_record_ends_the_time_that_a_shard_pins_the_log():
-    """One that is restarted again and again would never be given up."""
+    """If a restart reset that time, a shard in a restart loop would never be given up."""
     watch = ShardWatch(2)
     now_s = watch._loop.time()
     watch._loop = SimpleNamespace(time=lambda: now_s)

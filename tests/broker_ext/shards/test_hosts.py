@@ -75,7 +75,7 @@ def test_haproxy_takes_the_file_for_names_and_addresses_and_the_most_shards(tmp_
 
 
 async def route_of(balancer, client_id):
-    """The backend and the server through which a client is served, "" = it is not."""
+    """Return HAProxy's "backend/server" for a client, or "" if the client is not served."""
     before = len(balancer.log("haproxy"))
     is_present = await visit(balancer, client_id)
     went = await until(

@@ -1,4 +1,4 @@
-"""The supervisor's own nats-server on bad days."""
+"""The supervisor's local nats-server recovers from a full disk and from a hang."""
 
 import asyncio
 import errno
@@ -22,7 +22,7 @@ def _quick(monkeypatch):
 
 
 def fill_disk(patch, *, spared=lambda: False):
-    """The supervisor finds no room, unless ``spared`` says so."""
+    """Make allocations fail with ENOSPC, except while ``spared()`` is true."""
 
     def allocate(*_):
         if not spared():

@@ -1,4 +1,4 @@
-"""A shard that pins the log does not let it fill its disk for good."""
+"""The shared log recovers when its disk fills up while a shard is down. See ``full_log.py``."""
 
 import shutil
 import subprocess

@@ -1,4 +1,7 @@
-"""Clients of different shards see one broker."""
+"""Messages between clients of different shards keep the guarantees of a single broker.
+
+Many tests crash a shard when a message is in the shared log, but not yet in the shard's store.
+"""
 
 import asyncio
 import os

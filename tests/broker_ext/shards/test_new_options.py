@@ -1,4 +1,6 @@
-"""A shard that is behind at a restart with other options applies the log as the others have."""
+"""A lagging shard that restarts with lower limits still applies earlier messages like the other
+shards.
+"""
 
 from broker_ext.wire import Puback
 from tests.broker_ext.shards.in_process import sharded

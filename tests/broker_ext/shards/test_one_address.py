@@ -18,7 +18,7 @@ __all__ = ["ca"]
 pytestmark = pytest.mark.campaign
 
 EACH = 24
-"""So many clients meet both shards, but for a chance of one in eight million."""
+"""With this many clients, each shard accepts some, except once in eight million runs."""
 
 
 async def is_connected(client):

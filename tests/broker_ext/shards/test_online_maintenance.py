@@ -1,4 +1,4 @@
-"""What backups, `rekey`, a new disk and the default of ``max_bytes`` need of running shards."""
+"""Maintenance of running shards: backups, scrubbing the log, new disks, and shared disk limits."""
 
 import asyncio
 import shutil

@@ -1,4 +1,4 @@
-"""Which shard moves to which host."""
+"""How the owners of shards are balanced over the hosts of a cluster."""
 
 from collections import Counter
 from itertools import product
@@ -8,7 +8,7 @@ from broker_ext.shards.hosting.owner_placement import OwnerPlacement, ShardMove,
 
 
 def cluster(owners, hosts="abc", troubled=""):
-    """The nodes of each shard; a host is a letter."""
+    """Return the nodes of each shard. ``owners`` has one letter per shard: the owner's host."""
     return [
         [
             NodeState(

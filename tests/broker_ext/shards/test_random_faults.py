@@ -1,4 +1,4 @@
-"""Crashes, stops and a full disk in a random order: every command ends exactly once."""
+"""Each command gets exactly one receipt through random crashes, restarts and a full disk."""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""Every command gets a final receipt, also one that no shard has a subscriber for."""
+"""Every command gets a final receipt, even if no shard has a subscriber for it.
+
+The publisher's shard polls the other shards to learn whether any of them has a subscriber.
+"""
 
 import json
 
@@ -23,7 +26,10 @@ async def shards(tmp_path):
 
 
 async def ends(shards, backend, count):
-    """Topic -> the end of its command, when there are so many and no more come. None = any."""
+    """Expect exactly ``count`` receipts, and return each (event, reason) by command topic.
+
+    A gap event that names no command has the key None.
+    """
     events = [json.loads(payload) for payload in await backend.payloads(count)]
     await shards.settle()
     await backend.quiet()

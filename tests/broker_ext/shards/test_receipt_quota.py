@@ -1,4 +1,6 @@
-"""The receipts of a deleted backlog wait for their readers on other shards."""
+"""The receipts for a deleted backlog are paced, so that subscribers on other shards stay within
+their limits.
+"""
 
 import pytest
 

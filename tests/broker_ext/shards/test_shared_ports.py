@@ -1,4 +1,6 @@
-"""The sockets that the supervisor binds, with acceptors of this process for the shards."""
+"""The listening sockets that the supervisor binds for its shards. Acceptors stand in for the
+shards.
+"""
 
 import asyncio
 import os
@@ -14,7 +16,7 @@ from tests.support.ports import HOST, free_port
 from tests.support.waiting import until
 
 CLIENTS = 40
-"""So many that each socket gets some."""
+"""Enough clients that the kernel gives some to each socket."""
 
 
 class Host:
@@ -24,7 +26,7 @@ class Host:
         self.ports = SharedPorts.bind([self.address], 2, held)
 
     def sockets_of(self, index):
-        """As a process inherits them."""
+        """Return a shard's sockets, duplicated as if a child process had inherited them."""
         (group,) = self.ports.descriptors[self.address]
         inherited = SharedPorts({self.address: [list(map(os.dup, group))]})
         (share,) = inherited.of_shard(index)[self.address]

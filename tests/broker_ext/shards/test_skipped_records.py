@@ -1,4 +1,6 @@
-"""What is lost with a shard that is given up or restored has a record."""
+"""Losses and gap events are recorded when a given-up or restored shard skips part of the shared
+log.
+"""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""`split`, judged by the stores that it makes. ``test_split_served`` runs shards on them."""
+"""Checks the stores that `split` creates. ``test_split_served.py`` runs shards on such stores."""
 
 import shutil
 from dataclasses import replace
@@ -179,7 +179,7 @@ async def test_a_follower_resumes_from_its_position_on_shard_0(old, new):
 
 
 async def read_group(directory):
-    """Return the payloads that a shard's group has in claims, by member, and those it is owed."""
+    """Return a group's claimed payloads by member, and its queued messages, on one shard."""
     async with opened(directory) as (store, found):
         names = {one.id: one.client_id for one in await store.consumers()}
         records = [name for name in names.values() if name.startswith(GROUP)]
@@ -209,7 +209,8 @@ async def test_a_group_is_owed_its_backlog_once_and_claims_stay_with_members(tmp
     first, second = homed(1, 4), homed(3, 4)
     async with running(Files("sqlite", old)) as broker:
         backend = await broker.connect(b"backend", clean=True)
-        await broker.offline_session(homed(0, 4), b"jobs/#")  # it keeps what the group has had
+        # this session keeps delivered jobs in the history
+        await broker.offline_session(homed(0, 4), b"jobs/#")
         await broker.offline_session(first, (WORKERS, 2))
         member = await broker.subscriber(second, (WORKERS, 2))
         await backend.deliver(b"jobs/a", b"done")

@@ -45,7 +45,7 @@ async def test_clients_resume_in_the_middle_of_their_exchanges(tmp_path):
 
 @pytest.fixture
 def released(tmp_path):
-    """Starts the code of the release, as ``processes.serving`` wants it."""
+    """A ``start`` function for ``processes.serving`` that runs the released code."""
     git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
     if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", RELEASE]):
         pytest.skip(f"it needs commit {RELEASE} of the git history")
@@ -85,14 +85,14 @@ class Devices:
         await backend.disconnect()
 
     async def must_resume(self, deployment, *, is_checked):
-        """Everything comes once and in order, up to a last message that is published now."""
+        """Assert that each backlog arrives once and in order, followed by a new message."""
         await (await deployment.connect(b"backend", clean=True)).deliver(b"cmd/all", b"end")
         for name, owed in self.owed.items():
             device = await deployment.resume(name, version=5)
             assert (b"409" not in repr(device.connack.properties.pairs).encode()) == is_checked
             assert await device.payloads(len(owed) + 1) == [*owed, b"end"]
             device.abort()
-        # the members return one by one, so the backlog has to find the only one that is there
+        # Only one member returns at first, so the backlogs of all shards must reach that member.
         member = await deployment.resume(MEMBERS[-1], version=5)
         got = await member.publishes(len(self.jobs))
         assert Counter(one.payload for one in got) == Counter(self.jobs)

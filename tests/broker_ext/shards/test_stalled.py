@@ -1,4 +1,7 @@
-"""A shard on a nearly full disk, and shards whose log takes nothing, still serve their sessions."""
+"""Shards still serve their sessions when a disk is nearly full or the shared log is stuck.
+
+A "full shard" has a nearly full disk. A "stuck log" accepts no records.
+"""
 
 import shutil
 from unittest.mock import AsyncMock, patch
@@ -149,7 +152,7 @@ async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_b
 
 @pytest.mark.usefixtures("_soon_stuck")
 async def test_a_full_shard_starts_on_the_log_that_it_has_filled(disk, tmp_path, monkeypatch):
-    monkeypatch.setattr(SharedStream, "trim", AsyncMock())  # a late one would make room
+    monkeypatch.setattr(SharedStream, "trim", AsyncMock())  # a late trim would free space
     async with sharded(tmp_path, log_max_bytes=1 << 20) as shards:
         name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
         await publisher.deliver(b"t", b"stored")

@@ -1,4 +1,8 @@
-"""On this host shard 1 is a standby. Its owner runs on another host, behind the tunnel."""
+"""Routing clients between shards in a cluster, where the client's shard may be a standby.
+
+In most tests, shard 0 accepts the client and passes it to the local standby of shard 1. That
+standby forwards the client through a tunnel to the owner on another host.
+"""
 
 from contextlib import asynccontextmanager
 from functools import partial

@@ -140,7 +140,7 @@ def entries(broker):
 
 @pytest.mark.campaign
 def test_a_life_of_the_supervisor(tmp_path):
-    """One test, because each start takes seconds."""
+    """These checks share one test, because each start takes seconds."""
     data = tmp_path / "data"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(name := f"\0test-{os.getpid()}-{free_port()}")
@@ -161,8 +161,8 @@ def test_a_life_of_the_supervisor(tmp_path):
             does_without_a_shard_that_hangs(broker)
             port, pids = broker.port, [broker.pid(child) for child in (0, 1, NATS)]
             assert {os.getpgid(pid) for pid in pids} == {broker.process.pid}
-            os.kill(pids[0], signal.SIGSTOP)  # it cannot notice anything
-    # that was a SIGKILL, and the successor does not wait for the children to end
+            os.kill(pids[0], signal.SIGSTOP)  # a frozen shard cannot notice the supervisor's death
+    # The supervisor was killed with SIGKILL. Start another without waiting for the old children.
     with served(data, 2, "--bind", f"{HOST}:{port}") as broker:
         wait_until_gone(pids)
         assert all(resumes_and_is_acknowledged(broker, shard) for shard in (0, 1))
