@@ -33,7 +33,9 @@ def test_a_replica_is_complete_only_with_the_last_record(end, boot, record, is_c
 
 
 @pytest.mark.campaign
-async def test_running_nodes_catch_up_and_other_copies_are_kept_but_fail(trio, tmp_path):
+async def test_backup_succeeds_on_running_nodes_and_fails_on_stopped_or_isolated_nodes(
+    trio, tmp_path
+):
     a, b, c = trio
     await start(a, b, c)
     await c.stop()

@@ -81,7 +81,7 @@ async def hosts(
 
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
-async def test_a_flipped_bit_in_the_file_of_a_server_is_no_gap(
+async def test_a_flipped_bit_on_one_nats_server_loses_no_record(
     is_leader: bool, hosts: Hosts, servers: NatsServers
 ) -> None:
     one = await hosts.join("one")
@@ -101,7 +101,7 @@ async def test_a_flipped_bit_in_the_file_of_a_server_is_no_gap(
     await equal(one, await hosts.join("two"))
 
 
-async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
+async def test_owner_and_standby_refuse_a_stream_that_was_deleted_and_recreated(
     hosts: Hosts,
 ) -> None:
     one = await hosts.join("one", heartbeat_s=0.05)
@@ -118,7 +118,7 @@ async def test_a_stream_that_is_deleted_and_made_again_is_no_log_of_any_replica(
     assert "the log ends with record 0" in str(one.leadership_lost[0])
 
 
-async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(
+async def test_a_standby_behind_the_start_of_the_log_raises_replica_mismatch(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = await hosts.join("one")
@@ -134,7 +134,7 @@ async def test_a_standby_that_lags_behind_what_the_log_keeps_says_so(
         await (await hosts.join("two")).opening
 
 
-async def test_of_two_standbys_that_claim_at_once_one_wins(hosts: Hosts) -> None:
+async def test_only_one_of_two_competing_standbys_becomes_the_owner(hosts: Hosts) -> None:
     one = await hosts.join("one")
     await one.opening
     others = [await hosts.join(name) for name in ("two", "three")]
@@ -148,7 +148,7 @@ async def test_of_two_standbys_that_claim_at_once_one_wins(hosts: Hosts) -> None
     assert not first.leadership_lost
 
 
-async def test_an_owner_whose_disk_is_full_when_the_log_has_a_record_takes_it_later(
+async def test_a_commit_retried_after_a_full_disk_is_replicated_once(
     hosts: Hosts, servers: NatsServers, tmp_path: Path
 ) -> None:
     small = tmp_path / "small"

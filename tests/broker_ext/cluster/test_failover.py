@@ -241,7 +241,9 @@ async def bring_store(host):
 
 
 @pytest.mark.parametrize(("source", "target"), [("sqlite", "sqlite"), ("lmdb", "sqlite")])
-async def test_an_empty_node_waits_for_the_real_store_and_fetches_it(trio, source, target):
+async def test_an_empty_node_waits_for_the_bootstrap_node_and_fetches_its_store(
+    trio, source, target
+):
     a, b, _ = trio
     await asyncio.to_thread(
         subprocess.check_call, [BIN / "amqtt-durable", "keygen", a.folder / "k"]
@@ -259,7 +261,7 @@ async def test_an_empty_node_waits_for_the_real_store_and_fetches_it(trio, sourc
     assert await resumes(b)
 
 
-async def test_a_store_that_comes_after_an_empty_cluster_is_kept_and_can_begin_a_new_log(trio):
+async def test_a_store_that_joins_an_empty_cluster_is_kept_and_can_start_a_new_log(trio):
     a, b, _ = trio
     await bring_store(b)
     await start(a)
@@ -347,7 +349,7 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
 
 
 @pytest.mark.promise("P19")
-def test_hosts_with_debians_names_lose_nothing_when_one_is_unplugged():
+def test_the_fault_campaign_loses_nothing_when_the_owner_is_killed_or_unplugged():
     if not network.is_possible():
         pytest.skip(f"it needs root, and {', '.join(network.PROGRAMS)}")
     options = ["--faults=2", "--devices=30", "--mbit=20", "--large-mb=3", "--within=inf"]

@@ -40,7 +40,7 @@ async def append(log, *records):
         ("sync_interval: always", "max_file_store: 1MB", "lower `cluster.log_max_bytes`"),
     ],
 )
-async def test_a_refusal_is_named(idle, old, new, told):
+async def test_the_error_names_the_nats_setting_that_refuses_the_node(idle, old, new, told):
     idle[0].edit_nats(old, new)
     alone(idle[0])
     with pytest.raises(StoreUnusable, match=told):
@@ -93,7 +93,7 @@ async def test_with_a_ca_file_no_byte_goes_to_a_server_without_tls(idle):
 
 
 @pytest.mark.campaign
-async def test_handshake_first_is_named_and_can_be_used(idle, caplog):
+async def test_handshake_first_works_and_is_suggested_when_missing(idle, caplog):
     host = idle[0]
     host.edit_nats("verify_and_map: true", "verify_and_map: true\nhandshake_first: true")
     alone(host)
@@ -157,7 +157,7 @@ async def test_two_logs_share_a_small_server(idle):
 
 
 @pytest.mark.campaign
-async def test_one_address_is_enough_and_a_silent_follower_stops_nothing(trio):
+async def test_one_address_finds_all_servers_and_a_frozen_nats_follower_is_tolerated(trio):
     log = await trio[0].connect_to_log(servers=[f"tls://{trio[0].name}"])
     try:
         await until(lambda: len(log.links.clients()) == 3, timeout_s=60)

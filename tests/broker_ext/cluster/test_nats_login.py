@@ -118,7 +118,7 @@ async def test_a_node_waits_for_servers_that_still_form_a_cluster(
         await logs(await connect([f"nats://127.0.0.1:{port}"]))
 
 
-async def test_a_node_says_what_it_waits_for(
+async def test_a_node_logs_that_it_waits_for_nats_without_the_password(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(jetstream, "CONNECT_S", 0.2)
@@ -151,14 +151,14 @@ def _late_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     [("imports:", "# imports:"), ("secret", 'secret, permissions: {publish: {deny: "$SYS.>"}}')],
     ids=["no responders", "denied"],
 )
-async def test_a_node_that_may_not_ask_waits_for_no_answer(
+async def test_a_node_without_access_to_the_server_settings_skips_their_check(
     tmp_path: Path, old: str, new: str
 ) -> None:
     async with server(tmp_path, ACCOUNTS.replace(old, new), sync='"2m"') as port:
         await logs(await connect([f"nats://broker:secret@127.0.0.1:{port}"]))
 
 
-async def test_a_server_that_does_not_answer_is_named(
+async def test_a_server_that_does_not_report_its_settings_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(servers, "LOOKS_MAX", 0)
@@ -168,7 +168,7 @@ async def test_a_server_that_does_not_answer_is_named(
 
 
 @pytest.mark.usefixtures("_late_answers")
-async def test_a_server_that_syncs_later_is_refused_by_name(tmp_path: Path) -> None:
+async def test_a_server_without_sync_always_is_refused_by_name(tmp_path: Path) -> None:
     async with server(tmp_path, ACCOUNTS, sync='"2m"') as port:
         where = [f"nats://broker:secret@127.0.0.1:{port}"]
         with pytest.raises(StoreUnusable, match=r"nats-0.*`sync_interval: always`"):
@@ -181,7 +181,7 @@ async def test_a_server_that_syncs_later_is_refused_by_name(tmp_path: Path) -> N
         assert "wrong-word" not in str(refusal.value)
 
 
-async def test_settings_that_cost_something_are_named(
+async def test_a_stream_with_a_single_replica_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with server(tmp_path, ACCOUNTS) as port:

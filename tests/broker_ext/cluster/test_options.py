@@ -29,19 +29,19 @@ def _resolver(monkeypatch):
 
 
 @pytest.mark.usefixtures("_resolver")
-def test_a_name_that_is_loopback_only_here_is_announced_as_a_name():
+def test_a_host_name_that_resolves_to_loopback_locally_is_announced_by_name():
     assert address.hosts("own.test", []) == ("", "own.test")
     assert address.hosts("localhost", []) == ("127.0.0.1", "127.0.0.1")
 
 
-def test_loopback_is_announced_only_if_no_server_is_elsewhere(monkeypatch):
+def test_a_routable_address_is_announced_in_preference_to_loopback(monkeypatch):
     monkeypatch.setattr(address, "_sources", lambda _: ["127.0.0.1", "::1", "192.0.2.1"])
     assert address.hosts("", []) == ("192.0.2.1", "192.0.2.1")
     assert address.hosts("::", []) == ("::", "192.0.2.1")
 
 
 @pytest.mark.usefixtures("_resolver")
-async def test_a_first_server_that_does_not_resolve_stops_nothing(trio):
+async def test_an_unresolvable_first_server_is_skipped(trio):
     servers = ["tls://gone.test", f"tls://{trio[1].name}", f"tls://{trio[2].name}"]
     assert address.hosts("", servers) == ("127.0.0.1", "127.0.0.1")
     log = await trio[0].connect_to_log(servers=servers)
@@ -100,7 +100,7 @@ def test_the_looser_limit_holds_until_its_own_node_is_reconfigured(loose, strict
     assert take_over("b", strict, limits, a=strict)[0] == read_settings(strict)
 
 
-def test_the_manual_has_every_subject():
+def test_the_manual_lists_every_nats_subject_that_a_node_uses():
     page = (Path(broker_ext.__file__).parent / "docs" / "cluster.md").read_text()
     subjects = Subjects("NAME")
     wanted = {*subjects.published, *subjects.subscribed}

@@ -148,7 +148,7 @@ async def ear(hosts: Hosts) -> AsyncIterator[Ear]:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("leader", ["nats-0", "nats-1"])
 @pytest.mark.parametrize("way", CUTS)
-async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
+async def test_an_isolated_owner_steps_down_and_rejoins_as_a_standby(
     way: str, leader: str, hosts: Hosts, ear: Ear
 ) -> None:
     """The server nats-0 is on the owner's side of the partition."""
@@ -174,7 +174,7 @@ async def test_an_owner_that_is_cut_off_ends_and_comes_back_as_a_standby(
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("way", CUTS)
-async def test_an_owner_goes_on_when_the_server_that_leads_the_log_is_cut_off(
+async def test_the_owner_keeps_writing_when_the_nats_leader_is_isolated(
     way: str, hosts: Hosts, ear: Ear
 ) -> None:
     cut, heal = CUTS[way]

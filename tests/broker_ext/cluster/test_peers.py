@@ -75,7 +75,9 @@ async def pair(tmp_path):
         ({"version": 1}, "speaks cluster protocol 1"),
     ],
 )
-async def test_both_ends_must_be_those_of_the_heartbeat(pair, change, told):
+async def test_a_peer_link_fails_with_a_wrong_key_certificate_or_protocol_version(
+    pair, change, told
+):
     with pytest.raises(ConnectionError, match=told):
         await dial(replace(pair.heartbeat, **change), Purpose.TUNNEL)
 
@@ -118,7 +120,7 @@ async def test_a_device_that_does_not_read_stops_only_its_own_sender(pair):
     assert 0 < held <= tunnel.WINDOW_BYTES + tunnel.READ_BYTES
 
 
-async def test_clients_stay_without_heartbeats_and_go_when_the_owner_changes(pair):
+async def test_forwarded_clients_survive_missing_heartbeats_but_not_a_change_of_owner(pair):
     heartbeat, pair.heartbeat = pair.heartbeat, None
     await asyncio.sleep(0.1)
     (reader, writer), (_, broker) = await pair.client()

@@ -64,7 +64,7 @@ async def test_harmless_settings_are_accepted_and_a_later_edit_is_reported(tmp_p
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("limit", ["account", "stream"])
-async def test_a_large_message_passes_a_small_limit(tmp_path, limit):
+async def test_a_message_larger_than_the_nats_size_limit_is_replicated(tmp_path, limit):
     size = "limits: { max_payload: 65536 }" if limit == "account" else ""
     config = f"""
         accounts {{ A: {{ jetstream: enabled, users: [{{ user: a, password: a }}], {size} }} }}

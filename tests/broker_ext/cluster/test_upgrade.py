@@ -72,7 +72,9 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old):
     assert not inspect(c.data).violations
 
 
-async def test_the_steps_of_the_manual_with_a_standby_that_was_forgotten(old, version, released):
+async def test_a_rolling_upgrade_keeps_sessions_and_refuses_a_standby_that_was_not_upgraded(
+    old, version, released
+):
     a, b, c = old
     await queue_messages(a)
     await b.stop()

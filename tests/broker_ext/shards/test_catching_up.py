@@ -34,7 +34,7 @@ async def test_a_subscriber_that_keeps_up_with_the_publisher_loses_nothing(
 
 
 @pytest.mark.parametrize(("gap_ms", "queue"), [(1, 100), (20_000, 1)])
-async def test_a_subscriber_that_takes_nothing_holds_no_other_one_back(
+async def test_a_subscriber_that_never_acknowledges_does_not_block_other_subscribers(
     tmp_path, monkeypatch, gap_ms, queue
 ):
     """The shard stops waiting once the queue is full, or the original gap between the records has

@@ -66,7 +66,7 @@ async def test_a_program_that_is_not_there_is_named():
 
 
 @pytest.mark.parametrize("end", ["kill -9 $$", f"exit {RESTART}", "echo serves; exit 1", "exit 0"])
-async def test_any_other_child_is_started_again_ever_later_with_its_input(end, caplog):
+async def test_a_child_is_restarted_with_backoff_and_gets_its_input_again(end, caplog):
     caplog.set_level("INFO")
     heard = []
     async with kept(shell(f"read word; echo $word; {end}", heard, given=b"given\n")):
@@ -75,7 +75,7 @@ async def test_any_other_child_is_started_again_ever_later_with_its_input(end, c
     assert "starts again in 0.2 s" in caplog.text
 
 
-async def test_a_child_that_falls_silent_is_warned_of_killed_and_started_again(caplog, monkeypatch):
+async def test_a_silent_child_is_logged_killed_and_restarted(caplog, monkeypatch):
     monkeypatch.setattr(child_process, "LOOK_S", 0.01)
     monkeypatch.setattr(child_process, "LATE_S", 0.02)
     heard, ends = [], []
@@ -88,7 +88,7 @@ async def test_a_child_that_falls_silent_is_warned_of_killed_and_started_again(c
     assert "it was silent for 0.05 s" in caplog.text
 
 
-async def test_a_pause_of_the_supervisor_counts_as_one_look(monkeypatch):
+async def test_a_pause_of_the_supervisor_does_not_count_as_silence_of_the_child(monkeypatch):
     monkeypatch.setattr(child_process, "LOOK_S", 0.01)
     child = shell("echo serves; exec sleep 600", [], silence_s_max=0.2)
     async with kept(child):
@@ -99,7 +99,7 @@ async def test_a_pause_of_the_supervisor_counts_as_one_look(monkeypatch):
 
 
 @pytest.mark.parametrize("end", ["echo damaged; exit 1", "ulimit -c 0; kill -SEGV $$"])
-async def test_a_dispensable_child_is_tried_again_unless_all_would_fail(end):
+async def test_a_dispensable_child_is_retried_after_damage_but_not_after_a_general_failure(end):
     child = shell(end, [], is_dispensable=True)
     async with kept(child):
         await child.has_tried.wait()
@@ -108,7 +108,7 @@ async def test_a_dispensable_child_is_tried_again_unless_all_would_fail(end):
         await shell("echo no disk; exit 1", [], is_dispensable=True).keep()
 
 
-async def test_a_start_goes_on_without_an_unfit_child_unless_all_are(monkeypatch):
+async def test_the_supervisor_starts_without_a_damaged_child_unless_all_are_damaged(monkeypatch):
     told = []
     monkeypatch.setattr(running, "notify", lambda *said: told.extend(said))
     fit = shell("echo serves; exec sleep 600", [])

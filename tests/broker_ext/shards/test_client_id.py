@@ -42,12 +42,12 @@ def test_the_id_is_known_with_its_last_byte(connect):
         encode(Connect(4, b"", clean_start=True)),
     ],
 )
-def test_any_shard_answers_an_empty_id_and_what_is_malformed(data):
+def test_a_malformed_or_anonymous_connect_yields_an_empty_client_id(data):
     assert read_head(data, BYTES_MAX).client_id == b""
 
 
 @given(st.sampled_from(CONNECTS[:3]), st.integers(0, 24), st.integers(0, 255))
-def test_it_agrees_with_the_decoder_on_a_connect_with_one_changed_byte(connect, at, byte):
+def test_read_head_agrees_with_the_decoder_on_a_connect_with_one_changed_byte(connect, at, byte):
     data = bytearray(encode(connect, connect.version) + bytes(200))
     data[at] = byte
     head = read_head(data, 200)

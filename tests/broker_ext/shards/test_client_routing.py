@@ -92,7 +92,7 @@ async def test_a_client_of_any_transport_is_served_at_home_with_its_own_address(
     assert not sockets_of(0).path_of(1).exists()
 
 
-async def test_a_connect_may_be_cut_anywhere_and_have_large_properties(both):
+async def test_a_fragmented_connect_with_large_properties_is_routed(both):
     large = Properties(((Property.USER_PROPERTY, (b"key", b"v" * 60_000)),))
     async with both() as (other, home):
         for listener in LISTENERS:
@@ -160,7 +160,7 @@ async def test_the_will_waits_if_the_relaying_shard_is_gone(monkeypatch):
         await watcher.quiet()
 
 
-async def test_a_relayed_client_reads_the_last_answer_of_its_home(both):
+async def test_a_relayed_client_receives_the_disconnect_of_a_takeover(both):
     async with both() as (other, _):
         for listener in RELAYED:
             first, second = await client_of(other, listener), await client_of(other)
@@ -189,7 +189,7 @@ async def test_the_clients_of_a_home_that_is_down_are_refused_until_it_is_back(m
             await other.connect(DEVICE)
 
 
-async def test_only_so_many_clients_wait_for_a_home_that_does_not_read(monkeypatch):
+async def test_the_handover_queue_for_a_hung_shard_is_limited_in_size_and_time(monkeypatch):
     monkeypatch.setattr(handover, "WAITING_BYTES_MAX", 1)
     large = Properties(((Property.USER_PROPERTY, (b"key", b"v" * 60_000)),))
     async with neighbour(monkeypatch, sockets_of(0), connect_timeout=600) as other:
@@ -211,7 +211,7 @@ async def test_only_so_many_clients_wait_for_a_home_that_does_not_read(monkeypat
             assert (await waiting.next(Connack)).reason == Reason.SERVER_UNAVAILABLE
 
 
-async def test_max_connections_counts_at_home(both):
+async def test_max_connections_is_enforced_by_the_home_shard(both):
     listeners = {"default": TCP, "tls": TLS | {"max_connections": 1}}
     async with both(listeners) as (other, _):
         reasons = [
@@ -221,7 +221,7 @@ async def test_max_connections_counts_at_home(both):
         assert reasons == [0, Reason.SERVER_BUSY, 0]
 
 
-async def test_clients_without_an_id_have_the_limits_of_unauthenticated_ones(both, monkeypatch):
+async def test_unrouted_clients_have_the_limits_of_unauthenticated_connections(both, monkeypatch):
     monkeypatch.setattr(unauthenticated, "BYTES_MAX", 5000)
     endless = b"\x10\xff\xff\x01\x00\x04MQTT\x05\x02\x00\x00\x80\xf0\x01" + bytes(6000)
     async with both(connect_timeout=600) as (other, _):
@@ -238,7 +238,7 @@ async def test_clients_without_an_id_have_the_limits_of_unauthenticated_ones(bot
 
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize("listener", ["tls", "ws"])
-async def test_a_relay_holds_little_while_one_side_does_not_read(both, listener):
+async def test_a_relay_buffer_is_bounded_while_one_side_does_not_read(both, listener):
     payloads = [bytes([number]) * 100_000 for number in range(100)]
     async with both() as (other, home):
         client = await client_of(other, listener)
@@ -347,7 +347,7 @@ def echo_with_paho(port, listener, version):
     return received
 
 
-def test_paho_reaches_its_home_on_the_loop_of_serve(both):
+def test_paho_reaches_its_home_shard_over_each_transport_on_uvloop(both):
     async def run():
         async with both() as (other, home):
             for listener, version in zip(LISTENERS, (3, 4, 5, 5), strict=True):

@@ -39,7 +39,7 @@ async def test_a_clean_start_from_before_the_last_connect_deletes_nothing(shards
     assert connack.session_present
 
 
-async def test_bytes_that_have_waited_in_a_socket_have_their_age():
+async def test_the_arrival_time_is_when_the_bytes_arrived_and_not_when_they_were_accepted():
     with socket.create_server(("127.0.0.1", 0)) as server:
         before_s = SystemClock().monotonic()
         with socket.create_connection(server.getsockname()) as client:
@@ -51,7 +51,7 @@ async def test_bytes_that_have_waited_in_a_socket_have_their_age():
             assert max(reached_s(accepted) for _ in range(5)) > before_s - 0.05
 
 
-def test_only_a_later_connect_of_the_same_client_and_user_counts():
+def test_a_connect_is_refused_only_after_a_newer_one_of_the_same_client_and_user():
     order = ConnectOrder()
     assert order.admits(b"a", b"user", 10.0)
     assert order.admits(b"a", b"user", 9.95)
@@ -60,7 +60,7 @@ def test_only_a_later_connect_of_the_same_client_and_user_counts():
     assert order.admits(b"b", b"user", 5.0)
 
 
-def test_what_is_forgotten_counts_against_every_older_connect(monkeypatch):
+def test_a_connect_older_than_an_evicted_entry_is_refused(monkeypatch):
     monkeypatch.setattr(connect_order, "REMEMBERED_MAX", 2)
     order = ConnectOrder()
     for number in range(3):

@@ -106,7 +106,7 @@ def test_a_first_start_that_was_killed_before_the_manifest_begins_again(tmp_path
     assert read_label(tmp_path / "shard-1") == ShardLabel(found.id, 1, 2)
 
 
-def test_a_shard_is_no_root_of_shards(data):
+def test_the_directory_of_one_shard_is_refused_as_the_data_directory(data):
     with pytest.raises(StoreUnusable, match="serve the directory above it with `--shards 3`"):
         prepare_layout(data / "shard-1", 3)
 
@@ -121,7 +121,9 @@ def test_a_shard_is_no_root_of_shards(data):
         ("shard-1", ShardSettings(6, index=1), "not of shard 1 of 6"),
     ],
 )
-def test_a_broker_refuses_the_directory_of_another(data, folder, shards, reason):
+def test_a_directory_that_does_not_match_the_shard_settings_is_refused(
+    data, folder, shards, reason
+):
     with pytest.raises(StoreUnusable, match=reason):
         check_directory(data / folder, shards)
 

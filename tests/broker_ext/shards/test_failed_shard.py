@@ -83,7 +83,9 @@ async def test_a_shard_whose_disk_stays_full_is_given_up_when_the_log_is_full(di
 
 
 @pytest.mark.parametrize("give_up_after", [0, 3600])
-async def test_until_its_time_is_over_the_others_wait_and_nothing_is_lost(tmp_path, give_up_after):
+async def test_publishers_wait_and_nothing_is_lost_until_give_up_after_has_passed(
+    tmp_path, give_up_after
+):
     async with sharded(tmp_path, **SMALL_LOG | {"give_up_after": give_up_after}) as shards:
         name = await shards.offline_session(1, b"flood")
         await shards[1].crash()
@@ -134,7 +136,7 @@ async def test_the_records_of_a_shard_that_is_down_are_trimmed_for_it(tmp_path):
         await trimmed(shards, 0, early)
 
 
-async def test_shard_0_is_given_up_with_a_record_for_webhooks_and_410_for_followers(tmp_path):
+async def test_giving_up_shard_0_records_a_loss_for_webhooks_and_gives_followers_410(tmp_path):
     async with answering() as receiver:
         hook = WebhookSettings(name="alerts", filters=("t",), url=receiver.url, body="raw")
         async with sharded(tmp_path, sinks=(hook,), history_filters=("t",)) as shards:
@@ -240,7 +242,7 @@ async def write_will_and_crash(shards, payload_bytes=0):
 
 
 @pytest.mark.promise("P9")
-async def test_a_given_up_shard_does_not_repeat_the_will_of_its_last_moment(shards):
+async def test_a_given_up_shard_does_not_repeat_a_will_published_just_before_its_crash(shards):
     watcher = await write_will_and_crash(shards)
     await pass_by(shards, 1)
     await asyncio.sleep(0.2)  # several trims
@@ -275,7 +277,7 @@ async def test_a_given_up_shard_that_lacks_the_key_does_not_pin_the_log(tmp_path
         await starting
 
 
-async def test_after_a_dead_disk_a_session_is_absent_until_its_client_has_read_that(shards):
+async def test_after_a_lost_disk_session_present_is_0_until_the_client_has_read_a_connack(shards):
     name = await shards.offline_session(1, b"t")
     await shards[1].crash()
     await pass_by(shards, 1)
@@ -292,7 +294,9 @@ async def test_after_a_dead_disk_a_session_is_absent_until_its_client_has_read_t
     assert (await shards.connect(name)).connack.session_present
 
 
-async def test_a_shard_whose_disk_hangs_slows_nobody_and_ends(shards, monkeypatch):
+async def test_a_shard_whose_disk_hangs_slows_no_other_shard_and_asks_for_a_restart(
+    shards, monkeypatch
+):
     monkeypatch.setattr(disk_watch, "LATE_S", 0.2)
     monkeypatch.setattr(disk_watch, "HUNG_S", 3600)
     name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
@@ -310,7 +314,7 @@ async def test_a_shard_whose_disk_hangs_slows_nobody_and_ends(shards, monkeypatc
     assert len(await (await shards.connect(name)).payloads(3)) == 3
 
 
-def test_the_time_of_a_rekey_or_without_nats_is_not_held_against_the_disk():
+def test_time_spent_waiting_for_nats_does_not_count_as_a_hung_disk():
     excuses = ["NATS does not answer"]
     watch = DiskWatch(lambda: bool(excuses))
     with watch.waiting():
@@ -324,7 +328,7 @@ def test_the_time_of_a_rekey_or_without_nats_is_not_held_against_the_disk():
     assert (watch.is_late, watch.has_hung) == (False, False)
 
 
-async def test_shards_that_return_at_once_write_no_mark_of_each_other_back(tmp_path):
+async def test_shards_that_return_together_both_clear_their_given_up_marks(tmp_path):
     async with sharded(tmp_path, 3) as shards:
         stream = shards[0].member.stream
         for index in (1, 2):

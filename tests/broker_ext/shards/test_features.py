@@ -65,7 +65,7 @@ async def test_receipts_of_a_session_and_a_member_reach_another_shard(tmp_path):
         await backend.quiet()
 
 
-async def test_a_job_that_was_sent_by_another_shard_expires_with_in_flight(tmp_path):
+async def test_the_expiry_receipt_says_in_flight_if_another_shard_had_sent_the_message(tmp_path):
     rules = filter_rules({"t/job": {"expire_after": 60}})
     one_at_a_time = Properties(((Property.RECEIVE_MAXIMUM, 1),))
     async with sharded(tmp_path, receipts=("t/#",), filters=rules) as shards:
@@ -88,7 +88,7 @@ async def test_a_job_that_was_sent_by_another_shard_expires_with_in_flight(tmp_p
         assert (receipt["reason"], receipt["in_flight"]) == ("expired", True)
 
 
-async def test_the_rules_of_a_topic_hold_for_the_private_copies_of_a_group(tmp_path):
+async def test_filter_rules_apply_to_the_private_copies_of_a_group(tmp_path):
     rules = filter_rules({"t/state": {"keep": "latest"}, "t/cmd": {"expire_after": 60}})
     async with sharded(tmp_path, filters=rules) as shards:
         name, publisher = await shards.offline_session(1, GROUP), await shards.connect(0)
@@ -100,7 +100,7 @@ async def test_the_rules_of_a_topic_hold_for_the_private_copies_of_a_group(tmp_p
         assert await (await shards.connect(name)).payloads(2) == [b"new", b"last"]
 
 
-async def test_a_limit_resets_one_session_of_a_shard_and_tells_it(tmp_path):
+async def test_max_held_messages_resets_only_the_session_over_the_limit_with_410(tmp_path):
     async with sharded(tmp_path, max_held_messages=10) as shards:
         hoarder, bystander = (
             await shards.offline_session(1, b"t/#"),

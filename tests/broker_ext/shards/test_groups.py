@@ -64,7 +64,7 @@ async def test_each_message_goes_to_one_member_also_beside_a_plain_subscriber(sh
     await watcher.quiet()
 
 
-async def test_a_member_gets_the_published_topic_live_from_the_history_and_again(shards):
+async def test_a_member_sees_the_original_topic_on_queued_resent_and_live_messages(shards):
     name = await shards.offline_session(1, GROUP)
     await (await shards.connect(0)).deliver(b"t/a", b"queued")
     member = await shards.connect(name)
@@ -95,7 +95,7 @@ async def test_the_backlog_of_offline_members_goes_to_the_one_that_returns(shard
 
 
 @pytest.mark.parametrize("clean", [False, True])
-async def test_what_a_leaving_member_has_not_acknowledged_goes_to_another_shard(shards, clean):
+async def test_unacknowledged_messages_of_a_leaving_member_go_to_another_shard(shards, clean):
     leaving = await shards.subscriber(0, GROUP, clean=clean)
     publisher = await shards.connect(0)
     await publisher.deliver(b"t/a", *numbered(5))
@@ -184,7 +184,9 @@ async def test_a_stop_while_a_backlog_is_handed_back_doubles_nothing(shards):
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-async def test_what_a_dead_shard_was_assigned_goes_to_the_clean_members_of_others(shards, qos):
+async def test_messages_assigned_to_a_crashed_shard_go_to_clean_members_of_other_shards(
+    shards, qos
+):
     _, member = [await shards.subscriber(n, (GROUP, 2), clean=True) for n in (1, 0)]
     await shards.settle()
     await shards[1].crash()
@@ -197,7 +199,7 @@ async def test_what_a_dead_shard_was_assigned_goes_to_the_clean_members_of_other
 
 @pytest.mark.promise("P12")
 @pytest.mark.usefixtures("patient")
-async def test_what_a_shard_passes_on_waits_in_its_store(tmp_path):
+async def test_messages_to_hand_back_wait_in_the_store_and_not_in_memory(tmp_path):
     payloads = [payload.ljust(10_000) for payload in numbered(40)]
     async with sharded(tmp_path, commit_bytes_max=50_000) as shards:
         await shards.subscriber(1, GROUP, clean=True)
@@ -212,7 +214,7 @@ async def test_what_a_shard_passes_on_waits_in_its_store(tmp_path):
         assert await member.payloads(40) == payloads
 
 
-async def test_a_clean_member_gets_no_qos2_message_that_a_crash_would_pass_on(shards):
+async def test_a_clean_member_gets_a_qos2_message_only_after_its_shard_has_committed(shards):
     dying = await shards.subscriber(1, (GROUP, 2), clean=True)
     await shards.settle()
     shards[1].stop_committing()
@@ -234,7 +236,7 @@ async def test_a_shard_that_stops_passes_on_what_its_clean_members_have_not_ackn
 
 
 @pytest.mark.usefixtures("patient")
-async def test_what_a_dead_shard_was_assigned_is_counted_if_no_member_is_left(shards):
+async def test_messages_assigned_to_a_crashed_shard_count_as_dropped_without_members(shards):
     await shards.subscriber(1, GROUP, clean=True)
     await shards.settle()
     await shards[1].crash()
@@ -244,7 +246,7 @@ async def test_what_a_dead_shard_was_assigned_is_counted_if_no_member_is_left(sh
 
 
 @pytest.mark.usefixtures("short_timeouts")
-async def test_a_member_that_takes_nothing_keeps_only_its_window(tmp_path):
+async def test_a_member_that_never_acknowledges_keeps_only_its_in_flight_messages(tmp_path):
     async with sharded(tmp_path, max_inflight=4) as shards:
         stuck, working = [await shards.subscriber(n, GROUP) for n in (0, 1)]
         await (await shards.connect(0)).deliver(b"t/a", *numbered(100))
@@ -308,7 +310,7 @@ def test_a_shard_that_is_down_gets_messages_only_if_no_other_has_members():
     assert table.assignment(GROUP).slots == [0]
 
 
-def test_shards_get_turns_by_their_members_and_only_storing_ones_for_a_durable_group():
+def test_assignment_is_weighted_by_members_and_a_durable_group_uses_only_storing_shards():
     table = MembershipTable()
     table.apply(0, RecordContents(memberships=[(GROUP, GroupMembership(1, True))]))
     table.apply(2, RecordContents(memberships=[(GROUP, GroupMembership(3, True))]))

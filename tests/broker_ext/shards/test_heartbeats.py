@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from broker_ext.shards.coordination.heartbeats import ShardHeartbeat, ShardWatch
 
 
-async def test_only_a_stored_record_ends_the_time_that_a_shard_pins_the_log():
+async def test_the_time_that_a_shard_pins_the_log_is_reset_only_when_its_position_advances():
     """If a restart reset that time, a shard in a restart loop would never be given up."""
     watch = ShardWatch(2)
     now_s = watch._loop.time()

@@ -53,7 +53,7 @@ def generated(folder, count):
     ("arguments", "reason"),
     [(["--shards", "1"], "count"), (["--shards", "2", "--log-name", "x" * 31], "too long")],
 )
-def test_shards_that_cannot_be_are_refused_before_a_file_is_written(tmp_path, arguments, reason):
+def test_invalid_shard_options_are_refused_before_a_file_is_written(tmp_path, arguments, reason):
     result = init(tmp_path / "files", "a", "b", "c", *arguments)
     assert result.exit_code == 1
     assert reason in result.output
@@ -61,7 +61,7 @@ def test_shards_that_cannot_be_are_refused_before_a_file_is_written(tmp_path, ar
 
 
 @needs_haproxy
-def test_haproxy_takes_the_file_for_names_and_addresses_and_the_most_shards(tmp_path):
+def test_haproxy_accepts_the_configuration_with_names_addresses_and_64_shards(tmp_path):
     assert init(tmp_path, "localhost", "127.0.0.2", "::1", "--shards", "64").exit_code == 0
     checked = subprocess.run(
         [HAPROXY, "-c", "-f", "haproxy.cfg"],

@@ -64,7 +64,7 @@ async def test_a_dead_shard_pins_the_log_until_it_returns(tmp_path, monkeypatch)
 
 
 @pytest.mark.usefixtures("short_timeouts")
-async def test_a_shard_that_was_given_up_resets_its_sessions_and_takes_the_retained(shards):
+async def test_a_given_up_shard_resets_its_sessions_and_fetches_the_retained_messages(shards):
     name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
     await shards.offline_session(0, b"$share/g/t")
     await retain(publisher, b"deleted", b"old")
@@ -141,7 +141,7 @@ async def test_a_shard_can_be_given_up_right_after_the_start_of_the_others(shard
     assert (await shards[0].member.stream.state()).given_up == {1}
 
 
-async def test_a_restored_shard_says_409_and_takes_the_retained(shards):
+async def test_a_restored_shard_reports_409_and_fetches_the_retained_messages(shards):
     name, publisher = await shards.offline_session(1, b"t"), await shards.connect(0)
     await shards[1].stop()
     shards[1].backend.back_up()
@@ -230,7 +230,7 @@ async def test_swapped_stores_and_a_wrong_count_are_refused(shards, tmp_path):
         await InProcessShard(OnDisk("sqlite", tmp_path / "third"), None, shards=of_three).start()
 
 
-async def test_a_stream_that_deletes_by_itself_is_refused(shards):
+async def test_a_stream_that_discards_old_records_is_refused(shards):
     await shards.stop()
     client = await nats.connect(shards.nats.url)
     manager = client.jsm()
@@ -296,7 +296,7 @@ async def test_a_running_shard_that_lags_slows_the_others(shards):
     await until(lambda: not shards[0].member.writer.is_slowed)
 
 
-async def test_a_record_that_meets_a_bug_is_applied_by_the_next_process(shards):
+async def test_a_record_that_raises_an_exception_is_applied_after_the_restart(shards):
     name = await shards.offline_session(1, b"t")
     await shards.settle()
     shards[1].core.router.publish = None  # so it raises

@@ -32,7 +32,7 @@ def fill_disk(patch, *, spared=lambda: False):
 
 
 @pytest.mark.promise("P11")
-async def test_after_a_failed_write_it_is_restarted_when_the_disk_has_room(tmp_path, caplog):
+async def test_after_a_failed_write_nats_is_restarted_once_the_disk_has_space(tmp_path, caplog):
     async def append():
         with suppress(nats.errors.Error):
             return (await client.jetstream().publish("t", bytes(20_000), timeout=1)).seq
@@ -53,7 +53,7 @@ async def test_after_a_failed_write_it_is_restarted_when_the_disk_has_room(tmp_p
         await client.close()
 
 
-async def test_it_is_replaced_if_it_hangs(tmp_path, monkeypatch):
+async def test_a_hung_nats_server_is_restarted(tmp_path, monkeypatch):
     monkeypatch.setattr(child_process, "LOOK_S", 0.05)
     async with watched(tmp_path, silence_s_max=0.5) as (_, child):
         child.signal(signal.SIGSTOP)
@@ -61,7 +61,7 @@ async def test_it_is_replaced_if_it_hangs(tmp_path, monkeypatch):
         assert "silent" in child.failure
 
 
-async def test_it_starts_on_a_full_disk_by_its_reserve_and_never_without_room(
+async def test_on_a_full_disk_nats_starts_only_if_deleting_the_reserve_frees_space(
     tmp_path, monkeypatch
 ):
     reserve = tmp_path / "reserve"

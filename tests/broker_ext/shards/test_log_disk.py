@@ -31,7 +31,7 @@ def test_the_log_is_trimmed_although_nobody_frees_space(tmp_path, scenario, moun
     subprocess.run([*IN_MOUNT_NAMESPACE, f"{mount} {program}"], check=True, timeout=120)
 
 
-async def test_a_trim_deletes_no_more_records_than_the_disk_has_room_to_mark(tmp_path, monkeypatch):
+async def test_a_trim_is_limited_by_the_disk_space_for_its_delete_markers(tmp_path, monkeypatch):
     space = SimpleNamespace(total=1 << 30, free=1 << 29)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: space)
     monkeypatch.setattr(log_disk, "MARKER_BYTES", space.free // 15)

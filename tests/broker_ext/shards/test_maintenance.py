@@ -72,7 +72,7 @@ async def test_a_backup_of_running_shards_restores_all_but_the_log(tmp_path, dat
     await must_resume(restored, 2, **UNCHECKED)
 
 
-async def test_a_backup_says_that_it_lacks_what_a_shard_that_is_down_has_not_stored(tmp_path, data):
+async def test_a_backup_reports_that_a_stopped_shard_may_lack_messages_of_the_log(tmp_path, data):
     with locked(data / "nats"):
         said = await command("backup", "--data", data, tmp_path / "backup", code=1)
     assert "only the shared log has: the shard is not running" in said
@@ -82,7 +82,7 @@ async def test_a_backup_says_that_it_lacks_what_a_shard_that_is_down_has_not_sto
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-async def test_what_is_left_beside_a_dead_store_is_backed_up(tmp_path, data, is_damaged):
+async def test_healthy_shards_are_backed_up_although_one_store_is_lost(tmp_path, data, is_damaged):
     if is_damaged:
         (data / "shard-0" / "history.sqlite").write_bytes(b"x" * 20_000)
     else:
@@ -139,7 +139,7 @@ async def test_a_backup_without_a_log_sets_the_log_aside(data, backup):
     assert not (data / LOG).exists()
 
 
-async def test_shards_replace_a_single_store(tmp_path, backup):
+async def test_a_sharded_backup_can_be_restored_over_a_single_store(tmp_path, backup):
     single = tmp_path / "single"
     await command("restore", backup, "--data", single, "--force")
     assert not files_in(single)
@@ -232,7 +232,7 @@ async def test_rekey_deletes_the_log_of_shards_that_have_stored_all_of_it(tmp_pa
     prepare_layout(data, 2)
 
 
-async def test_rekey_hands_over_the_answers_that_the_log_has_not_got(tmp_path, data):
+async def test_rekey_applies_unsent_answers_to_receipt_polls(tmp_path, data):
     commands = {place: (b"cmd/%d" % place, b"backend", None) for place in range(2)}
     put_state(data / "shard-0", POLLS.put(_Poll(b"log", 7, 0b10, commands), POLLS.prefix + b"7"))
     unsent = OutgoingRow(answers=[PollAnswer(7, {0: 1})], log_id=b"log")
@@ -257,14 +257,14 @@ async def test_check_names_and_repairs_the_damaged_shard(data):
     await must_resume(data, 2)
 
 
-async def test_check_goes_on_behind_a_shard_without_a_store(data):
+async def test_check_continues_after_a_shard_without_a_store(data):
     (data / "shard-0" / "history.sqlite").unlink()
     said = await command("check", "--data", data, code=1)
     assert "shard-0: there is no database" in said
     assert "shard-1: sound" in said
 
 
-async def test_a_migration_moves_the_shards_that_are_left(tmp_path, data):
+async def test_migrate_converts_the_remaining_shards_in_place(tmp_path, data):
     kinds = "--from", "sqlite", "--to", "lmdb"
     for source, target in ((data, tmp_path / "new"), (tmp_path / "single", data)):
         arguments = "migrate", *kinds, "--data", source, "--to-data", target

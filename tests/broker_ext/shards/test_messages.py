@@ -158,7 +158,7 @@ async def test_a_subscribe_gets_the_retained_message_that_another_shard_has_ackn
     assert (retained.payload, retained.retain) == (b"new", True)
 
 
-async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(shards):
+async def test_messages_larger_than_a_record_survive_interleaving_and_a_crash(shards):
     name = await shards.offline_session(1, b"t")
     large = [os.urandom(700_000), os.urandom(900_000)]
     publishers = [await shards.connect(n, clean=True) for n in (0, 1)]
@@ -170,7 +170,7 @@ async def test_messages_larger_than_a_record_cross_between_others_and_a_crash(sh
     assert sorted(await device.payloads(2)) == sorted(large)
 
 
-async def test_a_position_inside_another_shards_large_message_is_continued(shards):
+async def test_a_shard_that_crashes_between_the_fragments_of_a_message_still_delivers_it(shards):
     name = await shards.offline_session(1, b"t")
     large, publisher = os.urandom(700_000), await shards.connect(0, clean=True)
     stream, sent = shards[0].member.stream, []
@@ -258,7 +258,7 @@ async def test_without_nats_nothing_is_acknowledged_and_qos0_flows(shards, monke
     assert await near.payloads(1) == await far.payloads(1) == [b"waits"]
 
 
-async def test_a_shard_does_not_blame_the_log_for_its_own_pause(shards, monkeypatch):
+async def test_a_pause_of_the_shard_does_not_count_as_a_stuck_log(shards, monkeypatch):
     member, publisher = shards[0].member, await shards.connect(0)
     shards.nats.freeze()
     publisher.publish(b"t", b"in flight")
@@ -357,7 +357,7 @@ async def test_a_shard_serves_only_its_own_client_ids(shards):
         assert home_of(connack.properties.get(Property.ASSIGNED_CLIENT_IDENTIFIER), 2) == 1
 
 
-async def test_a_follower_is_known_by_its_client_id_and_not_by_the_hash(tmp_path):
+async def test_only_a_follower_client_id_may_read_the_history(tmp_path):
     previous = Properties(((Property.USER_PROPERTY, (b"previous-count", b"5")),))
     async with sharded(tmp_path, history_filters=("t",)) as shards:
         await (await shards.connect(1)).deliver(b"t", b"kept")

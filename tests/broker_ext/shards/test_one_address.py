@@ -29,7 +29,7 @@ async def is_connected(client):
     return True
 
 
-async def test_a_killed_shard_takes_only_its_own_and_its_relayed_clients_along(tmp_path):
+async def test_a_killed_shard_disconnects_relayed_clients_but_not_handed_over_clients(tmp_path):
     ports = {"default": free_port(), "tls": free_port()}
     listeners = {
         "default": {"bind": f"{HOST}:{ports['default']}"},

@@ -62,7 +62,7 @@ async def test_a_scrub_names_the_stalled_shard_that_it_waits_for(disk, shards):
     await scrubbing
 
 
-async def test_a_new_disk_of_shard_0_joins_by_the_advice_of_its_refusal(shards):
+async def test_shard_0_with_an_empty_disk_is_refused_and_joins_after_a_restore(shards):
     name, first = await shards.offline_session(1, b"t"), shards[0]
     await (await shards.connect(0)).deliver(b"t", b"kept")
     await trimmed(shards, 1, 1)
@@ -145,7 +145,7 @@ async def test_a_shard_uses_what_the_others_leave_of_the_default_limit(shards):
     assert [one.connack.session_present for one in returned] == [True, False]
 
 
-async def test_all_shards_keep_the_retained_messages_that_the_smallest_can_keep(shards):
+async def test_the_lowest_retained_limit_of_any_shard_applies_to_all_shards(shards):
     async def kept_after(*topics):
         publisher = await shards.connect(0)
         for topic in topics:

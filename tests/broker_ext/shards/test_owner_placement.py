@@ -49,7 +49,7 @@ def test_nothing_moves_while_a_shard_has_no_owner():
     assert next_move([*cluster("aaa"), []]) is None
 
 
-def test_only_the_receiver_asks_and_only_after_it_has_been_fit_without_a_break():
+def test_only_the_receiving_host_requests_a_move_after_staying_healthy_for_the_delay():
     b, c = OwnerPlacement("b", 30), OwnerPlacement("c", 30)
     fit, unfit = cluster("aaa"), cluster("aaa", troubled="bc")
     looks = [(0, fit), (20, unfit), (22, fit), (40, fit), (52, fit), (53, fit)]

@@ -38,7 +38,7 @@ async def ends(shards, backend, count):
     return found
 
 
-async def test_only_a_command_that_no_shard_has_a_subscriber_for_says_so(shards):
+async def test_no_subscriber_is_reported_only_if_no_shard_has_a_subscriber(shards):
     backend = await shards.subscriber(0, b"$events/#")
     online = [await shards.subscriber(n, b"cmd/%d" % n, clean=n == 1) for n in range(3)]
     online.append(await shards.subscriber(2, b"$share/g/cmd/group"))
@@ -55,7 +55,7 @@ async def test_only_a_command_that_no_shard_has_a_subscriber_for_says_so(shards)
     assert await ends(shards, backend, 5) == expected | {"cmd/nobody": NO_SUBSCRIBER}
 
 
-async def test_the_receipt_has_the_command_and_knows_of_a_subscriber_with_qos0(shards):
+async def test_the_receipt_describes_the_command_and_says_in_flight_for_a_qos0_subscriber(shards):
     backend, publisher = (
         await shards.subscriber(2, b"$events/#"),
         await shards.connect(0, version=5),
@@ -103,7 +103,7 @@ async def test_a_poll_waits_for_a_shard_that_is_down_and_outlives_crashes(shards
 
 
 @pytest.mark.usefixtures("short_timeouts")
-async def test_a_gap_ends_the_commands_that_only_a_given_up_shard_could_have(shards):
+async def test_commands_whose_poll_awaits_a_given_up_shard_get_a_gap_receipt(shards):
     backend, publisher = await shards.subscriber(0, b"$events/#"), await shards.connect(0)
     await shards.offline_session(2, b"cmd/offline")
     await shards[1].crash()
@@ -116,7 +116,7 @@ async def test_a_gap_ends_the_commands_that_only_a_given_up_shard_could_have(sha
     assert await ends(shards, backend, 3) == expected
 
 
-async def test_a_gap_ends_the_command_that_a_restored_shard_has_passed_over(shards):
+async def test_a_command_that_a_restored_shard_skipped_gets_a_gap_receipt(shards):
     backend, publisher = await shards.subscriber(0, b"$events/#"), await shards.connect(0)
     await shards[1].stop()
     shards[1].backend.back_up()

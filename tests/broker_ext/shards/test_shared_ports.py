@@ -44,7 +44,7 @@ def host():
         yield Host(held)
 
 
-async def test_a_shard_takes_the_clients_of_one_that_hangs(host):
+async def test_a_shard_accepts_the_connections_of_a_hung_shard(host):
     taken = []
 
     async def take(client):
@@ -58,7 +58,7 @@ async def test_a_shard_takes_the_clients_of_one_that_hangs(host):
     acceptor.close()
 
 
-async def test_no_client_waits_for_a_shard_that_has_stopped_or_died_and_it_listens_again(host):
+async def test_the_socket_of_a_stopped_shard_refuses_connections_until_it_listens_again(host):
     def must_refuse():
         with pytest.raises(ConnectionRefusedError):
             host.connect()

@@ -44,7 +44,7 @@ async def assert_recorded(shards, backend, reason):
 
 @pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("clean", [False, True])
-async def test_the_groups_of_a_shard_that_is_given_up_have_a_loss(shards, clean):
+async def test_giving_up_a_shard_records_a_loss_for_its_groups(shards, clean):
     backend = await shards.subscriber(0, b"$events/gap/#")
     await shards.subscriber(1, GROUP, clean=clean)
     await shards[1].crash()
@@ -55,7 +55,7 @@ async def test_the_groups_of_a_shard_that_is_given_up_have_a_loss(shards, clean)
 
 
 @pytest.mark.usefixtures("short_timeouts")
-async def test_so_has_a_group_whose_member_has_left_a_stalled_shard(disk, shards):
+async def test_a_loss_is_recorded_even_if_the_member_had_left_the_stalled_shard(disk, shards):
     backend = await shards.subscriber(0, b"$events/gap/#")
     member = await shards.subscriber(1, GROUP, clean=True)
     await disk.fill(shards[1])
@@ -71,7 +71,7 @@ async def test_so_has_a_group_whose_member_has_left_a_stalled_shard(disk, shards
 
 
 @pytest.mark.usefixtures("patient")
-async def test_a_restored_shard_that_finds_its_records_has_a_gap_too(shards, monkeypatch):
+async def test_a_restored_shard_reports_a_gap_even_if_the_log_was_not_trimmed(shards, monkeypatch):
     monkeypatch.setattr(SharedStream, "trim", AsyncMock())
     backend = await shards.subscriber(0, b"$events/gap/#")
     await shards[1].stop()
@@ -108,7 +108,7 @@ async def test_a_shard_that_returns_without_its_store_records_the_loss_itself(sh
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_restored_shard_may_have_sent_what_its_backup_and_the_log_have(
+async def test_receipts_say_in_flight_for_messages_from_before_a_restore(
     shards, monkeypatch, restarts
 ):
     monkeypatch.setattr(SharedStream, "trim", AsyncMock())

@@ -108,7 +108,9 @@ async def read_sessions(store):
 
 
 @pytest.mark.parametrize("name", ["3-sqlite-topics", "12-lmdb-sealed", "13-sqlite-plain"])
-async def test_all_that_an_earlier_release_stored_is_in_one_shard(tmp_path, new, name):
+async def test_a_split_keeps_all_data_of_an_earlier_release_in_the_right_shards(
+    tmp_path, new, name
+):
     deployment = RecordedDeployment(tmp_path, name)
     keys = deployment.keys and tmp_path / "keys"
     before = files_of(deployment.data)
@@ -152,7 +154,7 @@ async def test_a_session_that_had_lost_messages_is_still_reset_and_no_other(old,
         assert await (await broker.connect(late)).payloads(1) == [b"kept"]
 
 
-async def test_a_source_that_was_copied_resumes_unchecked_as_it_would_itself(tmp_path, old, new):
+async def test_splitting_a_copied_store_leaves_its_sessions_unchecked(tmp_path, old, new):
     await write_fleet(tmp_path / "original")
     shutil.copytree(tmp_path / "original", old)
     assert "copied: the database is another file" in await split(old, 2, new)
@@ -256,7 +258,7 @@ async def test_a_topic_that_has_no_room_for_the_groups_prefix_is_refused(old, ne
 # --------------------------------------------------------------------- events and dead letters
 
 
-async def test_what_is_still_to_be_published_comes_once_from_the_home_of_its_client(old, new):
+async def test_pending_events_are_published_once_by_the_shard_of_their_client(old, new):
     home = home_of(b"backend", 2)
     near, far = homed(home, 2, b"near"), homed(1 - home, 2, b"far")
     async with running(Files("sqlite", old), **OPTIONS) as broker:
@@ -362,7 +364,7 @@ async def two_shards(data, *records, is_stopped=True):
         put_state(directory, OUTGOING.put([index], OUTGOING.prefix + b"1"))
 
 
-async def test_new_shards_have_no_place_in_the_old_log_and_unsent_events_once(old, new):
+async def test_new_shards_drop_the_old_log_position_and_keep_unsent_events_once(old, new):
     await two_shards(old, 7, 7)
     await command("check", "--data", old)
     await split(old, 4, new)

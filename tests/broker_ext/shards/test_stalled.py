@@ -54,7 +54,7 @@ async def test_a_full_shard_starts_behind_the_log_and_serves_backlogs(disk, shar
     await device.quiet()
 
 
-async def test_a_new_shard_on_a_nearly_full_disk_starts_or_says_what_it_has_missed(disk, tmp_path):
+async def test_a_new_full_shard_starts_only_if_it_has_missed_no_messages(disk, tmp_path):
     disk.leave(1 << 24)
     async with sharded(tmp_path) as shards:
         await until(lambda: states(shards[0]) == ["up", "stalled"])
@@ -71,7 +71,7 @@ async def test_a_new_shard_on_a_nearly_full_disk_starts_or_says_what_it_has_miss
 
 
 @pytest.mark.promise("P5")
-async def test_a_full_shard_knows_a_packet_id_behind_its_position_only_until_pubrel(disk, shards):
+async def test_a_full_shard_remembers_a_packet_id_from_the_log_until_pubrel(disk, shards):
     watcher, publisher = await shards.subscriber(0, (b"t", 2)), await shards.connect(1)
     await shards.settle()
     shards[1].member.reader.halt()  # so only the log has the packet id
@@ -133,9 +133,7 @@ async def test_a_full_shard_leaves_the_messages_of_a_group_to_the_others(disk, s
 
 
 @pytest.mark.promise("P15")
-async def test_a_full_shard_takes_no_turns_among_offline_members_and_keeps_its_backlog(
-    disk, shards
-):
+async def test_a_full_shard_serves_its_group_backlog_but_is_assigned_no_new_messages(disk, shards):
     name, publisher = await shards.offline_session(1, GROUP), await shards.connect(0)
     await publisher.deliver(b"t", b"stored")
     await shards.settle()
@@ -216,7 +214,7 @@ async def test_on_a_stuck_log_clients_subscribe_and_retained_qos0_flows(shards):
 
 @pytest.mark.promise("P9")
 @pytest.mark.usefixtures("_soon_stuck")
-async def test_on_a_stuck_log_a_device_returns_and_nothing_of_it_passes_its_will(shards):
+async def test_on_a_stuck_log_messages_of_a_reconnected_device_do_not_overtake_its_will(shards):
     watcher = await shards.subscriber(1, b"state")
     device = await shards.connect(0, will=will(b"state", b"offline"))
     stream = shards[0].member.stream
@@ -231,7 +229,7 @@ async def test_on_a_stuck_log_a_device_returns_and_nothing_of_it_passes_its_will
 
 @pytest.mark.promise("P12")
 @pytest.mark.usefixtures("_soon_stuck")
-async def test_the_events_of_connects_do_not_pile_up_before_a_stuck_log(tmp_path):
+async def test_connect_is_refused_if_its_events_would_pile_up_behind_a_stuck_log(tmp_path):
     async with sharded(tmp_path, events=True, commit_bytes_max=100_000) as shards:
         publisher = await shards.connect(0)
         stream = shards[0].member.stream
@@ -243,7 +241,7 @@ async def test_the_events_of_connects_do_not_pile_up_before_a_stuck_log(tmp_path
         assert connack.reason == Reason.SERVER_UNAVAILABLE
 
 
-async def test_a_log_that_is_gone_shows_although_nobody_publishes(shards):
+async def test_a_nats_outage_is_detected_although_nobody_publishes(shards):
     shards.nats.kill()
     await until(lambda: not shards[0].core.is_writing and states(shards[0])[0] == "stalled")
     await shards.nats.start()

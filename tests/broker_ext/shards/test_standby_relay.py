@@ -91,7 +91,7 @@ async def test_the_owner_gets_the_certificate(hosts, ca):
 
 
 @pytest.mark.parametrize("listener", ["default", "tls"])
-async def test_the_owner_holds_the_will_back_if_the_standby_is_lost(hosts, listener):
+async def test_the_owner_reports_node_lost_if_the_standby_stops(hosts, listener):
     async with hosts() as nodes:
         client = await client_of(nodes.other, listener)
         await client.connect(DEVICE)
@@ -100,7 +100,7 @@ async def test_the_owner_holds_the_will_back_if_the_standby_is_lost(hosts, liste
         await client.closed()
 
 
-async def test_the_owner_holds_the_will_back_if_the_relay_is_lost(monkeypatch):
+async def test_the_owner_reports_node_lost_if_the_relaying_shard_stops(monkeypatch):
     async with (
         neighbour(monkeypatch, sockets_of(1, Path("there"))) as owner,
         standby_of(owner, sockets_of(1)),

@@ -59,7 +59,7 @@ def test_a_shard_in_a_cluster_has_its_own_directory_log_and_peer_port():
         ),
     ],
 )
-def test_options_that_no_shard_could_follow_are_refused(tmp_path, options, reason):
+def test_invalid_shard_options_are_refused(tmp_path, options, reason):
     with pytest.raises(CannotServe, match=reason):
         supervisor.Supervisor(config_of(data=str(tmp_path), **options))
 
@@ -85,7 +85,7 @@ def test_a_port_is_refused_while_the_shards_of_another_supervisor_start():
     reserve(addresses).close()
 
 
-def test_the_check_reads_files_and_layout_and_makes_nothing(tmp_path):
+def test_check_config_validates_files_and_layout_and_creates_nothing(tmp_path):
     data = tmp_path / "data"
     ended = run("serve", "--data", str(data), "--shards", "3", "--check-config")
     assert ended.code == 0, ended
@@ -139,7 +139,7 @@ def entries(broker):
 
 
 @pytest.mark.campaign
-def test_a_life_of_the_supervisor(tmp_path):
+def test_the_supervisor_starts_reloads_restarts_and_stops_its_children(tmp_path):
     """These checks share one test, because each start takes seconds."""
     data = tmp_path / "data"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -220,7 +220,7 @@ def test_a_disk_that_is_replaced_while_the_broker_runs_is_accepted_afterwards(tm
 
 
 @pytest.mark.campaign
-def test_a_shard_that_refuses_to_start_ends_all_with_its_reason(tmp_path):
+def test_the_supervisor_exits_with_the_reason_of_a_shard_that_cannot_start(tmp_path):
     write_layout(tmp_path, 2)
     (tmp_path / "shard-1" / "history.sqlite").write_text("no database" * 1000)
     broker = Served(tmp_path, 2)
