@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 
 DAY_S = 86_400
 SKEWS_S = (-3 * DAY_S, 0, 9 * 365 * DAY_S)
-"""Errors of the gateway's clock. The first start uses the first, and restarts a random error."""
+"""Offsets of the gateway's clock: the first at the start, and a random offset after that."""
 STATES_EACH = 6
 """Changes of each publisher of retained values, before a fault and during it."""
 SETTLE_S = 90

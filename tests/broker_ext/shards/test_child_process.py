@@ -1,4 +1,4 @@
-"""How the supervisor starts, watches and restarts a child process. Shell scripts act as children."""
+"""How the supervisor starts, watches and restarts a child process. The children are scripts."""
 
 import asyncio
 import os
