@@ -40,7 +40,7 @@ STORE: Final = "AMQTT_SUITE_STORE"
 DATA: Final = "AMQTT_SUITE_DATA"
 HERE: Final = Path(__file__).resolve().parent
 PYTEST: Final = (
-    *("-q", "-p", "no:cacheprovider", "-o", "addopts="),  # amqtt's own ask for coverage
+    *("-q", "-p", "no:cacheprovider", "-o", "addopts="),  # amqtt's addopts need coverage
     *("--timeout", "60", "--tb", "short", "--mock-docker", "true"),
     *("--continue-on-collection-errors", "-o", "junit_family=xunit1"),
 )
@@ -106,8 +106,7 @@ _made: list[weakref.ref[Any]] = []
 
 
 def _close_leftovers() -> None:
-    """Close what earlier tests left listening: one that fails does not shut its broker down, and
-    the tests after it would find their port taken."""
+    """Close the listeners of brokers that failed tests left running, to free their ports."""
     for left in _made:
         broker = left()
         if broker is None or not broker._loop.is_closed():
@@ -122,8 +121,9 @@ _data: dict[tuple[str, int], tuple[str, object]] = {}
 
 
 def _data_for(config: object) -> str:
-    """A directory for each test, and in it for each configuration: as in YAML, a broker that is
-    made again from the same one finds what the first has stored."""
+    """Return one data directory per test and configuration, so a restarted broker finds its
+    data.
+    """
     test = os.environ.get("PYTEST_CURRENT_TEST", "").partition(" ")[0]
     key = (test, id(config))
     if config is None or key not in _data:
@@ -191,7 +191,7 @@ def _tie(broker: Any, options: dict[str, str]) -> None:
 
 
 class Suite:
-    """The tests of a checkout. work: a directory for what comes of running them."""
+    """Runs the tests of an amqtt checkout. Logs and reports go to the directory ``work``."""
 
     def __init__(self, checkout: Path, work: Path) -> None:
         self.work = work
@@ -240,7 +240,7 @@ def _outcomes(report: Path) -> dict[str, str]:
 
 
 def _node(case: ET.Element) -> str:
-    """What pytest takes to run this test again."""
+    """Return the pytest node id of a JUnit test case."""
     file = case.get("file", "")
     module = file.removesuffix(".py").replace("/", ".")
     owner = case.get("classname", "").removeprefix(module).strip(".").split(".")
@@ -248,9 +248,10 @@ def _node(case: ET.Element) -> str:
 
 
 def _shown(checkout: Path, work: Path) -> Path:
-    """A copy of the checkout without its ``amqtt/``, since some tests write beside themselves. Its
-    ``tests`` becomes a package: others of that name are about where this plugin was installed from
-    its sources."""
+    """Copy the checkout without ``amqtt/``, because some tests write into their own folder.
+
+    Its ``tests`` is made a package, so that this project's ``tests`` does not shadow it.
+    """
     shown = work / "checkout"
     shutil.copytree(checkout, shown, ignore=shutil.ignore_patterns(*LEFT_OUT))
     (shown / "tests" / "__init__.py").touch()
@@ -269,7 +270,7 @@ def _compare(suite: Suite, plain: dict[str, str], store: str, arguments: list[st
         before, after = plain.get(name, "not run"), ours.get(name, "not run")
         if before == after:
             continue
-        # alone: a test that fails leaves its broker running, and its port taken for the next
+        # Rerun the test alone, because an earlier failure may have left its port in use.
         after = suite.run([name], store).get(name, "not run")
         if before != after:
             explained = name.partition("[")[0] in known
@@ -287,7 +288,7 @@ def main() -> int:
     at = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     given, arguments = sys.argv[1:at], sys.argv[at + 1 :]
     options = parser.parse_args(given)
-    # started in the background, this process ignores SIGINT, and so would what the tests interrupt
+    # A background job ignores SIGINT, and so would the processes that the tests interrupt.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     arguments = arguments or ["tests"]
     with tempfile.TemporaryDirectory() as temporary:

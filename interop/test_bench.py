@@ -1,4 +1,4 @@
-"""The benchmark works: each of its commands, in its tiniest setting, fills every row."""
+"""Smoke tests of ``interop.bench``: each benchmark runs with ``--tiny`` and reports its results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[1]
 
 
 def bench(tmp_path: Path, *arguments: str) -> tuple[str, Any]:
-    """The tables, and the figures by name, of all brokers."""
+    """Run a benchmark, and return its printed tables and its JSON results."""
     written = tmp_path / "figures.json"
     done = subprocess.run(
         [sys.executable, "-m", "interop.bench", *arguments, "--tiny", "--json", str(written)],

@@ -87,7 +87,7 @@ async def test_the_recipe_for_mosquitto_with_a_broker_without_mqtt_5(kind, tmp_p
 
 
 async def play_aws(remote, taken):
-    """Take QUOTA messages in any second, and drop the others without an answer."""
+    """Imitate AWS IoT Core: acknowledge QUOTA messages a second, and silently drop the rest."""
     times_s, present = deque(maxlen=QUOTA), False
     while True:
         end = await remote.accept(present=present, subscribes=not present)

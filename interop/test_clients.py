@@ -1,7 +1,7 @@
-"""What ``broker_ext/docs/devices.md`` says of client libraries, seen over a socket.
+"""Verifies the quirks of client libraries that ``broker_ext/docs/devices.md`` describes.
 
-The broker is a script, but for the one case that is about ours. A library is skipped where another
-release is installed than the page names.
+All tests but the first use a scripted broker. A test is skipped if the installed version of its
+library differs from the version that the page names.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def library(name: str) -> pytest.MarkDecorator:
 
 
 class Accepted:
-    """One connection of a client to the script."""
+    """The scripted broker's side of one connection."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -112,7 +112,7 @@ class ScriptedBroker:
                     script(connection)
 
     def over(self, within_s: float = REPLY_TIMEOUT_S) -> bool:
-        """Whether every script was played."""
+        """Wait for all scripts to finish, and return whether they did."""
         self._thread.join(within_s)
         return not self._thread.is_alive()
 
@@ -248,7 +248,7 @@ def test_paho_acknowledges_after_on_message() -> None:
 async def listen(
     port: int, got: list[bytes], *, anew: bool, handled: asyncio.Event, timeout_s: float
 ) -> None:
-    """Come back for ever, as the manual of aiomqtt shows. anew: with a new Client each time."""
+    """Reconnect forever, as aiomqtt's manual shows. ``anew`` creates a new Client each time."""
     client: aiomqtt.Client | None = None
     while True:
         if client is None or anew:
@@ -270,7 +270,7 @@ async def aiomqtt_gets(
     timeout_s: float = REPLY_TIMEOUT_S,
     within_s: float = REPLY_TIMEOUT_S,
 ) -> list[bytes] | None:
-    """What a device gets; None = it does not come back."""
+    """Return the payloads that aiomqtt receives, or None if the scripts do not finish."""
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # of aiomqtt's callbacks
     broker = ScriptedBroker(*scripts)
     got: list[bytes] = []
@@ -302,7 +302,7 @@ async def test_a_new_client_of_aiomqtt_forgets_a_qos_2_message() -> None:
 @pytest.mark.parametrize("anew", [False, True])
 @pytest.mark.campaign
 async def test_a_client_of_aiomqtt_that_is_used_again_may_wait_for_ever(anew: bool) -> None:
-    """It may: the other side has to close before aiomqtt looks."""
+    """The hang needs the broker to close the connection before aiomqtt checks it."""
 
     def closes(connection: Accepted) -> None:
         connection.accept()
@@ -368,7 +368,7 @@ async def test_gmqtt_raises_where_the_receive_maximum_is_reached() -> None:
 
     broker = ScriptedBroker(counts)
     client = await gmqtt_client(broker.port, lambda *_: 0)
-    for _ in range(4):  # one less than there may be
+    for _ in range(4):  # one less than the Receive Maximum
         client.publish("t", b"m", qos=1)
     with pytest.raises(OverflowError):
         client.publish("t", b"m", qos=1)

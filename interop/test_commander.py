@@ -63,7 +63,8 @@ def test_a_logger_is_not_taken_for_the_device(port):
     with broker(port), Commander("j.db", port=port) as commander, logger(port):
         device = subscribe_and_leave(port, 1)
         queued, lost = commander.send("dev-1", "open"), commander.send("ghost", "open")
-        assert outcome(commander, commander.send("logger", "")) == "delivered"  # so are both above
+        # By now the logger has also received both earlier commands.
+        assert outcome(commander, commander.send("logger", "")) == "delivered"
         for command_id in (queued, lost):
             with pytest.raises(TimeoutError):
                 commander.outcome(command_id, 0)
@@ -128,7 +129,8 @@ def test_a_command_arrives_once_at_whichever_packet_its_backend_ends(port):
                 commander.send("dev-1", "open", id=f"cut-{n}")
                 assert has_cut.wait(TIMEOUT_S)
             with Commander("j.db", port=port) as commander:
-                commander.send("dev-1", "open", id=f"cut-{n}")  # it does not know how far it came
+                # the backend retries after its restart
+                commander.send("dev-1", "open", id=f"cut-{n}")
                 commander.send("dev-1", "open", id=f"next-{n}")
                 assert outcome(commander, f"cut-{n}") == "delivered"
                 assert outcome(commander, f"next-{n}") == "delivered"
@@ -218,7 +220,7 @@ def test_a_restore_makes_open_commands_unknown_and_later_ones_arrive(port):
 
 @contextmanager
 def delaying_events(port):
-    """A proxy that holds the broker's messages back until that has accepted a command."""
+    """A proxy that delays the broker's PUBLISH packets until the broker has sent a PUBREC."""
 
     def serve():
         with suppress(OSError), server.accept()[0] as near, socket.socket() as far:

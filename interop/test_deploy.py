@@ -1,4 +1,7 @@
-"""The files of `deploy/`, each with the program that reads it. README says what is not tested."""
+"""Checks the files of `deploy/` with the programs that read them: systemd, promtool and buildah.
+
+The README of `deploy/` says what is not tested.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ def test_the_broker_takes_its_arguments(
 
 
 def metrics(data: Path) -> bytes:
-    """The answer of a broker."""
+    """Start a broker, and return its /metrics page."""
     at = ("--data", str(data), "--bind", "127.0.0.1:0", "--admin", "127.0.0.1:0")
     with serving(*at) as broker:
         (dashboard,) = re.findall(r"http://(\S+)", broker.line)
@@ -73,7 +76,7 @@ def metrics(data: Path) -> bytes:
 
 
 def queries() -> list[str]:
-    """Those of the dashboard."""
+    """Return the PromQL queries of the Grafana dashboard."""
     dashboard = json.loads((DEPLOY / "dashboard.json").read_text())
     return [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
 
@@ -113,7 +116,7 @@ def test_prometheus_takes_each_query_of_the_dashboard(tmp_path: Path) -> None:
 
 
 def test_each_alert_comes_when_it_has_to_and_not_before(tmp_path: Path) -> None:
-    """Figures of each minute -> the alerts after 80 minutes."""
+    """Each series has healthy samples, unhealthy samples, and the alert due after 80 minutes."""
     figures = {
         'up{job="amqtt-durable"}': ("1x80", "1x75 0x5", "BrokerDown"),
         "amqtt_durable_store_writes": ("1x80", "1x75 0x5", "StoreDoesNotWrite"),

@@ -46,7 +46,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def printed(program: str, **changes: str) -> dict[str, Any]:
-    """The plugins that a program says it needs, with some words changed."""
+    """Return the plugin configuration in an example's docstring, with text replacements."""
     text = (EXAMPLES / program).read_text()
     block = re.search(r"^    plugins:\n(?:      .*\n)+", text, re.MULTILINE)
     assert block is not None

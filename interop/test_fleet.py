@@ -1,4 +1,7 @@
-"""A fleet from day to day, with what the manual offers: identities, commands, readings, a flood."""
+"""An end-to-end test of a fleet with logins, commands, readings and a flooding client.
+
+The broker and both backends are killed along the way. Each command and reading must arrive once.
+"""
 
 import json
 import sys

@@ -1,4 +1,6 @@
-"""Both followers in adverse conditions, and the manual's programs for asyncio and MQTT.js."""
+"""`Follower` and `AsyncFollower` under faults, and the manual's programs for asyncio and
+MQTT.js.
+"""
 
 import asyncio
 import os

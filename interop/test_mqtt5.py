@@ -49,7 +49,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node | str]:
 
 
 class Brokers:
-    """Started when they are first wanted."""
+    """Broker processes that tests share. Each is started on first use."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -100,7 +100,7 @@ class Bench:
         self.broker = brokers.running(store, "usual")
 
     def small(self) -> None:
-        """Go on with a broker that keeps few messages, and trusts no other generation."""
+        """Switch to a broker with a low max_messages that resets sessions on a new generation."""
         self.broker = self._brokers.running(
             self.store, "small", max_messages=FEW, on_generation_change="reset"
         )
@@ -152,7 +152,7 @@ def numbered(count: int) -> list[bytes]:
 
 
 def test_a_session_resumes(bench: Bench) -> None:
-    """Over a disconnect and a kill -9, with what MQTT 5 adds to a message."""
+    """The backlog, User Properties and Message Expiry survive a disconnect and SIGKILL."""
     device = bench.device("device")
     assert not device.up().present
     assert device.subscribe(bench.topic("#"), 2) == 2
@@ -205,7 +205,7 @@ def test_sessions_and_messages_expire(bench: Bench) -> None:
     sensor.up()
     sensor.publish(bench.topic("a"), b"brief", expiry_s=1)
     sensor.publish(bench.topic("a"), b"lasting")
-    time.sleep(1.5)  # both of them count seconds of real time
+    time.sleep(1.5)  # both expiry intervals run on the real clock
     assert not brief.up(Options(expiry_s=1)).present
     assert brief.subscribe(bench.topic("b"), 1) == 1
     sensor.publish(bench.topic("b"), b"new")
@@ -215,7 +215,7 @@ def test_sessions_and_messages_expire(bench: Bench) -> None:
 
 
 def test_a_reset_says_why(bench: Bench) -> None:
-    """Session Present 0, with the verdict in words and in User Properties."""
+    """CONNACK has Session Present 0, a Reason String, and the cause in User Properties."""
     bench.small()
     device, other = bench.device("device"), bench.device("other")
     for one in (device, other):
@@ -239,7 +239,7 @@ def test_a_reset_says_why(bench: Bench) -> None:
 
 
 def test_a_will_waits_for_its_delay(bench: Bench) -> None:
-    """[MQTT5-3.1.3-9]: the one who came back in time has not died."""
+    """[MQTT5-3.1.3-9]: no will is published for a client that reconnects within the delay."""
     watcher = bench.device("watcher")
     watcher.up()
     watcher.subscribe(bench.topic("will/+"), 1)
@@ -258,7 +258,7 @@ def test_a_will_waits_for_its_delay(bench: Bench) -> None:
 
 
 def test_a_large_window_drains(bench: Bench) -> None:
-    """As many at once as both sides allow; each of them once, in order."""
+    """With a large Receive Maximum, a backlog arrives once and in order."""
     device = bench.device("device")
     device.up(Options(window=5000))
     device.subscribe(bench.topic("a"), 1)
@@ -274,7 +274,7 @@ def test_a_large_window_drains(bench: Bench) -> None:
 
 
 def test_a_shared_subscription_serves_one_of_its_group(bench: Bench) -> None:
-    """[MQTT5 4.8.2]; what its members have not had waits for the next one, also over kill -9."""
+    """[MQTT5 4.8.2]. Messages are queued while all members are offline, and survive SIGKILL."""
     shared = f"$share/group/{bench.topic('#')}"
     first, second = bench.device("first"), bench.device("second")
     for member in (first, second):

@@ -1,10 +1,7 @@
-"""Eclipse paho, as it is, against `amqtt -c broker.yaml` with our plugin, on both stores.
+"""Black-box tests with unmodified paho clients against `amqtt -c broker.yaml`, on both stores.
 
-Nothing here knows how the broker works: paho's clients connect, publish, disconnect and are kicked
-out; the broker is a process that is killed and started again on the same port and data.
-
-AMQTT_DURABLE_LONG=1 (or `pytest --long` for all tests) has clients fight for their ids for a
-minute, not for seconds.
+The broker is a process that is killed and restarted with the same port and data. With
+AMQTT_DURABLE_LONG=1 or `--long`, the takeover test runs for a minute instead of seconds.
 """
 
 from __future__ import annotations
@@ -91,7 +88,7 @@ def test_a_device_resumes_after_disconnect(devices: Devices) -> None:
     wait_until(lambda: len(device.received) >= 30, "not everything arrived")
     device.wait_until_quiet()
     assert device.session_present_flags == [False, True]
-    # paho hands a QoS 2 message over at its PUBREL, so the two qualities overtake each other there
+    # paho delivers a QoS 2 message only at its PUBREL, so check the order within each QoS.
     for qos in (1, 2):
         assert [got.payload for got in device.received if got.qos == qos] == numbered(30)[
             qos - 1 :: 2
@@ -112,7 +109,7 @@ def test_a_device_resumes_after_kill_9(broker: BrokerProcess, devices: Devices) 
     device.wait_until_quiet()
     assert device.session_present_flags == [False, True]
     assert list(dict.fromkeys(device.payloads)) == numbered(20)
-    # what it had and had not acknowledged when it left comes again, and says so
+    # Messages that were unacknowledged at the disconnect are resent with DUP.
     again = Counter(device.payloads) - Counter(numbered(20))
     assert all(sum(got.dup for got in device.received if got.payload == p) for p in again)
 
@@ -123,7 +120,7 @@ def test_the_newer_connection_takes_over(devices: Devices) -> None:
     sensor.publish_all(devices.topic("a"), [b"first"], lambda _: 1)
     wait_until(lambda: older.payloads == [b"first"], "the older one got nothing")
     older.settle()
-    older.paho.reconnect_delay_set(60, 60)  # it would fight
+    older.paho.reconnect_delay_set(60, 60)  # or it would take the session back
     newer = devices("device").connect()
     wait_until(lambda: not older.is_online, "the older one is still connected")
     sensor.publish_all(devices.topic("a"), [b"second"], lambda _: 1)
@@ -138,7 +135,7 @@ def test_the_newer_connection_takes_over(devices: Devices) -> None:
 def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devices) -> None:
     device = devices("device").connect().subscribe(devices.topic("a"), qos=2)
     sensor = devices("sensor").connect()
-    # after an attempt that fails it would publish anew what is in flight: see the page `devices`
+    # After a failed reconnect, paho would republish in-flight messages. See the page `devices`.
     sensor.paho.on_pre_connect = lambda *_: wait_until(broker._answers, "no broker")
     mids = {sensor.publish(devices.topic("a"), payload, 2) for payload in numbered(150)}
     wait_until(lambda: len(device.received) >= 30, "nothing arrives")
@@ -266,9 +263,9 @@ class Fighter(threading.Thread):
 @pytest.mark.timeout(300)
 @pytest.mark.campaign
 def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -> None:
-    """Nothing lost, nothing that was acknowledged comes again, one owner for each id at the end.
+    """No message is lost or repeated without DUP, and each client id ends with one owner.
 
-    QoS 1, since clients that share an id do not share what QoS 2 has them remember.
+    The subscriptions use QoS 1, because clients that share an id do not share their QoS 2 state.
     """
     topics = [devices.topic(str(i)) for i in range(IDS)]
     for i, topic in enumerate(topics):

@@ -1,4 +1,6 @@
-"""`examples/readings.py` has each reading once in PostgreSQL, whichever of the three is killed."""
+"""`examples/readings.py` stores each reading once, although it, the broker or PostgreSQL is
+killed.
+"""
 
 import re
 import sys

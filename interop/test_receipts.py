@@ -1,4 +1,4 @@
-"""Receipts tell a backend what became of every command, whatever fails; `examples/commands.py`."""
+"""A backend gets one receipt for every command across kills. Also runs `examples/commands.py`."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def assert_each_connection_ends(events: list[dict[str, Any]], devices: list[Flee
         assert {event["event"] for event in begins} == {"connected"}
         assert {event["event"] for event in ends} == {"disconnected"}
         assert [event["connection"] for event in begins] == [e["connection"] for e in ends]
-        assert len(begins) >= len(device.present)  # a kill may take a CONNACK
+        assert len(begins) >= len(device.present)  # a kill may lose a CONNACK
     assert any(event.get("reason") == "crash" for event in events)
 
 

@@ -1,4 +1,4 @@
-"""Commanders in scripts and in several processes, their replies, and their users' mistakes."""
+"""Several `Commander`s on one journal file: scripts, forks, replies, upgrades and usage errors."""
 
 import asyncio
 import socket

@@ -1,5 +1,7 @@
-"""A position of the client's own, as paho-mqtt uses it: SUBSCRIBE with User Properties against
-`amqtt -c broker.yaml` with our plugin, over `kill -9`, on both stores."""
+"""A plain paho client reads the history from a position that it sends in SUBSCRIBE.
+
+The position is in User Properties. The broker is `amqtt -c broker.yaml`, on both stores.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The README's first screen, the tutorial and the page on containers, block by block as printed."""
+"""Runs the code blocks of the README's quick start, the tutorial and the page on containers."""
 
 import asyncio
 import os
@@ -46,8 +46,7 @@ class Terminals:
         self._options = {"env": {**os.environ, "PATH": path}, "stdout": subprocess.PIPE}
 
     def type(self, commands):
-        """Run commands, and return their output. Those that end with `serve` get the first
-        terminal, after a Ctrl-C there."""
+        """Run commands and return their output. A final `serve` replaces the running broker."""
         if not commands.strip().endswith("amqtt-durable serve"):
             arguments = ["sh", "-ec", commands]
             return subprocess.run(arguments, check=True, text=True, **self._options).stdout

@@ -1,4 +1,4 @@
-"""The rules of the repository, as tests."""
+"""Checks the structure of the source and the tests: import order, names, clocks and tasks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ LINE = {
         testing
     """.split(),  # noqa: SIM905
 }
-"""A module imports from its own folder and from what stands before it. A type is an import, too."""
+"""The order of the folders. A module may import, even for types, only its own and earlier
+folders.
+"""
 
 OLD_PATHS = {"broker_ext.authentication", "storage.errors", "storage.queues", "storage.roles"}
 """Modules that only keep the import paths of earlier releases alive."""
@@ -64,7 +66,7 @@ def statements(name: str) -> list[ast.stmt]:
 
 @cache
 def imports(name: str, *, with_types: bool = True) -> set[str]:
-    """What a module imports; modules of ours by their whole names."""
+    """Return the full names of the modules that a module imports."""
     body = [node for node in statements(name) if with_types or not is_for_types(node)]
     names: set[str] = set()
     for node in ast.walk(ast.Module(body, [])):
@@ -89,7 +91,7 @@ def offenders(offences: Callable[[str], set[str]]) -> dict[str, set[str]]:
 def imports_from_above(name: str) -> set[str]:
     top, *rest = name.split(".")
     if not rest or name in OLD_PATHS:
-        return set()  # these only say what is to be imported from them
+        return set()  # these modules only re-export names
     allowed = LINE[top][: LINE[top].index(rest[0]) + 1]
     ours = under(imports(name), top) - {top}
     return {one for one in ours if one.split(".")[1] not in allowed} | (imports(name) & OLD_PATHS)
@@ -142,7 +144,7 @@ def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> N
 
 
 def test_no_modules_import_each_other_in_a_circle_at_run_time() -> None:
-    """Within a folder, types may. Between folders, ``test_imports_go_one_way`` counts them."""
+    """Imports for type annotations may form a cycle, but only within a folder."""
     waiting = {name: imports(name, with_types=False) & MODULES.keys() for name in MODULES}
     while free := {name for name, needs in waiting.items() if not needs & waiting.keys()}:
         for name in free:

@@ -1,5 +1,7 @@
-"""DESIGN.md: each promise has a test, which says so with ``@pytest.mark.promise("P5")``; each file
-that is named is there; and it can be read in half an hour."""
+"""Each promise of DESIGN.md has a test, and each file that the design documents name exists.
+
+A test declares its promise with a marker such as ``@pytest.mark.promise("P5")``.
+"""
 
 from __future__ import annotations
 

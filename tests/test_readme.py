@@ -1,4 +1,4 @@
-"""What README.md and the pages of the manual say of options, commands and programs is so."""
+"""The options, commands and links in the README and the manual match the code, and `docs` works."""
 
 from __future__ import annotations
 

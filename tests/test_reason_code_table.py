@@ -1,5 +1,7 @@
-"""The table of reason codes in the page ``mqtt`` against the code: each that can be sent, and a
-test that sees it on the wire, which has the code in its name."""
+"""The reason code table in the manual's page ``mqtt`` matches the source.
+
+Each row also needs a test that has the reason code in its name.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ NOT_SENT: Final = {
 
 
 def test_the_table_has_every_code_that_is_sent_and_no_other() -> None:
-    """A code that nothing sends would be a promise of the table that nobody keeps."""
+    """The table must not document a code that the broker never sends."""
     used = {
         Reason[node.attr]
         for source in (ROOT / "broker_ext").rglob("*.py")

@@ -12,7 +12,9 @@ import pytest
 TESTS = Path(__file__).parent
 
 WORKERS_MAX = 4
-"""There are more than cores, since many tests wait. A container may show more than it has."""
+"""Workers outnumber cores, as many tests wait. The cap is for containers that overstate their
+cores.
+"""
 
 
 def names_files(config):
@@ -21,10 +23,10 @@ def names_files(config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Run whole folders in parallel; some files alone are done sooner without."""
+    """Run whole folders in parallel. Single files finish sooner in one process."""
     option = config.option
     if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
-        return  # chosen by hand, or one of the workers
+        return  # -n was given, or this process is a worker
     if not option.usepdb and not names_files(config):
         more = 1 if option.markexpr or option.long else 2  # a campaign starts several processes
         option.numprocesses = min((os.cpu_count() or 1) + more, WORKERS_MAX)
@@ -46,8 +48,10 @@ def pytest_collection(session: pytest.Session) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Have each worker begin with its part of the long tests, or the run would end with one of them
-    and idle cores. A test is long if it asks for more time than the others get."""
+    """Schedule long tests first, so that the run does not end with idle workers.
+
+    A test counts as long if its timeout is above the default.
+    """
     if not hasattr(config, "workerinput"):
         return
     workers = config.workerinput["workercount"]

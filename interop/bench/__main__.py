@@ -1,4 +1,4 @@
-"""``python -m interop.bench``: see the package."""
+"""The command line of ``python -m interop.bench``. The package's docstring lists the benchmarks."""
 
 from __future__ import annotations
 

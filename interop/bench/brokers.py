@@ -1,4 +1,4 @@
-"""The brokers that are compared: how each is started, and what its process costs."""
+"""Starts each broker of the comparison, and measures the CPU time, memory and disk that it uses."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class Kind:
         return bool(self.store) and self.checkout == _ROOT
 
     def command(self, directory: Path, port: int, options: dict[str, Any]) -> Sequence[str]:
-        """What starts it. Writes its configuration into the directory."""
+        """Write the broker's configuration into the directory, and return its command line."""
         pem = str(directory / _PEM)
         listener: dict[str, Any] = {"type": "tcp"}
         if self.tls:
@@ -263,7 +263,7 @@ def free_port() -> int:
 
 
 def rss_bytes(pid: int) -> tuple[int, int]:
-    """Resident memory of a process: all of it; and without pages of files, which a store maps."""
+    """Return a process's total resident memory, and the part that is not mapped from files."""
     found = {}
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         key, _, value = line.partition(":")
@@ -273,7 +273,7 @@ def rss_bytes(pid: int) -> tuple[int, int]:
 
 
 class Broker:
-    """A broker process on a data directory. start_s: until it answered a CONNECT."""
+    """A broker process. ``start_s`` is the time that it took to answer its first CONNECT."""
 
     def __init__(
         self, kind: Kind, directory: Path, options: dict[str, Any] | None = None, *, port: int = 0
@@ -341,11 +341,11 @@ class Broker:
         return int(status.partition("VmHWM:")[2].split()[0]) * 1024
 
     def disk_bytes(self) -> int:
-        """What the files of our data directory take."""
+        """Return the disk space that the data directory occupies."""
         return sum(file.stat().st_blocks * 512 for file in self.data.rglob("*"))
 
     def kill(self) -> None:
-        """SIGKILL, and whatever it has started."""
+        """Kill the broker's whole process group."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait(STOP_S)

@@ -1,4 +1,4 @@
-"""aiomqtt: paho's protocol in asyncio's clothes."""
+"""The ``LibraryClient`` for aiomqtt, an asyncio wrapper around paho."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from interop.mqtt5.paho_device import (
 
 
 class AiomqttDevice(LibraryClient):
-    """A thread runs its loop from ``up`` to ``down``."""
+    """An aiomqtt client, whose event loop runs in a thread while it is connected."""
 
     def __init__(self, port: int, client_id: str) -> None:
         super().__init__(port, client_id)
@@ -119,5 +119,5 @@ class AiomqttDevice(LibraryClient):
     async def _leave(self) -> None:
         if self._reading is not None:
             self._reading.cancel()
-        with contextlib.suppress(aiomqtt.MqttError):  # it was gone before
+        with contextlib.suppress(aiomqtt.MqttError):  # already disconnected
             await self.client.__aexit__(None, None, None)

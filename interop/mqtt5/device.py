@@ -1,7 +1,7 @@
-"""What the scenarios ask of a client library, and what they see through it.
+"""The common interface through which ``test_mqtt5.py`` drives each client library.
 
-A device is somebody's gadget: an id, and sessions on the broker that outlive its connections. Each
-``up`` is a new client of the library, as after a reboot: what the library itself remembers is gone.
+A device keeps its client id. Each ``up`` creates a new client object, as after a reboot, so only
+the broker remembers the session.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Will(NamedTuple):
 
 
 class Options(NamedTuple):
-    """Of one CONNECT. window: Receive Maximum, 0 = not said."""
+    """The options of a CONNECT. ``window`` is the Receive Maximum; 0 omits the property."""
 
     clean: bool = False
     expiry_s: int = NEVER
@@ -48,7 +48,7 @@ class Answer(NamedTuple):
 
 
 class Got(NamedTuple):
-    """A message. user: its User Properties, in order. expiry_s: what is left of it, if it has."""
+    """A received message, with its User Properties (``user``) and its remaining expiry."""
 
     topic: str
     payload: bytes
@@ -59,7 +59,9 @@ class Got(NamedTuple):
 
 
 class LibraryClient(abc.ABC):
-    """got: messages since it was made. ends: reason codes of the DISCONNECTs that it was sent."""
+    """A device that records messages (``got``), CONNACKs (``answers``) and DISCONNECT reason codes
+    (``ends``).
+    """
 
     def __init__(self, port: int, client_id: str) -> None:
         self.port = port
@@ -69,7 +71,7 @@ class LibraryClient(abc.ABC):
         self.ends: list[int] = []
 
     def up(self, options: Options = Options()) -> Answer:  # noqa: B008 - immutable
-        """Connect; what the broker says."""
+        """Connect, and return the CONNACK."""
         before = len(self.answers)
         self.connect(options)
         wait_until(lambda: len(self.answers) > before, f"{self.client_id}: no CONNACK")
@@ -81,7 +83,7 @@ class LibraryClient(abc.ABC):
 
     @abc.abstractmethod
     def subscribe(self, topic_filter: str, qos: int) -> int:
-        """Subscribe; the reason code of the SUBACK."""
+        """Subscribe, and return the SUBACK's reason code."""
 
     @abc.abstractmethod
     def publish(
@@ -100,17 +102,17 @@ class LibraryClient(abc.ABC):
 
     @abc.abstractmethod
     def cut(self) -> None:
-        """Lose the connection."""
+        """Close the socket without a DISCONNECT."""
 
     @property
     def payloads(self) -> list[bytes]:
         return [got.payload for got in self.got]
 
     def has(self, *payloads: bytes) -> None:
-        """Wait until as many messages arrived, then until none does any more; they are these.
+        """Wait for these payloads, and assert that no others arrive.
 
-        Not in their order between QoS 1 and QoS 2: most libraries hand over a QoS 2 message at its
-        PUBREL.
+        Order is checked only within each QoS, because most libraries deliver a QoS 2 message to the
+        application only at its PUBREL.
         """
         wait_until(
             lambda: len(self.got) >= len(payloads), f"{self.client_id}: not everything arrived"
@@ -123,8 +125,7 @@ class LibraryClient(abc.ABC):
         assert sorted(self.payloads) == sorted(payloads), f"{self.payloads} is not {payloads}"
 
     def quiet(self) -> None:
-        """Wait until nothing more arrives: what comes behind the answer to a SUBSCRIBE came after
-        all that was in flight."""
+        """Repeat a SUBSCRIBE round trip until no further message arrives during one."""
         before = -1
         while len(self.got) != before:
             before = len(self.got)
@@ -144,7 +145,7 @@ class Loop:
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(REPLY_TIMEOUT_S)
 
     def close(self) -> None:
-        """Stop it."""
+        """Stop the loop and its thread."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join(REPLY_TIMEOUT_S)
         self.loop.close()

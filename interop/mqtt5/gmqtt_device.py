@@ -1,4 +1,4 @@
-"""gmqtt: MQTT in asyncio, without paho."""
+"""The ``LibraryClient`` for gmqtt, an asyncio library that does not use paho."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from interop.mqtt5.device import HOST, Answer, Got, LibraryClient, Loop, Options
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 STAY_OFFLINE = -2
-"""gmqtt comes back by itself while it has failed no more often than this; -1 is for ever."""
+"""A value of ``reconnect_retries`` that disables reconnecting. -1 would mean unlimited."""
 
 
 class GmqttDevice(LibraryClient):
-    """A thread runs its loop from ``up`` to ``down``."""
+    """A gmqtt client, whose event loop runs in a thread while it is connected."""
 
     def __init__(self, port: int, client_id: str) -> None:
         super().__init__(port, client_id)

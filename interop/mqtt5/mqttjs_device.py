@@ -1,4 +1,4 @@
-"""MQTT.js, in one node process for all devices."""
+"""The ``LibraryClient`` for MQTT.js. One Node.js process runs all devices."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Node:
         return len(self._devices) - 1
 
     def tell(self, **command: Any) -> None:
-        """Have the script do something."""
+        """Send a JSON command to the script."""
         into: IO[str] | None = self._process.stdin
         assert into is not None
         into.write(json.dumps(command) + "\n")
@@ -84,7 +84,7 @@ class MqttjsDevice(LibraryClient):
         self._replies: queue.Queue[dict[str, Any]] = queue.Queue()
 
     def heard(self, said: dict[str, Any]) -> None:
-        """What the script says of this device (in the thread that reads it)."""
+        """Handle an event from the script. Runs in the reader thread."""
         match said["is"]:
             case "connack":
                 self.answers.append(

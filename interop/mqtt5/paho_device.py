@@ -1,4 +1,4 @@
-"""Eclipse paho-mqtt."""
+"""The ``LibraryClient`` for Eclipse paho-mqtt."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def answer(flags: mqtt.ConnectFlags, reason: ReasonCode, properties: Properties 
 
 
 def got(message: Any) -> Got:
-    """Of paho's message, and of aiomqtt's."""
+    """Convert a message of paho or aiomqtt."""
     return Got(
         str(message.topic),
         bytes(message.payload),
@@ -62,7 +62,7 @@ def got(message: Any) -> Got:
 
 
 class PahoDevice(LibraryClient):
-    """Its callbacks come in a thread of paho's."""
+    """A paho client, whose callbacks run in paho's network thread."""
 
     def __init__(self, port: int, client_id: str) -> None:
         super().__init__(port, client_id)

@@ -69,7 +69,7 @@ def program(broker, name):
 
 
 def device_asks_for_its_state(broker, name="device.py"):
-    """Run the page's device until it has subscribed and asked. Returns what it printed."""
+    """Run the example device until it requests a resync. Returns its first line of output."""
     with (
         Follower("devices/+/resync", port=broker.port) as requests,
         program(broker, name) as device,

@@ -14,7 +14,10 @@ import paho.mqtt.client as mqtt
 def client(
     port: int, user: str = "", password: str = "", ca: str = "", *, device: str = ""
 ) -> Iterator[Any]:
-    """One of paho. device: its client id, if it has a durable session. got: what it received."""
+    """Yield a paho client. With ``device`` as its client id, the session is persistent.
+
+    The queue ``got`` receives messages, and ``codes`` the reason codes of CONNACK and SUBACK.
+    """
     made: Any = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, device or user, not device)
     made.got = queue.Queue()
     made.codes = queue.Queue()

@@ -42,5 +42,7 @@ def outcome(commander, command_id):
 
 
 def wait_until_accepted(commander):
-    """Commands are published in order, so the broker has all before one that has an outcome."""
+    """Wait until the broker has all earlier commands, by awaiting the outcome of a later
+    command.
+    """
     assert outcome(commander, commander.send("nobody", "")) == "dropped (no_subscriber)"

@@ -59,7 +59,7 @@ class FleetDevice:
 
 @contextmanager
 def running(devices: list[FleetDevice]) -> Iterator[None]:
-    """Drive all devices in one thread. Each connects whenever it ``is_wanted``, or is cut off."""
+    """Drive all devices in one thread. A device stays connected while ``is_wanted`` is true."""
     stop = threading.Event()
 
     def drive() -> None:

@@ -35,7 +35,7 @@ def printed(heading: str, language: str, ours: int, theirs: int) -> str:
 
 @contextmanager
 def mosquitto(port: int, bridge: str = "") -> Iterator[None]:
-    """It finds what an earlier one has saved."""
+    """Run Mosquitto, with persistence in the current directory."""
     Path("mosquitto.conf").write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n"
         f"persistence true\npersistence_location {Path.cwd()}/\n{bridge}"
@@ -52,5 +52,5 @@ def mosquitto(port: int, bridge: str = "") -> Iterator[None]:
 
 def subscribe(one: Any, topic_filter: str) -> None:
     one.subscribe(topic_filter, qos=1)
-    while one.codes.get(timeout=TIMEOUT_S) != 1:  # that of the CONNACK is before it
+    while one.codes.get(timeout=TIMEOUT_S) != 1:  # skip the CONNACK's reason code
         pass

@@ -1,4 +1,4 @@
-"""Retained values that change and are deleted on both brokers. In the end both have the last."""
+"""Changes and deletes retained values on both brokers, and checks that both end with the latest."""
 
 import asyncio
 
@@ -97,7 +97,7 @@ class States:
 
 
 async def retained(port, prefix, filters):
-    """Return what a new subscriber gets, by topic without the prefix."""
+    """Return the retained payloads that a new subscriber receives, by topic without the prefix."""
     reader, writer = await asyncio.open_connection(HOST, port)
     writer.write(encode(Connect(4, b"reader", clean_start=True)))
     decoder, packets = Decoder(server=False), []

@@ -1,4 +1,4 @@
-"""Messages that one of the brokers does not take. Each has to arrive, or be a dead letter."""
+"""Messages that one of the brokers may refuse. Each must arrive, or become a dead letter."""
 
 from tests.gateway.devices import Logger, Meter
 

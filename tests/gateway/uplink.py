@@ -8,7 +8,7 @@ SEGMENT_BYTES = 1400
 
 
 class _End(asyncio.Protocol):
-    """One of the two sockets of a connection. What it receives, the other one sends later."""
+    """One side of a proxied connection. Received bytes go to the other side after a delay."""
 
     def __init__(self, uplink, other=None):
         self.uplink = uplink
@@ -16,9 +16,11 @@ class _End(asyncio.Protocol):
         self.transport = None
         self._travelling = deque()
         self._free_s = 0.0
-        """When the line has carried all that it was given."""
+        """The time at which the link will have transmitted all queued bytes."""
         self._early = []
-        """What came before the other end. Python 3.11.2 cannot pause a new connection."""
+        """Bytes received before the other side connected. Python 3.11.2 cannot pause a new
+        connection.
+        """
         is_watched = other is not None and uplink.recorder is not None
         self._tap = uplink.recorder.tap() if is_watched else lambda _: None
 

@@ -1,1 +1,1 @@
-"""What earlier releases stored and offered keeps working. ``record.py`` makes the fixtures."""
+"""Tests that the stores and public names of each release still work. See ``record.py``."""

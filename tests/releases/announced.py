@@ -1,7 +1,8 @@
-"""Runs under the Python of 0.4.0: `python -P announced.py KIND DATA KEYS`.
+"""Writes the fixture of ``test_queued_qos0_and_receipts.py`` with the code of release 0.4.0.
 
-It leaves a store as a broker does that is killed while it sends queued QoS 0, and before it has
-published its receipts. Like inside.py it imports nothing of the tests.
+The store looks as if its broker was killed while sending queued QoS 0 messages, and before
+publishing its receipts. ``record.py`` runs `python -P announced.py KIND DATA KEYS` in the release's
+environment, so this script must not import the tests.
 """
 
 import asyncio

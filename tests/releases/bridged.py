@@ -1,4 +1,4 @@
-"""A gateway whose retained messages change while its hub is down."""
+"""Fills the fixture of ``test_bridge_state.py``: retained messages change while the hub is down."""
 
 import asyncio
 

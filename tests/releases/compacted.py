@@ -1,7 +1,8 @@
-"""Runs under the Python of 0.2.0: `python -P compacted.py KIND DATA KEYS`.
+"""Writes the fixture of ``test_compacted.py`` with the code of release 0.2.0.
 
-It fills a store with what only time and limits bring about, and ends by SIGKILL. Like inside.py it
-imports nothing of the tests.
+The script creates the states that compaction and limits leave behind, and then kills itself.
+``record.py`` runs `python -P compacted.py KIND DATA KEYS` in the release's environment, so this
+script must not import the tests.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ class Writer:
 
 
 async def backlogs(writer):
-    """Sparse blocks, gaps and marks. The coarse mark is above sessions that have lost nothing."""
+    """Leave sparse blocks, gaps and watermarks. The coarse watermark is above intact sessions."""
     for number in range(DEVICES):
         await writer.offline_session(b"device-%d" % number, b"devices/%d" % number)
     await writer.offline_session(b"loser", b"erased")
@@ -67,7 +68,7 @@ async def backlogs(writer):
 
 
 async def lost_backlogs(writer):
-    """Requested losses and others in turn. The second kind leaves a notice."""
+    """Alternately delete and reset sessions with a backlog. A reset leaves a notice."""
     for number, kind in enumerate(("forgotten", "reset", "forgotten", "reset")):
         owner = await writer.connect(b"gone-%d" % number, b"gone")
         await writer.publish(b"gone")

@@ -20,7 +20,7 @@ CENTURY_S = 100 * 365 * 86_400
 
 
 class Deployment(Remote):
-    """python: of the release's virtual environment, None = this checkout."""
+    """A broker's folder and process. ``python`` selects a release; None is this checkout."""
 
     def __init__(self, folder, kind, python=None):
         self.folder, self.kind, self.python = folder, kind, python

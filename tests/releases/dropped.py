@@ -1,7 +1,8 @@
-"""Runs under the Python of 0.4.0: `python -P dropped.py KIND DATA KEYS`.
+"""Writes a fixture of ``test_unpublished_reports.py`` with the code of release 0.4.0.
 
-It leaves a store with each kind of dropped backlog and unpublished report, as a killed broker
-does. Like inside.py it imports nothing of the tests.
+The store has each kind of dropped backlog and unpublished report, as after a crash. ``record.py``
+runs `python -P dropped.py KIND DATA KEYS` in the release's environment, so this script must not
+import the tests.
 """
 
 import asyncio

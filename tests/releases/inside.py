@@ -1,6 +1,7 @@
-"""Runs under the Python of any release, and prints JSON: `python -P inside.py JOB [ARGUMENT...]`.
+"""Lists a release's public names, or seeds or dumps a store, with that release's own code.
 
-It imports nothing of the tests, so that it sees only that release's own code.
+Run `python -P inside.py JOB [ARGUMENT...]` in the release's environment. The result is printed as
+JSON. This script must not import the tests.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ DOCUMENTED = {
     "broker_ext.history": "History HistoryMessage HistorySubscription",
     "broker_ext.history.subscription": "History HistoryMessage HistorySubscription",
 }
-"""Beside ``broker_ext.__all__``: what a manual named, and the types that these take and return."""
+"""Public names beyond ``broker_ext.__all__``: names from a manual, and the types that they use."""
 
 HANDED_OUT = {
     "Producer",
@@ -50,7 +51,7 @@ INTERNAL = {
     "Message": "worker",
     "Schedule": "settlement",
 }
-"""What only the broker and the store use."""
+"""Members of public classes that are not public themselves."""
 
 
 def find(*names):

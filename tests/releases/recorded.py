@@ -46,7 +46,7 @@ class RecordedDeployment(Deployment):
         self.generation = self.content["log"]["generation"]
 
     async def dump(self):
-        """On a large disk: a small one would lower the recorded default of `max_bytes`."""
+        """Read the whole store. A large disk is simulated, to keep the default of `max_bytes`."""
         with mock.patch.object(DiskSpace, "of", return_value=DiskSpace(1 << 50, 1 << 40)):
             return await inside.dump(self.kind, self.data, self.keys)
 

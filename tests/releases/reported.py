@@ -1,7 +1,8 @@
-"""Runs under the Python of 0.3.0: `python -P reported.py KIND DATA KEYS`.
+"""Writes a fixture of ``test_unpublished_reports.py`` with the code of release 0.3.0.
 
-It leaves a store as a broker with events and receipts does that is killed before it has published
-them. Like inside.py it imports nothing of the tests.
+The store looks as if its broker was killed before publishing its events and receipts. ``record.py``
+runs `python -P reported.py KIND DATA KEYS` in the release's environment, so this script must not
+import the tests.
 """
 
 import asyncio

@@ -42,7 +42,7 @@ def keys(prefix, value):
 
 
 async def answered(deployment):
-    """Fill a broker, and list all that it answers."""
+    """Run traffic on a broker, and return its routes, JSON keys and metrics."""
     deployment.run("keygen", deployment.folder / "keys")
     found = set()
     async with deployment.serving():

@@ -1,4 +1,4 @@
-"""A gateway of 0.4.0 with pending retained changes. ``bridged.py`` has filled its store."""
+"""An upgraded gateway of 0.4.0 forwards its pending retained changes. See ``bridged.py``."""
 
 import pytest
 

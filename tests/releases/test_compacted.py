@@ -1,4 +1,4 @@
-"""Stores of 0.2.0 that were compacted, and then killed. ``compacted.py`` has filled them."""
+"""Upgrades of compacted stores that a killed 0.2.0 left behind. ``compacted.py`` wrote them."""
 
 import pytest
 

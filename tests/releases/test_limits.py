@@ -1,4 +1,4 @@
-"""Limits that a release did not have delete nothing of what it stored."""
+"""An upgrade raises the defaults of newly introduced limits, so that they delete no stored data."""
 
 from contextlib import asynccontextmanager, closing
 from dataclasses import fields

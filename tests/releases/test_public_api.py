@@ -1,4 +1,7 @@
-"""All that a release has offered is still there. Additions pass, removals fail."""
+"""Every public name, option, route, JSON key and metric of a release still exists.
+
+``surface.txt`` lists them. Additions pass, and removals fail.
+"""
 
 import json
 

@@ -1,4 +1,8 @@
-"""Stores and backups that each release wrote open whole. ``record.py`` made the fixtures."""
+"""The stores and backups of each release are upgraded without loss.
+
+``record.py`` made the fixtures, which are named FORMAT-DATABASE-ENCRYPTION. Each includes a dump by
+its own release, and ``must_be_whole`` compares the upgraded store with that dump.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The first release's `open_store("memory")`."""
+"""`open_store("memory")`, which the first release offered, still returns a temporary store."""
 
 import gc
 

@@ -1,4 +1,7 @@
-"""Stores with unpublished reports: of 0.3.0 (``reported.py``) and of 0.4.0 (``dropped.py``)."""
+"""Events and receipts that an earlier release had not yet published survive the upgrade.
+
+``reported.py`` wrote the stores of 0.3.0, and ``dropped.py`` those of 0.4.0.
+"""
 
 import json
 

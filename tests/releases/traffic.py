@@ -1,4 +1,4 @@
-"""Clients that leave every kind of state in a broker, and that come back for it."""
+"""Clients that create every kind of stored state, and later check that state after an upgrade."""
 
 from broker_ext.wire import Properties, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker_ext.wire.properties import Property
@@ -89,12 +89,12 @@ async def late(deployment):
 
 
 async def dead_letter(deployment):
-    """Return the id of one."""
+    """Return the id of the webhook's first dead letter."""
     return (await deployment.ask("outbox_dead_letters", queue="hook"))["dead_letters"][0]["id"]
 
 
 async def come_back(deployment, ids, *, is_restored=False):
-    """Every client resumes exactly where it was."""
+    """Reconnect every client, and assert that it resumes exactly where it stopped."""
     sender = await deployment.resume(b"sender")
     if not is_restored:  # else this could be a later message with the same id
         sender.publish(b"cmd/c", b"exactly once", qos=2, packet_id=77, dup=True)

@@ -32,7 +32,7 @@ from tests.shards.traffic import Traffic
 
 LOOK_S = 0.5
 STEADY_S = 2
-"""Traffic between two faults, and at the end the time for a repetition to come."""
+"""The time between two faults, and the final wait for duplicates."""
 
 
 class Stuck(Exception):
@@ -77,7 +77,7 @@ class Campaign:
 
     async def strike(self):
         for number, fault in enumerate(islice(self.faults(), self.options.faults), 1):
-            gc.freeze()  # a look at millions of facts would stall the clients
+            gc.freeze()  # scanning millions of recorded facts would stall the clients
             await asyncio.sleep(STEADY_S)
             lasts_s = self.deployment.chance.uniform(0, self.options.outage)
             async with fault() as victim:
@@ -107,7 +107,7 @@ class Campaign:
             await asyncio.sleep(LOOK_S)
 
     async def not_serving(self, before):
-        """before: what each shard had acknowledged at the repair."""
+        """Return why service is not back, or "". ``before`` has the counts at the repair."""
         if reason := await self.deployment.failing():
             return reason
         if not self.traffic.is_online():

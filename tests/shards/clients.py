@@ -29,7 +29,7 @@ VERSION = 4
 DUP = 0x08
 KEEP_ALIVE_S = 60
 SILENCE_S = 15
-"""After this long without a packet a client pings, and after as long again it dials anew."""
+"""After this much silence a client sends PINGREQ, and after twice as much it reconnects."""
 RETRY_S = (0.5, 4)
 
 

@@ -1,7 +1,7 @@
-"""Where the shards run, and what can happen to them there.
+"""The deployments of the shard campaign, and the faults that each can suffer.
 
-A fault is a context manager: it strikes, yields what it has hit, and repairs what does not come
-back by itself.
+A fault is a context manager. It injects the fault, yields the victim's name, and then repairs
+whatever does not recover by itself.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Deployment:
         return f"shard {index} of {host.name}"
 
     async def kill_supervisor(self, host):
-        """Its children have to end by themselves."""
+        """Kill only the supervisor, and wait until its children have exited by themselves."""
         children = self.children(host)
         await host.stop(SIGKILL)
         await ended(children)
@@ -89,7 +89,7 @@ class Deployment:
 
     @asynccontextmanager
     async def shard_hung(self):
-        """The supervisor has to replace it."""
+        """Freeze a shard until the supervisor replaces it."""
         index = self.chance.randrange(self.shards)
         host = await self.owner(index)
         pids = await self.processes_of(host, index)
@@ -156,7 +156,7 @@ class OneMachine(Deployment):
 
     @asynccontextmanager
     async def crash_restored(self):
-        """A backup after a crash, while one shard had not read the log. It has everything."""
+        """Back up and restore after a crash in which one shard lagged. Nothing may be lost."""
         (host,) = self.hosts
         async with self.shard_paused() as victim:
             yield victim
@@ -251,7 +251,7 @@ class ThreeHosts(Deployment):
 
     @asynccontextmanager
     async def nats_cannot_write(self):
-        """As on a full disk. The other servers have to go on, until an operator restarts it."""
+        """Make one NATS server's writes fail. The cluster must keep acknowledging messages."""
         host = self.chance.choice(self.hosts)
         resource.prlimit(host.processes["nats"].pid, resource.RLIMIT_FSIZE, (0, 0))
         yield host.name

@@ -7,7 +7,7 @@ import subprocess
 from contextlib import contextmanager, suppress
 
 SIZE = "400m"
-"""A full one takes so much memory."""
+"""The size of each tmpfs, which takes that much memory when it is full."""
 
 
 @contextmanager

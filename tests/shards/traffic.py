@@ -1,5 +1,8 @@
-"""The clients of a run. Each device sends QoS 1 and 2 to the next one; on each shard a watcher gets
-everything, and a member of one shared subscription a part."""
+"""The clients of the shard campaign.
+
+Each device publishes with QoS 1 and 2 to a neighbour. Each shard also has a watcher that receives
+all messages, and a member of one shared subscription.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tests.simulation.facts import Ended, Restored, Up
 from tests.simulation.recording import Recording
 
 IN_FLIGHT_MAX = 4
-"""A device with so many unfinished messages makes no more."""
+"""A device stops publishing while it has this many messages in flight."""
 
 
 class Traffic:
@@ -63,7 +66,7 @@ class Traffic:
         return all(client.is_subscribed for client in self.clients)
 
     def is_online(self):
-        """Whether nine in ten devices are, and all other clients."""
+        """Return whether 90 % of the devices, and all other clients, are online."""
         online = sum(device.is_online for device in self.devices)
         others = (client.is_online for client in (*self.watchers, *self.members))
         return online >= 0.9 * len(self.devices) and all(others)
