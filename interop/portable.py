@@ -335,7 +335,7 @@ def test_ctrl_c_stops_the_broker_cleanly(port, arguments, monkeypatch):
     assert [*DATA.glob("control.*"), *DATA.glob("*-wal"), *DATA.glob("*-shm")] == []
 
 
-def test_the_script_of_amqtt_ends_if_the_broker_cannot_start(port):
+def test_the_amqtt_command_exits_with_1_if_the_broker_cannot_start(port):
     configure(port, access={"password_file": "missing"})
     assert subprocess.call(["amqtt", "-c", "broker.yaml"], timeout=WAIT_S) == 1
 
@@ -388,7 +388,7 @@ def test_a_key_file_that_everyone_may_read_is_refused():
 @pytest.mark.parametrize(
     "options", ["--shards 2", f"--cluster nats://{HOST} --name a", "--store lmdb"]
 )
-def test_what_needs_posix_is_refused_in_one_line(options):
+def test_posix_only_options_are_refused_in_one_line(options):
     (line,) = command("serve", *options.split(), code=1).splitlines()
     assert "not run on Windows" in line
     assert not DATA.exists()

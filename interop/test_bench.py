@@ -39,7 +39,7 @@ def total(figures: list[dict[str, float]], name: str) -> float:
     return sum(f[name] for f in figures if name in f)
 
 
-def test_brokers(tmp_path: Path) -> None:
+def test_the_brokers_benchmark_reports_every_scenario_without_loss(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "brokers", "--only", "durable", "--stores", "sqlite")
     scenarios = figures["durable sqlite"]
     assert list(scenarios) == [
@@ -66,20 +66,20 @@ def test_brokers(tmp_path: Path) -> None:
         assert row in text
 
 
-def test_everyday(tmp_path):
+def test_the_everyday_benchmark_measures_serve_and_the_embedded_plugin(tmp_path):
     text, figures = bench(tmp_path, "everyday", "--stores", "sqlite", "--scenarios", "1000")
     assert list(figures) == ["durable sqlite", "durable sqlite embedded"]
     assert all(total(runs["1000 QoS 1"], "p50 ms") > 0 for runs in figures.values())
     assert "1000 QoS 1: GB a day" in text
 
 
-def test_waiting(tmp_path):
+def test_the_waiting_benchmark_measures_request_and_reply(tmp_path):
     _, figures = bench(tmp_path, "waiting", "--only", "sqlite embedded", "--scenarios", "beside")
     (found,) = figures["durable sqlite embedded"]["beside 200 QoS 1"]
     assert found["request and reply, ms"] > 0
 
 
-def test_fleet(tmp_path):
+def test_the_fleet_benchmark_reports_each_selected_scenario(tmp_path):
     text, figures = bench(tmp_path, "fleet", "--only", "sqlite", "--scenarios", "tcp,wake")
     (steady,) = figures.pop("steady tcp")["durable sqlite"]
     assert 0 < steady["p50_ms"] <= steady["p99_ms"]
@@ -91,12 +91,12 @@ def test_fleet(tmp_path):
     assert 0 < outage["connected_s"] <= outage["drained_s"]
 
 
-def test_fleet_behind_an_acl(tmp_path):
+def test_the_fleet_benchmark_runs_with_an_acl(tmp_path):
     _, figures = bench(tmp_path, "fleet", "--only", "sqlite", "--scenarios", "fanin tcp", "--acl")
     assert figures["fanin tcp"]["durable sqlite acl"][0]["per_s"] > 0
 
 
-def test_memory(tmp_path):
+def test_the_memory_benchmark_measures_two_fleet_sizes(tmp_path):
     text, figures = bench(tmp_path, "memory", "--only", "sqlite", "--scenarios", "p2p")
     assert min(figures["p2p tcp"]["durable sqlite"].values()) > 0
     assert "60 and 300 devices" in text
@@ -106,31 +106,31 @@ def test_memory(tmp_path):
     ("shape", "arguments"),
     [("pictures", ["bulk", "--scenarios", "pictures"]), ("together", ["together"])],
 )
-def test_bulk(tmp_path, shape, arguments):
+def test_the_bulk_benchmarks_report_peak_memory(tmp_path, shape, arguments):
     text, figures = bench(tmp_path, *arguments, "--only", "sqlite")
     (found,) = figures[shape]["durable sqlite"]
     assert found["peak_mb"] > found["unmapped_mb"] > 0
     assert "peak memory" in text
 
 
-def test_soak(tmp_path):
+def test_the_soak_benchmark_reports_memory_and_disk_use(tmp_path):
     _, figures = bench(tmp_path, "soak", "--stores", "lmdb")
     last = figures["lmdb"][-1]
     assert min(last["returns"], last["memory MB"], last["disk MB"]) > 0
 
 
-def test_shards(tmp_path):
+def test_the_shards_benchmark_reports_throughput_and_helper_cpu(tmp_path):
     text, figures = bench(tmp_path, "shards", "--scenarios", "fanin")
     assert all(found["per_s"] > 0 for found in figures["fanin direct"].values())
     assert figures["fanin direct"]["2"]["helpers_us"] > 0
     assert "2 shards" in text
 
 
-def test_the_prediction_for_shards_has_their_rate_of_records():
+def test_the_shard_cost_model_uses_the_record_rate_of_the_log_writer():
     assert pytest.approx(1) == RECORDS_PER_S * SPACING_S
 
 
-def test_resume(tmp_path: Path) -> None:
+def test_the_resume_benchmark_reports_every_scenario_without_loss(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "resume", "--stores", "lmdb")
     assert list(figures) == [
         *(f"lmdb {size} {who}" for size in (100, 1000) for who in ("one", "front", "all")),
@@ -145,7 +145,7 @@ def test_resume(tmp_path: Path) -> None:
     assert "needed no more" in text
 
 
-def test_store(tmp_path: Path) -> None:
+def test_the_store_benchmark_reports_a_commit_rate_for_each_setting(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "store")
     assert len(figures) == 2 * 2 * 2 * 4
     for name, found in figures.items():
@@ -153,7 +153,7 @@ def test_store(tmp_path: Path) -> None:
     assert text.count("append + Advance, fsync") == 4
 
 
-def test_outbox(tmp_path: Path) -> None:
+def test_the_outbox_benchmark_reports_rates_for_both_stores(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "outbox")
     assert list(figures) == ["lmdb 1", "sqlite 1", "lmdb 4", "sqlite 4"]
     for name, (found,) in figures.items():
@@ -161,14 +161,14 @@ def test_outbox(tmp_path: Path) -> None:
     assert "claimed and settled/s" in text
 
 
-def test_webhook(tmp_path: Path) -> None:
+def test_the_webhook_benchmark_reports_a_rate_for_each_worker_count(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "webhook", "--stores", "lmdb")
     assert list(figures) == [f"lmdb, {workers} workers" for workers in (1, 4, 16)]
     assert all(rate > 0 for (rate,) in figures.values())
     assert "webhook deliveries/s" in text
 
 
-def test_page(tmp_path: Path) -> None:
+def test_the_dashboard_benchmark_reports_delivery_rates(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "page", "--stores", "sqlite")
     assert all(value > 0 for values in figures["sqlite"].values() for value in values)
     assert "sqlite: delivered/s" in text

@@ -40,7 +40,7 @@ def gateway(heading, port, host="mqtts://localhost"):
     return deployed(access={"allow_anonymous": True}, data="gateway", **options)
 
 
-async def test_a_second_amqtt_durable():
+async def test_the_recipe_for_a_second_amqtt_durable_bridges_both_ways():
     write("users", users("site-7"))
     write("acl", "user site-7\ntopic sites/7/#\n")
     write("hub.password", "pw\n")
@@ -124,7 +124,7 @@ async def test_aws_iot_core_gets_a_backlog_beyond_its_quota():
     remote.close()
 
 
-async def test_the_recipe_for_a_metered_link():
+async def test_the_recipe_for_a_metered_link_applies_its_options_and_forwards():
     remote = Scripted()
     await remote.listen()
     async with gateway("Over a slow or metered link", remote.port, f"mqtt://{HOST}") as edge:

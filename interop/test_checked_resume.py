@@ -55,7 +55,7 @@ def rows(query):
     return []
 
 
-def test_the_helper_imports_neither_amqtt_nor_the_store():
+def test_the_client_library_imports_neither_amqtt_nor_the_store():
     code = "import sys, broker_ext.client; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "paho" in loaded
@@ -117,7 +117,7 @@ def test_a_follower_gets_each_message_once_across_a_kill(tmp_path, store):
         assert first + take(got, 280) == payloads
 
 
-def test_positions(tmp_path):
+def test_a_follower_resumes_from_its_position_and_invalid_starts_are_refused(tmp_path):
     with running(tmp_path) as broker:
         publish(broker, b"a", b"b", b"c")
         with Follower("sensors/#", port=broker.port, previous=2) as follower:

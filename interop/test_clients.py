@@ -168,7 +168,7 @@ def paho(port: int, *, clean: bool = False) -> mqtt.Client:
 # ------------------------------------------------------------------------------------- all
 
 
-async def test_a_restarted_publisher_may_use_a_number_that_is_in_flight() -> None:
+async def test_a_restarted_publisher_may_reuse_a_packet_id_that_is_in_flight() -> None:
     async with running() as broker:
         listener = await broker.subscriber(b"listener", (b"t", 2))
         for clean, payload, arrive in (
@@ -199,7 +199,9 @@ async def test_a_restarted_publisher_may_use_a_number_that_is_in_flight() -> Non
 
 @library("paho-mqtt")
 @pytest.mark.parametrize("attempts_fail", [False, True])
-def test_paho_publishes_again_after_a_second_attempt(attempts_fail: bool) -> None:
+def test_paho_repeats_a_released_qos_2_publish_after_a_failed_reconnect(
+    attempts_fail: bool,
+) -> None:
     fails: tuple[Script, ...] = (lambda _: None,) if attempts_fail else ()
     broker = ScriptedBroker(loses_pubcomp, *fails, finishes)
     client = paho(broker.port)
@@ -301,7 +303,7 @@ async def test_a_new_client_of_aiomqtt_forgets_a_qos_2_message() -> None:
 @library("aiomqtt")
 @pytest.mark.parametrize("anew", [False, True])
 @pytest.mark.campaign
-async def test_a_client_of_aiomqtt_that_is_used_again_may_wait_for_ever(anew: bool) -> None:
+async def test_a_reused_aiomqtt_client_can_hang_while_reconnecting(anew: bool) -> None:
     """The hang needs the broker to close the connection before aiomqtt checks it."""
 
     def closes(connection: Accepted) -> None:
@@ -342,7 +344,7 @@ async def test_gmqtt_hands_a_qos_2_message_over_twice() -> None:
 
 @library("gmqtt")
 @pytest.mark.parametrize("optimistic", [False, True])
-async def test_gmqtt_acknowledges_before_on_message_is_done_unless_it_is_told(
+async def test_gmqtt_acknowledges_early_only_with_optimistic_acknowledgement(
     optimistic: bool,
 ) -> None:
     broker = ScriptedBroker(expects_puback)

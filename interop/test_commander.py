@@ -59,7 +59,7 @@ def logger(port):
     client.loop_stop()
 
 
-def test_a_logger_is_not_taken_for_the_device(port):
+def test_a_delivery_to_a_wildcard_subscriber_does_not_count_as_delivered_to_the_device(port):
     with broker(port), Commander("j.db", port=port) as commander, logger(port):
         device = subscribe_and_leave(port, 1)
         queued, lost = commander.send("dev-1", "open"), commander.send("ghost", "open")
@@ -73,7 +73,7 @@ def test_a_logger_is_not_taken_for_the_device(port):
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_a_short_connection_ends_the_wait_for_a_receipt_that_is_overdue(port, monkeypatch, is_busy):
+def test_an_overdue_command_becomes_unknown_soon_after_a_reconnect(port, monkeypatch, is_busy):
     with broker(port), logger(port):
         with Commander("j.db", port=port) as commander:
             lost = commander.send("ghost", "open", expiry=600)
@@ -111,7 +111,7 @@ def cutting(port, kind):
         yield server.getsockname()[1], has_cut
 
 
-def test_a_command_arrives_once_at_whichever_packet_its_backend_ends(port):
+def test_a_command_arrives_once_whichever_packet_the_connection_is_cut_at(port):
     cuts = [
         (wire.Publish, True),
         (wire.Pubrec, False),
@@ -153,7 +153,7 @@ def test_a_command_that_expires_on_a_dead_connection_is_not_sent_again(port, mon
     assert list(device.seen) == ["next"]
 
 
-def test_a_commander_goes_on_after_its_journal_could_not_be_written(port, monkeypatch):
+def test_a_commander_recovers_from_a_failed_journal_write(port, monkeypatch):
     faults, store = [sqlite3.OperationalError("disk is full")], CommandJournal.receipt
 
     def store_unless_full(*arguments):
@@ -244,7 +244,7 @@ def delaying_events(port):
         yield server.getsockname()[1]
 
 
-def test_the_gap_of_a_restore_spares_commands_that_are_sent_before_it_is_read(port):
+def test_a_late_gap_event_does_not_affect_commands_sent_after_the_restore(port):
     with broker(port), Commander("j.db", port=port) as commander:
         subscribe_and_leave(port, 1)
         wait_until_accepted(commander)
@@ -292,7 +292,7 @@ def test_a_commander_queues_no_disconnects_even_in_the_session_of_an_earlier_rel
         assert "$events/disconnected/" not in command("session", "commander", "--json")
 
 
-def test_a_command_that_the_broker_cannot_take_blocks_no_other(port):
+def test_a_refused_command_is_dropped_and_blocks_no_other(port):
     Path("acl").write_text("topic write cmd/nobody\ntopic read $events/#\n")
     access = {"allow_anonymous": True, "acl_file": "acl"}
     with broker(port, max_packet_bytes=1024, access=access), Commander("j.db", port=port) as one:
@@ -318,7 +318,7 @@ def test_a_second_backend_with_the_same_client_id_ends_the_first(port):
             one.send("dev-1", "open")
 
 
-def test_a_journal_is_no_other_file(port, tmp_path):
+def test_a_file_that_is_not_a_journal_is_refused(port, tmp_path):
     with closing(sqlite3.connect("other.db")) as db:
         db.execute("CREATE TABLE orders (id)")
     with pytest.raises(JournalError, match="another database"):
@@ -347,7 +347,7 @@ def test_a_command_that_could_never_be_published_is_not_stored(port, wrong):
         assert commander.commands() == []
 
 
-async def test_asyncio_awaits_many_outcomes_and_goes_on_after_a_timeout(port):
+async def test_the_async_commander_awaits_many_outcomes_and_survives_a_timeout(port):
     with broker(port):
         device = subscribe_and_leave(port, 1)
         async with AsyncCommander("j.db", port=port) as commander:

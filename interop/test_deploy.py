@@ -31,7 +31,7 @@ NAME: Final = re.compile(r"amqtt_durable_\w+")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     text = (DEPLOY / "amqtt-durable.service").read_text()
     unit = tmp_path / "amqtt-durable.service"
     unit.write_text(text.replace("/opt/amqtt-durable/bin/amqtt-durable", "/bin/true"))
@@ -54,7 +54,7 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_the_broker_takes_its_arguments(
+def test_serve_accepts_the_arguments_of_the_unit_and_the_container(
     tmp_path: Path, file: str, commands: Callable[[str], list[str]]
 ) -> None:
     config = tmp_path / "broker.yaml"
@@ -101,11 +101,11 @@ def promtool(*arguments: str, given: bytes = b"") -> None:
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
 
-def test_prometheus_takes_the_metrics(tmp_path: Path) -> None:
+def test_promtool_accepts_the_metrics(tmp_path: Path) -> None:
     promtool("check", "metrics", given=metrics(tmp_path))
 
 
-def test_prometheus_takes_each_query_of_the_dashboard(tmp_path: Path) -> None:
+def test_promtool_accepts_each_query_of_the_dashboard(tmp_path: Path) -> None:
     rules = [
         {"record": f"panel:{n}", "expr": query.replace("$__rate_interval", "5m")}
         for n, query in enumerate(queries())
@@ -115,7 +115,7 @@ def test_prometheus_takes_each_query_of_the_dashboard(tmp_path: Path) -> None:
     promtool("check", "rules", str(file))
 
 
-def test_each_alert_comes_when_it_has_to_and_not_before(tmp_path: Path) -> None:
+def test_each_alert_fires_on_unhealthy_series_and_not_on_healthy_series(tmp_path: Path) -> None:
     """Each series has healthy samples, unhealthy samples, and the alert due after 80 minutes."""
     figures = {
         'up{job="amqtt-durable"}': ("1x80", "1x75 0x5", "BrokerDown"),

@@ -85,7 +85,7 @@ def test_the_warehouse_has_each_message_once_whenever_the_broker_is_killed() -> 
     assert rows("warehouse.db", "SELECT payload FROM readings") == sent
 
 
-def test_the_receiver_takes_what_is_signed() -> None:
+def test_the_webhook_receiver_accepts_only_signed_requests() -> None:
     port = free_port()
     program = Path("webhook_receiver.py")
     program.write_text(program.read_text().replace("8000", str(port)))
@@ -104,7 +104,7 @@ def test_the_receiver_takes_what_is_signed() -> None:
         receiver.wait()
 
 
-def test_secure_yaml_lets_each_user_do_what_it_says(folder: Path) -> None:
+def test_secure_yaml_enforces_its_logins_and_acl(folder: Path) -> None:
     certificate = make_certificate(folder)
     for user in ("sensor", "alice"):
         CliRunner().invoke(app, ["passwd", "passwd", user], input=f"{user}{user}\n")
@@ -133,7 +133,7 @@ def may_read(one: Any, topic_filter: str) -> bool:
     return code < 0x80
 
 
-def test_users_and_rules_of_mosquitto_hold() -> None:
+def test_the_example_plugins_enforce_mosquittos_password_and_acl_files() -> None:
     Path("passwd").write_text(USERS)
     Path("acl").write_text(
         "# rules\ntopic read news\n\nuser alice\ntopic secret/#\ntopic deny secret/plans\n"

@@ -107,7 +107,7 @@ def test_a_client_with_manual_ack_gets_more_than_one_window(broker, follow):
     assert payloads(got) == sent
 
 
-def test_a_process_with_many_open_files(broker, follow):
+def test_a_follower_works_with_file_descriptors_above_1024(broker, follow):
     publish(broker, b"one", topic="sensors/files")
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ExitStack() as stack:
@@ -160,7 +160,7 @@ def test_a_refused_client_certificate_raises(follow):
 
 
 @pytest.mark.parametrize(("kind", "transport"), [("tcp", "tcp"), ("ws", "websockets")])
-def test_a_backlog_over_tls(follow, kind, transport):
+def test_a_follower_reads_a_backlog_over_tls(follow, kind, transport):
     sent = [b"%d" % n for n in range(150)] + [bytes(300_000)]
     with serving_mtls(kind) as port:
         client = tls_client("member", transport=transport)

@@ -125,7 +125,7 @@ def test_files_are_read_again_after_the_main_thread_has_returned():
             assert newcomer.is_online
 
 
-def test_an_override_of_the_engine_is_refused_with_the_advice_that_relay_by_plugin_follows():
+def test_overriding_broadcast_message_is_refused_with_the_advice_to_use_a_plugin():
     said = refusal("relay_by_override")
     assert "overrides Broker._broadcast_message()" in said
     assert "use a plugin with on_broker_message_broadcast()" in said

@@ -18,7 +18,7 @@ from tests.support.waiting import REPLY_TIMEOUT_S
 README = Path(__file__).parents[1] / "README.md"
 
 
-async def test_the_subscription_of_the_readme(tmp_path):
+async def test_the_readme_subscription_receives_a_reading(tmp_path):
     blocks = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
     saved = asyncio.Queue()
     program = {"save": lambda *row: saved.put(row)}

@@ -150,7 +150,9 @@ def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devic
     assert sensor.session_present_flags == [False, True]
 
 
-def test_a_thousand_messages_wait_in_order(broker: BrokerProcess, devices: Devices) -> None:
+def test_a_backlog_of_a_thousand_messages_survives_kill_9_in_order(
+    broker: BrokerProcess, devices: Devices
+) -> None:
     device = devices("device").connect().subscribe(devices.topic("#"), qos=1)
     device.disconnect()
     sensor = devices("sensor").connect()
@@ -215,7 +217,9 @@ def test_the_will_of_a_client_that_is_killed_is_published(
     assert watcher.payloads == [b"gone"]
 
 
-def test_session_present_says_what_is_there(broker: BrokerProcess, devices: Devices) -> None:
+def test_session_present_is_set_only_when_a_persistent_session_resumes(
+    broker: BrokerProcess, devices: Devices
+) -> None:
     seen: list[bool] = []
     for clean, is_killed_before in (
         (False, False),
@@ -262,7 +266,9 @@ class Fighter(threading.Thread):
 
 @pytest.mark.timeout(300)
 @pytest.mark.campaign
-def test_fifty_clients_fight_for_five_ids(devices: Devices, *, long_run: bool) -> None:
+def test_constant_takeovers_by_fifty_clients_lose_no_message(
+    devices: Devices, *, long_run: bool
+) -> None:
     """No message is lost or repeated without DUP, and each client id ends with one owner.
 
     The subscriptions use QoS 1, because clients that share an id do not share their QoS 2 state.

@@ -89,7 +89,7 @@ def server(tmp_path, monkeypatch):
         yield server
 
 
-def test_commands_and_replies_pass(server):
+def test_commands_and_replies_work_with_the_production_configuration(server):
     program("mosquitto_sub")
     sh("exec > output\n" + server.block("Test the broker"))
     assert Path("output").read_text() == blocks("production", "text")[-1]

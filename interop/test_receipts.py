@@ -202,7 +202,7 @@ def test_the_example_runs_as_printed(serve, tmp_path):
     assert printed == "dev-1 delivered\ndev-2 dropped (no_subscriber)\n"
 
 
-def test_the_example_goes_on_after_it_and_the_broker_are_killed(serve, tmp_path):
+def test_the_example_resumes_after_it_and_the_broker_are_killed(serve, tmp_path):
     with ExitStack() as stack, ExitStack() as process:
         port = process.enter_context(serve()).port
         awake, asleep = FleetDevice(1, port, qos=2), FleetDevice(2, port, qos=2)

@@ -327,7 +327,7 @@ def test_an_expiry_of_the_wrong_type_is_named(port, expiry):
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("is_recent", [True, False])
-def test_a_connect_that_timed_out_explains_one_takeover(port, monkeypatch, is_recent):
+def test_one_takeover_by_the_commanders_own_late_connect_is_tolerated(port, monkeypatch, is_recent):
     """After an outage, the network delivers an abandoned CONNECT later than the next CONNECT."""
     if not is_recent:
         monkeypatch.setattr("broker_ext.client.connection.LATE_CONNECT_S", 0)

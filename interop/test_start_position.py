@@ -82,7 +82,7 @@ class Reader:
         self.paho.loop_stop()
 
 
-def test_a_reader_goes_on_from_its_own_position(broker: BrokerProcess) -> None:
+def test_a_reader_resumes_from_its_saved_position_after_kill_9(broker: BrokerProcess) -> None:
     publisher = Reader(broker.port)
     publisher.publish(*(b"%d" % n for n in range(10)))
     publisher.close()
@@ -108,7 +108,7 @@ def test_a_reader_goes_on_from_its_own_position(broker: BrokerProcess) -> None:
     reader.close()
 
 
-def test_a_position_of_another_generation_is_refused_in_words(broker: BrokerProcess) -> None:
+def test_a_position_of_another_generation_is_refused_with_409(broker: BrokerProcess) -> None:
     reader = Reader(broker.port)
     code, properties = reader.ask(("resume-generation", "0" * 32), ("resume-position", "0"))
     assert code == 0x83

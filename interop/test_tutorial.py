@@ -73,7 +73,7 @@ def terminals(tmp_path):
     opened.stop(signal.SIGKILL)
 
 
-def test_the_first_screen_of_the_readme(terminals):
+def test_the_readme_quick_start_delivers_a_message_after_a_kill(terminals):
     readme = (ROOT / "README.md").read_text()
     install, _, crash, receive, *_ = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
     serve = install.rpartition("&& ")[2]
@@ -103,7 +103,7 @@ async def test_the_plugin_entry_of_the_readme_makes_a_program_durable(tmp_path, 
 
 
 @pytest.mark.campaign
-def test_the_tutorial(terminals):
+def test_the_tutorial_prints_the_documented_output(terminals):
     page = (PAGES / "tutorial.md").read_text()
     printed, compared = "", 0
     for language, text in re.findall(r"```(\w+)\n(.*?)```", page, re.DOTALL):
@@ -118,7 +118,7 @@ def test_the_tutorial(terminals):
     assert compared == 4
 
 
-def test_compose_takes_its_file():
+def test_docker_compose_accepts_the_compose_file():
     commands = [["docker-compose"], ["docker", "compose"]]
     for command in (one for one in commands if shutil.which(one[0])):
         version = subprocess.run([*command, "version"], capture_output=True, check=False).stdout
@@ -141,7 +141,7 @@ def outside_a_container(text):
 
 
 @pytest.mark.campaign
-def test_the_commands_and_the_configuration_for_compose():
+def test_the_compose_commands_and_configuration_work_outside_a_container():
     first_start, operating = map(outside_a_container, blocks("containers", "sh"))
     port = free_port()
     config = (DEPLOY / "container.yaml").read_text().replace("/data", "data")

@@ -117,7 +117,7 @@ def test_the_diagram_has_the_folders_in_their_order() -> None:
     assert drawn == [*LINE["storage"], *LINE["broker_ext"]]
 
 
-def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> None:
+def test_class_names_are_unique_unless_they_are_public_or_mirror_a_packet() -> None:
     modules: defaultdict[str, list[str]] = defaultdict(list)
     for module in MODULES:
         for node in statements(module):
@@ -143,7 +143,7 @@ def test_a_class_name_stands_once_unless_it_is_public_or_mirrors_a_packet() -> N
     assert repeated == {}
 
 
-def test_no_modules_import_each_other_in_a_circle_at_run_time() -> None:
+def test_there_is_no_import_cycle_at_run_time() -> None:
     """Imports for type annotations may form a cycle, but only within a folder."""
     waiting = {name: imports(name, with_types=False) & MODULES.keys() for name in MODULES}
     while free := {name for name, needs in waiting.items() if not needs & waiting.keys()}:
@@ -169,7 +169,7 @@ def forbidden_imports(name: str) -> set[str]:
     return found
 
 
-def test_what_a_module_may_know_of_others() -> None:
+def test_no_module_imports_a_package_that_its_layer_must_not_use() -> None:
     assert offenders(forbidden_imports) == {}
 
 
@@ -181,7 +181,7 @@ def clocks_read(name: str) -> set[str]:
     return {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)} & CLOCKS
 
 
-def test_only_the_clock_reads_a_clock() -> None:
+def test_only_the_clock_module_and_the_cli_read_the_system_time() -> None:
     assert offenders(clocks_read) == {}
 
 

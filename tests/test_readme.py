@@ -78,7 +78,7 @@ def test_every_page_is_reached_by_links_from_the_readme():
 
 
 @pytest.mark.parametrize("text", blocks("yaml"))
-def test_every_configuration_is_taken(text: str, tmp_path: Path) -> None:
+def test_every_yaml_block_is_a_valid_configuration(text: str, tmp_path: Path) -> None:
     (tmp_path / "broker.yaml").write_text(textwrap.dedent(text))
     loaded = read_config(tmp_path / "broker.yaml")
     if not loaded.keys() & {"plugins", "listeners", "session_expiry_interval"}:
@@ -87,7 +87,7 @@ def test_every_configuration_is_taken(text: str, tmp_path: Path) -> None:
     read_settings(plugins[our_plugin(plugins)])
 
 
-def test_every_command_is_there() -> None:
+def test_the_manual_mentions_exactly_the_commands_that_exist() -> None:
     commands = get_command(app).commands  # type: ignore[attr-defined]
     code = "\n".join(re.findall(r"```.*?```|`[^`]+`", EVERYTHING, re.DOTALL))
     told = set(re.findall(r"amqtt-durable ([a-z][a-z-]+)", code)) - {"database"}
@@ -175,7 +175,7 @@ def anchors(page: str) -> set[str]:
 
 
 @pytest.mark.parametrize("name", DOCS)
-def test_every_place_it_points_to_is_there(name: str) -> None:
+def test_every_relative_link_and_anchor_exists(name: str) -> None:
     folder = ROOT if name == "README.md" else ROOT / "broker_ext" / "docs"
     for file, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([^)]*))?\)", DOCS[name]):
         target = (folder / file).resolve() if file else folder / name

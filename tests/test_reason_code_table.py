@@ -64,6 +64,6 @@ def test_a_packet_of_the_table_may_carry_the_code(code: int, packets: str) -> No
         assert valid_reason(getattr(packet_kinds, name), code), name
 
 
-def test_3_1_1_has_a_return_code_for_each() -> None:
+def test_failure_reasons_map_to_valid_mqtt_3_1_1_return_codes() -> None:
     codes = {return_code(reason) for reason in Reason if reason >= Reason.UNSPECIFIED_ERROR}
     assert codes == {1, 2, 3, 5}

@@ -8,7 +8,9 @@ from tests.releases.recorded import RecordedDeployment
 
 
 @pytest.mark.campaign
-async def test_pending_changes_cross_and_a_deletion_that_had_crossed_does_not(tmp_path):
+async def test_pending_retained_changes_are_forwarded_but_an_earlier_deletion_is_not_repeated(
+    tmp_path,
+):
     gateway = RecordedDeployment(tmp_path / "gateway", "bridged/15-sqlite-plain")
     hub = Deployment(tmp_path, "sqlite")
     async with hub.serving():

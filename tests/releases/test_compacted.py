@@ -17,7 +17,7 @@ def sessions_of(content):
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_it_has_all_that_its_own_release_read_from_it(tmp_path, name):
+async def test_the_upgrade_keeps_all_recorded_content(tmp_path, name):
     deployment = RecordedDeployment(tmp_path, name)
     found = await deployment.must_be_whole()
     sessions = sessions_of(found)
@@ -31,7 +31,7 @@ async def test_it_has_all_that_its_own_release_read_from_it(tmp_path, name):
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_clients_get_the_answers_that_the_release_would_have_given(tmp_path, name):
+async def test_sessions_resume_or_are_reset_as_before_the_upgrade(tmp_path, name):
     deployment = RecordedDeployment(tmp_path, name)
     async with deployment.serving():
         for number in range(DEVICES):

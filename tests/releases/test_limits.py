@@ -85,6 +85,6 @@ async def test_a_configured_limit_wins(tmp_path, limit):
         assert broker.settings.max_dead_bytes > 0
 
 
-async def test_a_release_that_had_the_limits_keeps_them(tmp_path):
+async def test_defaults_are_not_raised_for_a_release_that_already_had_the_limits(tmp_path):
     async with started(RecordedDeployment(tmp_path, "12-sqlite-plain")) as broker:
         assert broker.settings == Settings()

@@ -14,7 +14,7 @@ async def test_the_upgrade_keeps_each_notice(tmp_path):
     assert notices["publisher"]["times"] == 2
 
 
-async def test_each_client_gets_the_report_of_the_release_until_it_has_read_it(tmp_path):
+async def test_connack_repeats_each_notice_of_0_4_0_until_the_client_has_read_it(tmp_path):
     deployment = RecordedDeployment(tmp_path, NAME)
     async with deployment.serving():
         for name, due in REPORTS.items():

@@ -32,7 +32,7 @@ def test_each_public_name_imports_from_broker_ext():
             assert inside.find(f"{module}:{name}") is getattr(broker_ext, name), (module, name)
 
 
-def test_the_first_name_of_a_newer_store_still_catches_it():
+def test_store_too_new_still_catches_store_of_other_version():
     assert issubclass(StoreOfOtherVersion, StoreTooNew)
 
 
@@ -63,7 +63,7 @@ def test_the_json_keys_of_the_demo_stay(tmp_path, monkeypatch):
 
 
 @pytest.mark.campaign
-def test_the_json_of_the_plain_demo_tells_its_loss(tmp_path, monkeypatch):
+def test_the_json_of_the_plain_demo_reports_lost_messages(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     facts = json.loads(Deployment(tmp_path, "sqlite").run(*surface.DEMO, "--plain", "--json").out)
     wanted = {line for line in OF_DEMO if not line.startswith("json demo .webhook.")}
@@ -72,7 +72,7 @@ def test_the_json_of_the_plain_demo_tells_its_loss(tmp_path, monkeypatch):
     assert (facts["ok"], facts["session_present"], facts["webhook"]) == (False, False, None)
 
 
-async def test_a_worker_of_the_first_release_has_its_schedule_and_erases(tmp_path):
+async def test_the_worker_arguments_schedule_and_erase_of_the_first_release_still_work(tmp_path):
     store, clock = broker_ext.open_store("sqlite", tmp_path), ManualClock()
     await store.open(now_ms=clock.now_ms())
     committer = Committer(store, clock, head=0)

@@ -11,12 +11,12 @@ NAMES = ["announced/15-sqlite-sealed", "announced/15-lmdb-plain"]
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_it_has_all_that_its_own_release_read_from_it(tmp_path, name):
+async def test_the_upgrade_keeps_all_recorded_content(tmp_path, name):
     await RecordedDeployment(tmp_path, name).must_be_whole()
 
 
 @pytest.mark.promise("P18")
-async def test_the_next_release_sends_only_what_was_not_sent(tmp_path):
+async def test_only_unsent_qos0_messages_and_pending_receipts_are_sent_after_the_upgrade(tmp_path):
     deployment = RecordedDeployment(tmp_path, NAMES[0])
     sent = {b"offline": 0, b"waiting": 0, b"amid": 1, b"left": 2, b"live": 3, b"lagging": 3}
     async with deployment.serving(events=True, receipts=["cmd/#"]):

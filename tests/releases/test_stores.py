@@ -67,7 +67,7 @@ def test_each_earlier_format_has_fixtures_and_a_reader():
 
 
 @pytest.mark.parametrize("name", ALL)
-async def test_a_store_has_all_that_its_own_release_read_from_it(tmp_path, name):
+async def test_the_upgrade_keeps_all_recorded_content(tmp_path, name):
     """If this fails for the current format, a layout has changed: see storage/upgrade."""
     deployment = RecordedDeployment(tmp_path, name)
     found = await deployment.must_be_whole()
@@ -135,7 +135,7 @@ async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
     assert calls > 20
 
 
-async def test_a_cancelled_start_lets_go_of_the_directory(tmp_path, caplog):
+async def test_a_start_cancelled_during_the_upgrade_unlocks_the_directory(tmp_path, caplog):
     deployment = RecordedDeployment(tmp_path, "12-lmdb-plain")
     caplog.set_level(logging.INFO)
     opening = asyncio.ensure_future(deployment.dump())
@@ -245,7 +245,7 @@ async def test_backup_and_check_leave_an_old_store_as_it_is(tmp_path, name):
     assert (await deployment.dump())["history"] == deployment.content["history"]
 
 
-async def test_upgrade_and_migrate_take_an_old_store(tmp_path):
+async def test_upgrade_and_migrate_accept_an_old_store(tmp_path):
     deployment = RecordedDeployment(tmp_path / "a", "3-sqlite-plain")
     assert f"from format 3 to {FORMAT}" in deployment.command("upgrade")
     assert "has the current format" in deployment.command("upgrade")
@@ -276,7 +276,7 @@ async def test_format_16_is_upgraded_in_place_but_not_by_backup_or_check(tmp_pat
 
 
 @pytest.mark.parametrize("name", ["15-sqlite-plain", "16-lmdb-sealed"])
-async def test_new_generation_takes_an_old_store(tmp_path, name):
+async def test_new_generation_accepts_an_old_store(tmp_path, name):
     deployment = RecordedDeployment(tmp_path, name)
     printed = deployment.command("new-generation")
     found = await deployment.dump()

@@ -5,7 +5,7 @@ import gc
 from storage import open_store
 
 
-async def test_it_lasts_as_long_as_its_object_and_leaves_the_data_directory_alone(tmp_path):
+async def test_a_memory_store_lasts_as_long_as_its_object_and_ignores_the_data_directory(tmp_path):
     store = open_store("memory", tmp_path)
     generations = set()
     for now_ms in (1, 2):

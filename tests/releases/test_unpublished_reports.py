@@ -20,7 +20,7 @@ NAMES = [
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_it_has_all_that_its_own_release_read_from_it(tmp_path, name):
+async def test_the_upgrade_keeps_all_recorded_content_and_the_timeline(tmp_path, name):
     def timeline():
         with open_trees(deployment.file, deployment.kind) as trees:
             return dict(trees.scan("meta", b"timeline"))[b"timeline"]
@@ -31,7 +31,7 @@ async def test_it_has_all_that_its_own_release_read_from_it(tmp_path, name):
     assert timeline() == before
 
 
-async def test_the_next_release_publishes_them(tmp_path):
+async def test_the_pending_events_of_0_3_0_are_published_after_the_upgrade(tmp_path):
     deployment = RecordedDeployment(tmp_path, NAMES[0])
     async with deployment.serving(events=True, receipts=["cmd/#"]):
         backend = await deployment.resume(b"backend")
