@@ -48,7 +48,7 @@ class Scenario(NamedTuple):
 
 
 class Stream(NamedTuple):
-    """The messages of one direction and QoS. With a recorder, only recorded messages must arrive."""
+    """Messages of one direction and QoS. With a recorder, only recorded messages must arrive."""
 
     name: str
     qos: int
