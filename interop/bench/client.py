@@ -1,4 +1,4 @@
-"""Clients that are cheaper than the brokers they measure: blocking sockets, whole chunks."""
+"""Minimal blocking MQTT clients, which read and write in bulk to use less CPU than the broker."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Link:
         self.session_present = bool(answer[2])
 
     def take(self, count: int) -> bytes:
-        """Wait for so many bytes."""
+        """Read exactly ``count`` bytes."""
         while len(self.rest) < count:
             self.rest += self.recv()
         taken, self.rest = self.rest[:count], self.rest[count:]
@@ -100,7 +100,7 @@ class Link:
         return bool(select.select([self.sock], [], [], max(0.0, timeout_s))[0])
 
     def send(self, data: bytes) -> None:
-        """Raises Lost."""
+        """Send all bytes. Raises Lost."""
         try:
             self.sock.sendall(data)
         except OSError as error:
@@ -121,12 +121,12 @@ class Link:
             while self.sock.recv(RECV_BYTES):
                 pass
         except OSError:
-            pass  # it is gone, which is what was wanted
+            pass  # the connection is already closed
         self.sock.close()
 
 
 def make_sessions(port: int, names: list[tuple[str, str]], qos: int = 1) -> None:
-    """Make persistent sessions, which then sleep. names: (client id, filter). Raises Lost."""
+    """Create an offline persistent session for each (client id, filter). Raises Lost."""
     for start in range(0, len(names), AT_ONCE):
         links = [Link(port, client_id) for client_id, _ in names[start : start + AT_ONCE]]
         for link, (_, topic_filter) in zip(links, names[start:], strict=False):
@@ -252,7 +252,7 @@ class Received:
         self.latencies_s += [now - g.stamp_us / 1e6 for g in got if g.stamp_us]
 
     def done(self) -> Received:
-        """Nothing more is taken."""
+        """Sort the latencies, and return the finished result."""
         self.latencies_s.sort()
         return self
 
@@ -299,7 +299,7 @@ def receive(
 
 
 class _Qos1:
-    """PUBLISH packets of one shape, and nothing else."""
+    """Parses and acknowledges a stream that has only QoS 1 PUBLISH packets of one shape."""
 
     settled = True
 
@@ -313,7 +313,7 @@ class _Qos1:
 
 
 class _Qos2:
-    """PUBLISH and PUBREL, mixed."""
+    """Parses and answers a stream of QoS 2 PUBLISH and PUBREL packets."""
 
     def __init__(self) -> None:
         self._decoder = Decoder(server=False, version=4)

@@ -1,4 +1,4 @@
-"""Be a cluster on one machine: three members of NATS, a standby, and this process as the owner.
+"""Runs a cluster on one machine: three NATS servers, a standby, and this process as the owner.
 
 ``python -m interop.bench.clustering FOLDER PORT OPTION...``: options of `amqtt-durable serve`.
 All processes are of one group, so that killing it ends them all.
@@ -18,8 +18,7 @@ from broker_ext.cli.demo.cluster import NatsServers
 from interop.bench.client import Link, Lost
 
 JOINED: Final = "joined"
-"""A file of this name appears in the folder when the standby follows: what it costs to start a
-process is not what it costs to follow."""
+"""This file appears once the standby is up, so that the benchmark does not measure its start."""
 
 _SERVE = (sys.executable, "-c", "from broker_ext.cli import main; main()", "serve")
 
@@ -45,7 +44,7 @@ def main() -> None:
 
 
 def _wait(port: int) -> None:
-    """Until a client is served there."""
+    """Wait until the port accepts an MQTT client."""
     while True:
         try:
             Link(port, "first", clean=True, timeout_s=5).leave()

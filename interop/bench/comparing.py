@@ -1,4 +1,4 @@
-"""All brokers in one run: the turns, the table, and the ratios that are aimed at."""
+"""``python -m interop.bench brokers``: runs the scenarios on each broker, and makes the tables."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Runs: TypeAlias = "dict[str, dict[str, list[Figures]]]"
 
 
 def tell(text: str) -> None:
-    """Show how far it is, beside the tables."""
+    """Print progress to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -71,10 +71,10 @@ def _of(runs: Runs, broker: str, figure: str) -> float | None:
 
 
 def overview(kinds: Sequence[Kind], sizes: Sizes, runs: Runs) -> str:
-    """The one table: a row for each figure, a column for each broker.
+    """Return the main table, with a row for each metric and a column for each broker.
 
-    The last column is the disk's: what a sync took before this was measured. A row that had a
-    slower disk than another cannot be compared with it.
+    The last column is the disk's sync time just before the measurement. Rows with different sync
+    times are not comparable.
     """
     names = [kind.name for kind in kinds]
     sessions, messages = sizes.start
@@ -117,7 +117,7 @@ def overview(kinds: Sequence[Kind], sizes: Sizes, runs: Runs) -> str:
 
 
 def _sync(runs: Runs, figure: str) -> float | None:
-    """What a sync of the disk took while this figure was measured, of all brokers."""
+    """Return the median sync time during the measurements of a metric."""
     return median(
         figures["sync ms"]
         for scenarios_ in runs.values()
@@ -136,10 +136,11 @@ def _sum(runs: Runs, broker: str, figure: str) -> float | None:
 
 
 class _Goal(NamedTuple):
-    """label, figure: of ours. over: the figure of ours that it is divided by.
+    """A performance target for the metric ``figure``.
 
-    ram, durable: what is aimed at, as a ratio to Mosquitto in RAM and to durable Mosquitto.
-    limit: what is aimed at, as a figure; it is an upper bound, unless ``over`` is given.
+    ``ram`` and ``durable`` are minimum ratios to in-memory and to durable Mosquitto. ``limit`` is
+    an upper bound, or, if ``over`` names another metric, a lower bound for the ratio to that
+    metric.
     """
 
     label: str
@@ -151,8 +152,9 @@ class _Goal(NamedTuple):
 
 
 def _goals(sizes: Sizes) -> list[_Goal]:
-    """What was measured of durable Mosquitto beside Mosquitto in RAM makes the ratios to the
-    latter: where twice the durable one is aimed at, that is so much of the one in RAM."""
+    """Return the targets. The ratios to in-memory Mosquitto are derived from the ratios to durable
+    Mosquitto, using the measured difference between the two.
+    """
     one, most = f"ingest {sizes.sessions[1]}", f"ingest {sizes.sessions[-1]}"
     return [
         _Goal("ingest, 1 sleeping session", one, ram=0.56, durable=1.5),
@@ -175,7 +177,7 @@ DURABLE: Final = "mosquitto sqlite"
 
 
 def goals(kinds: Sequence[Kind], sizes: Sizes, runs: Runs) -> str:
-    """The second table: what is aimed at and what this run came to, as ratios where they are."""
+    """Return the table that compares this run's results with the targets."""
     ours = [kind.name for kind in kinds if kind.store]
     rows: list[list[str]] = []
     for goal in _goals(sizes):
@@ -191,7 +193,9 @@ def goals(kinds: Sequence[Kind], sizes: Sizes, runs: Runs) -> str:
 
 
 def cluster_goals(kinds: Sequence[Kind], runs: Runs) -> str:
-    """The same for a cluster, beside the broker that is alone on the same kind of store."""
+    """Return the table of targets for a cluster, compared with a single broker on the same
+    store.
+    """
     alone = {kind.store: kind.name for kind in kinds if not kind.cluster}
     shared = [kind for kind in kinds if kind.cluster]
     ratios = [_ratio(runs, one.name, "wide", alone.get(one.store, ""), "wide") for one in shared]

@@ -1,4 +1,4 @@
-"""How long the disk takes to sync, measured beside everything: who syncs is as fast as that."""
+"""Measures the disk's sync time, which limits the speed of every durable broker."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Data directories with a past, written through the store's own interface.
+"""Fills a data directory with offline sessions and queued messages, directly through the store.
 
-Sessions sleep; their messages are appended in blocks of 512 entries, as a broker under load does.
-The first user that comes becomes the owner of a session that is made here.
+Messages are appended in full blocks, as under load. A session belongs to the first user who
+connects.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ BLOCKS_AT_ONCE: Final = 16
 
 
 async def apply(store: Store, batch: Batch) -> list[Outcome]:
-    """Submit a batch, and wait for its outcomes. Raises what it met."""
+    """Commit a batch and return its outcomes. Raises the first error."""
     future: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
 
     def done(result: list[Outcome] | BaseException) -> None:
@@ -53,7 +53,7 @@ async def apply(store: Store, batch: Batch) -> list[Outcome]:
 
 
 async def opened(kind: str, directory: Path, *, durability: Literal["fsync", "os"] = "os") -> Store:
-    """A store of this directory, open."""
+    """Open the store in a directory."""
     store = open_store(cast("Literal['lmdb', 'sqlite']", kind), directory, durability=durability)
     await store.open(now_ms=_now_ms())
     return store
@@ -67,7 +67,7 @@ def fill(
     messages: int,
     shape_of: Callable[[int], Shape],
 ) -> None:
-    """Make (client id, filter) sessions, then messages. shape_of: of the message number."""
+    """Create (client id, filter) sessions, then messages. ``shape_of(n)`` describes message n."""
     asyncio.run(_fill(kind, directory, sessions, messages, shape_of))
 
 
@@ -96,7 +96,7 @@ def _entry(number: int, shape: Shape) -> Entry:
 
 
 async def _sleep(store: Store, sessions: Sequence[tuple[str, str]]) -> None:
-    """Make sessions that sleep."""
+    """Create offline sessions with one subscription each."""
     now_ms = _now_ms()
     incarnations = [os.urandom(16) for _ in sessions]
     acquire: list[Op] = [

@@ -1,8 +1,8 @@
-"""Webhook deliveries: from the history to the settled row, through a real HTTP receiver.
+"""``python -m interop.bench webhook``: webhook deliveries per second, to a real HTTP receiver.
 
-The broker's half and the sink run in this process, the receiver in another one. What is timed is
-from the first publish to the commit that settles the last message; each message is fed, claimed,
-signed, posted, answered and settled. Nothing is published by MQTT: that is measured elsewhere.
+The broker and the sink run in this process, and the receiver in another. The time runs from the
+first publish to the commit that settles the last message. Messages go directly to the router, so
+MQTT is not measured.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Every: TypeAlias = "dict[str, list[float]]"
 
 
 def run(stores: Sequence[str], repeat: int, messages: int) -> tuple[list[str], Every]:
-    """Measure. Gives the table and every figure (deliveries/s)."""
+    """Return the table, and the deliveries per second of each run."""
     every: Every = {}
     with _receiver() as port, tempfile.TemporaryDirectory() as folder:
         for number_of in range(repeat):

@@ -1,4 +1,4 @@
-"""Work in a process of its own, so that a client never waits for another one's interpreter."""
+"""Runs a benchmark client in its own process, so that clients do not compete for the GIL."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class Failed(Exception):
 
 
 class Process(Generic[T]):
-    """Runs ``work(go)`` in a process. ``go`` says that all is prepared, and waits for ``start``.
+    """Runs ``work(go)`` in a child process, which is killed when the ``with`` block ends.
 
-    The process ends with the block, whatever happened.
+    The work calls ``go()`` when it is ready. That call blocks until the parent calls ``start``.
     """
 
     def __init__(self, work: Callable[[Callable[[], None]], T], *, timeout_s: float) -> None:
@@ -38,7 +38,7 @@ class Process(Generic[T]):
                 theirs.send(("failed", f"{type(error).__name__}: {error}"))
             else:
                 theirs.send(("done", result))
-            os._exit(0)  # nothing of the parent's is to be cleaned up here
+            os._exit(0)  # skip the cleanup inherited from the parent
 
         self._process = _FORK.Process(target=run, daemon=True)
         self._process.start()
@@ -63,12 +63,12 @@ class Process(Generic[T]):
         raise Failed("a client process died")
 
     def wait_ready(self) -> None:
-        """Wait until it says that all is prepared."""
+        """Wait until the work has called ``go``."""
         kind, _ = self._next()
         assert kind == "ready"
 
     def start(self) -> None:
-        """Let it begin."""
+        """Let the work continue after ``go``."""
         self._pipe.send(None)
 
     def result(self) -> T:

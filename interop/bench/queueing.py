@@ -1,8 +1,7 @@
-"""The outbox alone: what enqueuing, claiming and settling cost, with one and with four workers.
+"""``python -m interop.bench outbox``: the speed of the outbox, with one and with four workers.
 
-Through the handle that plugins have (storage.commit.queues). Three passes over as many messages:
-claim all of them, settle all of them, and then both as a worker does it: claim a batch, settle each
-of it, claim the next.
+The benchmark uses the ``Worker`` API of plugins. It times enqueuing, claiming and settling
+separately, and then claiming and settling batch by batch, as a real worker does.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from storage.system.clock import SystemClock
 
 FULL: Final = 20_000
 TINY: Final = 300
-"""Messages."""
+"""The number of messages in a full and in a tiny run."""
 WORKERS: Final = (1, 4)
 BATCH: Final = 64
 """Messages in one claim."""
@@ -36,20 +35,19 @@ BODY: Final = Entry(0, b"bench/topic", b"x" * 100, 1)
 
 
 class Setting(NamedTuple):
-    """A row."""
+    """The parameters of one table row."""
 
     store: str
     workers: int
 
     @property
     def name(self) -> str:
-        """As it is written to a file."""
+        """The key in the JSON output."""
         return f"{self.store} {self.workers}"
 
 
 class Figures(NamedTuple):
-    """Messages a second. cpu_us: of this process, all threads, for a message that is claimed and
-    settled. sync_ms: of the disk, before."""
+    """Rates in messages per second, CPU time per handled message, and the disk's sync time."""
 
     enqueued_per_s: float
     claimed_per_s: float
@@ -62,7 +60,7 @@ class Figures(NamedTuple):
 def run(
     stores: Sequence[str], repeat: int, messages: int
 ) -> tuple[list[str], dict[str, list[dict[str, float]]]]:
-    """Measure each setting, in turns. Gives the table and every figure."""
+    """Measure each setting in turn. Returns the table and the raw results."""
     settings = [Setting(store, workers) for workers in WORKERS for store in stores]
     runs: dict[Setting, list[Figures]] = {setting: [] for setting in settings}
     for _ in range(repeat):
@@ -113,7 +111,7 @@ async def _timed(work: Callable[[], Awaitable[object]]) -> float:
 
 
 async def _enqueue(store: Store, messages: int) -> None:
-    """As a feeder does it: many in one transaction."""
+    """Enqueue many messages per transaction, as a sink does."""
     loop = asyncio.get_running_loop()
     clock = SystemClock()
     for start in range(0, messages, ENQUEUED_AT_ONCE):

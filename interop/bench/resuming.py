@@ -1,13 +1,12 @@
-"""What coming back costs, and what pruning costs beside traffic.
+"""``python -m interop.bench resume``: the cost of resuming a session, and of pruning under load.
 
-Coming back: histories of three sizes, in which each topic has 100 entries. One session wants a
-single topic, another wants it through a wildcard at the front of its filter, a third everything.
-What the first one waits for must not depend on the size of the history, and the last one must be
-served at the speed of a scan.
+Resume: histories of three sizes have 100 messages per topic. One session subscribes to a single
+topic, one uses a leading wildcard, and one subscribes to everything. The first session's time must
+not depend on the history's size, and the last must be served at the speed of a scan.
 
-Pruning: a publisher and a subscriber at full speed. Either nothing may be deleted, or everything
-that the subscriber has; and, with a large history behind them, while its only reader stays, or is
-deleted as the traffic begins.
+Pruning: a publisher and a subscriber run at full speed, while delivered messages are kept or
+deleted. Two more cases add a large backlog, whose session is kept or is deleted as the traffic
+begins.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ Every: TypeAlias = "dict[str, list[Figures]]"
 def run(
     stores: Sequence[str], *, sizes: Sequence[int], repeat: int, seconds: float, chosen: list[str]
 ) -> tuple[list[str], Every]:
-    """Measure both. Gives the tables and every figure. chosen: words of `resume`, `prune`."""
+    """Run the chosen parts (`resume`, `prune`). Returns the tables and the raw results."""
     every: Every = {}
     texts = []
     if is_chosen("resume", chosen):
@@ -71,7 +70,7 @@ def _median(every: Every, name: str, figure: str) -> float | None:
 
 
 def _past(store: str, directory: Path, size: int, sessions: Sequence[tuple[str, str]]) -> float:
-    """Write a history of so many entries; the seconds it took."""
+    """Write a history of ``size`` messages, and return the seconds that it took."""
     topics = max(1, size // EACH)
     shapes = [Shape(b"plant/%06d/level" % i, 1, 100) for i in range(topics)]
     began = time.monotonic()
@@ -168,7 +167,7 @@ def _prune(store: str, size: int, repeat: int, seconds: float, every: Every) -> 
 def _traffic(
     store: str, directory: Path, options: dict[str, Any], is_released: bool, seconds: float
 ) -> Figures:
-    """Full traffic on a data directory; the only reader of its past is deleted on the way."""
+    """Run traffic at full speed. With ``is_released``, delete the backlog's session meanwhile."""
     before_ms = sync_ms()
     broker = Broker(kind_of_store(store), directory, options)
     try:
@@ -196,7 +195,7 @@ def _traffic(
 
 
 def _release(port: int) -> None:
-    """Delete the session that needs the past: a clean session with its client id."""
+    """Delete the session with the large backlog, by connecting with a clean session."""
     Link(port, "holder", clean=True).leave()
 
 

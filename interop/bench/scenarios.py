@@ -1,8 +1,8 @@
-"""What is measured on every broker. Each scenario gets a broker with an empty data directory.
+"""The scenarios of ``python -m interop.bench brokers``. Each gets a fresh broker.
 
-Clients publish 100-byte payloads in sessions of their own process. ``Metrics`` are the cells of the
-table: a name that a row of ``rows.py`` knows, and a number. ``lost`` and ``again`` are counted by
-every scenario that can: acknowledged and never delivered; delivered twice.
+Clients run in their own processes and publish 100-byte payloads. A scenario returns metrics by
+name, for the tables of ``comparing.py``. ``lost`` counts acknowledged messages that never arrived,
+and ``again`` counts duplicates.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ WINDOW_WIDE: Final = 1000
 TOPIC: Final = b"bench/topic"
 QUEUED_MAX: Final = 500_000
 RATE_MAX: Final = 250_000
-"""No broker takes more from one publisher here."""
+"""An upper bound for the messages per second that any broker accepts from one publisher."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class Sizes:
     limit_s: float = 120.0
 
     def messages_for(self, sessions: int, *, slow: bool) -> int:
-        """Fewer for a broker that needs kilobytes to queue one message for one session."""
+        """Return the message count, which is lower for a broker that queues a copy per session."""
         return min(self.messages, QUEUED_MAX // max(sessions, 1)) if slow else self.messages
 
 
@@ -94,7 +94,7 @@ TINY: Final = Sizes(
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """Of sorted values; 0.0 of none."""
+    """Return a percentile of sorted values, or 0.0 if there are none."""
     return values[min(len(values) - 1, int(percent / 100 * len(values)))] if values else 0.0
 
 
@@ -116,7 +116,10 @@ def _publisher(
 def _subscriber(
     broker: Broker, client_id: str, shape: Shape, sizes: Sizes, *, subscribes: bool, **how: float
 ) -> Process[tuple[float, Received]]:
-    """Gives the time of its CONNECT too. It connects before ``go`` only if it subscribes."""
+    """Start a subscriber, whose result is the time of its CONNECT and its messages.
+
+    With ``subscribes``, it connects before the measurement starts.
+    """
     settings = {"seconds": sizes.limit_s - 10, "quiet_s": 5.0, "linger_s": 0.3, **how}
 
     def work(go: Callable[[], None]) -> tuple[float, Received]:
@@ -134,7 +137,7 @@ def _subscriber(
 
 
 def _fill(broker: Broker, shapes: list[Shape], sizes: Sizes, count: int, seconds: float) -> int:
-    """Publish a backlog; how much of it was acknowledged."""
+    """Publish a backlog, and return the number of acknowledged messages."""
     with _publisher(broker, shapes, sizes, count=count, seconds=seconds) as publisher:
         publisher.wait_ready()
         publisher.start()
@@ -145,7 +148,7 @@ def _fill(broker: Broker, shapes: list[Shape], sizes: Sizes, count: int, seconds
 
 
 def ingest(sessions: int, broker: Broker, sizes: Sizes) -> Figures:
-    """PUBACKs a second while so many sessions sleep that want the message."""
+    """Measure PUBACKs per second, with this many offline subscribers."""
     shape = Shape(TOPIC, 1, PAYLOAD_BYTES)
     make_sessions(broker.port, [(f"asleep{i}", TOPIC.decode()) for i in range(sessions)])
     count = sizes.messages_for(sessions, slow=broker.kind.slow)
@@ -167,7 +170,7 @@ def ingest(sessions: int, broker: Broker, sizes: Sizes) -> Figures:
 
 
 def wide(broker: Broker, sizes: Sizes) -> Figures:
-    """PUBACKs a second while one session sleeps, for a publisher that waits for few of them."""
+    """Measure PUBACKs per second, with a large window and one offline subscriber."""
     make_sessions(broker.port, [("asleep0", TOPIC.decode())])
     shape = Shape(TOPIC, 1, PAYLOAD_BYTES)
     how = {"count": sizes.messages_wide, "window": WINDOW_WIDE, "seconds": 3.0}
@@ -352,10 +355,10 @@ def _read(sock: socket.socket, client: _Client, shape: Shape) -> list[int]:
 
 
 def memory(broker: Broker, sizes: Sizes) -> Figures:
-    """Bytes of memory for a session that sleeps, and for a message that waits for it."""
+    """Measure the memory per offline session and per queued message."""
     shape = Shape(TOPIC, 1, PAYLOAD_BYTES)
     sessions = sizes.asleep // 10 if broker.kind.slow else sizes.asleep
-    # what it takes to serve so many of them at all is not what a sleeping one takes
+    # Warm up first, so that one-time allocations are not counted as session memory.
     make_sessions(broker.port, [(f"warm{i}", f"warm/{i}") for i in range(sessions)])
     _fill(broker, [Shape(b"bench/other", 1, PAYLOAD_BYTES)], sizes, 2000, 1.0)
     time.sleep(sizes.settle_s)
@@ -374,14 +377,14 @@ def memory(broker: Broker, sizes: Sizes) -> Figures:
 
 
 class Scenario(NamedTuple):
-    """name: what ``--scenarios`` looks for."""
+    """A scenario, with the name by which ``--scenarios`` selects it."""
 
     name: str
     run: Callable[[Broker, Sizes], Figures]
 
 
 def scenarios(sizes: Sizes) -> list[Scenario]:
-    """All of them, in the order of the table."""
+    """Return all scenarios, in the order of the table."""
     return [
         *(Scenario(f"ingest {n}", partial(ingest, n)) for n in sizes.sessions),
         Scenario("wide", wide),

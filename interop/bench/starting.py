@@ -1,8 +1,7 @@
-"""How long the broker takes to listen, with sleeping sessions and messages behind them.
+"""Measures the broker's start time with many offline sessions and queued messages.
 
-Each session has a filter and topics of its own, which is the most that a broker can have to know
-of them. The data directory is filled once for each store; then the broker is started on it again
-and again, and killed.
+Each session has its own filter and topic, which is the worst case. The data directory is filled
+once per store, and the broker is then repeatedly started and killed.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def start(kind: Kind, sizes: Sizes, repeat: int) -> Iterator[Figures]:
 
 
 def _back(broker: Broker, number: int, shape: Shape, expect: int) -> Figures:
-    """One of the sessions comes back: the time to its last message."""
+    """Resume one session, and measure the time until its last message."""
     link = Link(broker.port, f"asleep{number}")
     received = receive(link, shape, expect=expect, seconds=20, quiet_s=5)
     link.leave()

@@ -1,4 +1,4 @@
-"""The store alone, without a broker: what a commit costs, and what it carries.
+"""``python -m interop.bench store``: the commit rate and CPU time of the store without a broker.
 
 One batch is in flight at a time, as the broker's committer does it. ``append + Advance`` is what a
 live QoS 1 session writes: entries, the claims of their deliveries, and the claims that were settled
@@ -43,7 +43,7 @@ PAYLOAD: Final = b"x" * 100
 
 
 class Setting(NamedTuple):
-    """A row. advances: a consumer is moved on with every batch."""
+    """The parameters of one table row. With ``advances``, each batch also advances a consumer."""
 
     store: str
     durability: str
@@ -52,12 +52,12 @@ class Setting(NamedTuple):
 
     @property
     def name(self) -> str:
-        """As it is written to a file."""
+        """The key in the JSON output."""
         return " ".join(map(str, self))
 
 
 class Figures(NamedTuple):
-    """cpu_us: of this process, all threads, for each batch. sync_ms: of the disk, before."""
+    """Rates, the process's CPU time per batch, and the disk's sync time before the run."""
 
     commits_per_s: float
     entries_per_s: float
@@ -68,7 +68,7 @@ class Figures(NamedTuple):
 def run(
     stores: Sequence[str], repeat: int, seconds: float
 ) -> tuple[list[str], dict[str, list[dict[str, float]]]]:
-    """Measure each setting, in turns. Gives the table and every figure."""
+    """Measure each setting in turn. Returns the table and the raw results."""
     settings = [
         Setting(store, durability, advances, entries)
         for durability in ("fsync", "os")

@@ -1,4 +1,4 @@
-"""Tables of text, which are Markdown too."""
+"""Formats benchmark results as aligned Markdown tables."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def number(value: float | None) -> str:
-    """Write a figure with as many digits as it deserves."""
+    """Format a number with about three significant digits, and None as a dash."""
     if value is None:
         return "-"
     if value == int(value) and abs(value) < 1000:
@@ -32,6 +32,6 @@ def number(value: float | None) -> str:
 
 
 def median(values: Iterable[float | None]) -> float | None:
-    """Of those that are there."""
+    """Return the median of the values that are not None."""
     there = [value for value in values if value is not None]
     return statistics.median(there) if there else None

@@ -1,7 +1,8 @@
-"""What an open page costs: one load, and in turns nobody and somebody who watches.
+"""``python -m interop.bench page``: how much an open dashboard slows the broker.
 
-Sessions sleep that wait for every message, so the page has something to count. The order of the two
-kinds of turns changes each time, because the history grows.
+Under constant load, turns with and without a dashboard alternate. Offline sessions queue every
+message, so the dashboard has backlogs to count. The order within each pair of turns alternates too,
+because the history grows.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from interop.bench.table import median, number, table
 
 FULL: Final = (4.0, 1000)
 TINY: Final = (0.5, 10)
-"""Seconds of a turn, and sessions that sleep."""
+"""The seconds per turn, and the number of offline sessions."""
 LOAD_S: Final = 3600.0
 PAIRS: Final = 4
-"""Of turns, for each repetition that is asked for: a single one says little."""
+"""Pairs of turns per repetition. A single pair is too noisy."""
 
 Every: TypeAlias = "dict[str, list[float]]"
 
@@ -35,8 +36,7 @@ Every: TypeAlias = "dict[str, list[float]]"
 def run(
     stores: Sequence[str], repeat: int, size: tuple[float, int]
 ) -> tuple[list[str], dict[str, Every]]:
-    """Measure. Gives the table and every figure: messages/s and CPU of the broker for a message in
-    us, each without the page and with it."""
+    """Return the table and the raw throughput and CPU time, with and without the dashboard."""
     rows: list[list[str]] = []
     every: dict[str, Every] = {}
     for store in stores:
@@ -58,7 +58,7 @@ def _measure(store: str, pairs: int, size: tuple[float, int]) -> Every:
     with ThreadPoolExecutor() as threads, fresh(kind_of_store(store), options) as broker:
         make_sessions(broker.port, [(f"asleep{n}", TOPIC.decode()) for n in range(sessions)])
         has_begun = threading.Event()
-        # it goes on until the broker is killed
+        # The load continues until the broker is killed.
         threads.submit(live_for, broker, Sizes(limit_s=LOAD_S), LOAD_S, has_begun.set)
         has_begun.wait()
         with _page(port):
@@ -95,7 +95,7 @@ def _settled(port: int) -> int:
 
 @contextmanager
 def _page(port: int) -> Iterator[None]:
-    """Watch as the page does."""
+    """Read the stream of updates, as an open dashboard does."""
     connection = http.client.HTTPConnection(HOST, port, timeout=60)
     connection.request("GET", "/updates")
     answer = connection.getresponse()

@@ -28,7 +28,7 @@ TOGETHER_S: Final = 600.0
 ROUND_S: Final = 300.0
 """In ``together`` all bursts begin at the same moment, once in this time."""
 TIMEOUT_S: Final = 600.0
-"""A message counts as lost if its shape takes so much longer than planned."""
+"""A message counts as lost if its shape takes this much longer than planned."""
 SAMPLE_S: Final = 0.02
 TINY_SCALE: Final = 0.02
 

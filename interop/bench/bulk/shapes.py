@@ -1,4 +1,4 @@
-"""Shapes of bulk traffic. Each ends when every message is acknowledged and has arrived intact."""
+"""Bulk traffic patterns ("shapes"). Each ends when all messages have arrived intact."""
 
 from __future__ import annotations
 

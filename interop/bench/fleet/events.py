@@ -1,4 +1,7 @@
-"""``python -m interop.bench events``: the CPU of a wake, with and without events and receipts."""
+"""``python -m interop.bench events``: the CPU time of a wake, with and without events and receipts.
+
+In a wake, a device connects, subscribes, publishes one report and disconnects.
+"""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from interop.bench.fleet.load import Fleet, raise_file_limit
 from interop.bench.table import number, table
 
 GROWTH: Final = 5
-"""The large fleet, in small ones."""
+"""The large fleet is this many times the size of the small fleet."""
 SECONDS: Final = 8.0
 """Long enough for the caches to fill."""
 SAMPLE_S: Final = 0.05

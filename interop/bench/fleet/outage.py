@@ -27,7 +27,7 @@ IDLE_SHARE: Final = 0.03
 LIVE_PER_S: Final = 25
 """Messages between two clients that are online all the time."""
 LATE_S: Final = 0.02
-"""Slower ones are counted. Unlike a percentile, the count does not favour a return that lasts."""
+"""Live messages above this latency are counted. A percentile would favour a slow recovery."""
 
 
 def measure(kind: Kind, devices: int) -> dict[str, float]:

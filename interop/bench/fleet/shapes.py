@@ -1,4 +1,4 @@
-"""Shapes of load. Each connects its clients, and returns what starts the traffic.
+"""Traffic patterns ("shapes"). Each connects its clients, and returns a function to start them.
 
 The traffic is a closed loop, so it runs at the highest rate that the broker sustains.
 """

@@ -1,1 +1,1 @@
-"""``python -m interop.bench shards``: what shards carry and cost, beside the unsharded broker."""
+"""``python -m interop.bench shards``: the throughput and CPU cost of shards, against one broker."""

@@ -16,12 +16,12 @@ from interop.bench.table import number, table
 
 SHARDS: Final = 8
 SHARE: Final = 0.1
-"""Of a core. Eight such shards leave more than one of two cores to the clients and NATS."""
+"""Each process's share of a core. Eight shards leave over one of two cores to clients and NATS."""
 DEVICES: Final = 250
 SECONDS: Final = 6.0
 LATENCY_SHARDS: Final = 4
 TLS_PART: Final = 3
-"""With TLS the fleet is one part in so many, because its handshakes take most of a run."""
+"""With TLS the fleet size is divided by this number, because handshakes take most of a run."""
 PREDICTED: Final = (8, 16, 64)
 
 
@@ -119,7 +119,7 @@ class _Comparison:
         return table([title, "unsharded", f"{shards} shards", "times"], rows)
 
     def costs(self) -> str:
-        """An own message is a delivery of p2p on two shards, less its skipping by the other one."""
+        """Measure CPU costs. An own message costs a p2p delivery minus the other shard's skip."""
         tell("costs")
         with running(self.kind, 2) as rig:
             found = costs.measure(rig, self.setup.devices, self.setup.seconds)

@@ -1,4 +1,4 @@
-"""What a shard pays for the traffic of the others, and what follows for many shards."""
+"""Measures a shard's CPU time for other shards' messages, and predicts how shards scale."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Holds processes to a share of a core each, so that a small machine can show how many scale.
+"""Limits each process to a share of a core, so that a small machine can show how shards scale.
 
 The governor stops a process that has used its share, and continues it later (SIGSTOP and SIGCONT).
 That slows neither the disk nor the clock: timers of a held process cost it a larger part.

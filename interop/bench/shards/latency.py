@@ -1,4 +1,4 @@
-"""The time from PUBLISH to delivery under a light load, on processes that are not held."""
+"""Measures the latency from PUBLISH to delivery, under light load and without CPU limits."""
 
 from __future__ import annotations
 

@@ -15,8 +15,7 @@ from interop.bench.shards.rig import Rig, ShardedFleet
 
 MEMBERS: Final = 16
 WARM_UP_PART: Final = 4
-"""Before a run, the clients are silent for one part in so many of its length. The load then warms
-up for as long."""
+"""The idle phase and the warm-up each last the run's length divided by this number."""
 
 
 def _fanin(fleet: ShardedFleet, devices: int) -> shapes.Start:
