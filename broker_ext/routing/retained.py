@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import Final
 
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.routing.options import options_of
 from broker_ext.routing.topics import LOOKS_MAX, TopicTree
-from storage.api import Entry, Retain, RetainedDue, Store, Subscription
+from storage.api import Entry, Outcome, Retain, RetainedDue, Store, Subscription
 from storage.commit.committer import Committer
 from storage.commit.policy import Wait
 from storage.topics.filters import is_wild
@@ -103,6 +104,8 @@ class RetainedStore:
         self._full_logged = False
         self._behind_previews: dict[bytes, Entry | None] = {}
         """The stored message of each topic that currently has a ``preview``."""
+        self._uncommitted_deletions: dict[bytes, Retain] = {}
+        """The latest deletion of each topic, until that deletion is committed."""
 
     async def load(self, store: Store) -> None:
         """Read the stored messages at start, and delete expired ones."""
@@ -220,10 +223,31 @@ class RetainedStore:
         else:
             self._refuse()
             return self.keep(topic, b"", 0)
-        self.committer.submit(Retain(message), wait=Wait.INTERVAL if qos else Wait.UNAWAITED)
+        op, done = Retain(message), None
+        if not payload:
+            self._uncommitted_deletions[topic] = op
+            done = partial(self._deletion_committed, op)
+        self.committer.submit(op, done, wait=Wait.INTERVAL if qos else Wait.UNAWAITED)
         if self.on_change is not None:
             self.on_change(message)
         return True
+
+    def _deletion_committed(self, op: Retain, outcome: Outcome) -> None:
+        if isinstance(outcome, BaseException):
+            log.error("deleting a retained message failed: %s", outcome)
+        if self._uncommitted_deletions.get(op.message.topic) is op:
+            del self._uncommitted_deletions[op.message.topic]
+
+    def confirm_deletion(self, topic: bytes) -> bool:
+        """Return whether an answer must wait for the open batch, after ``keep`` changed nothing.
+
+        The topic may be empty only because of a deletion that a crash would still undo. That
+        deletion is then submitted again, so that waiting answers count towards back pressure.
+        """
+        op = self._uncommitted_deletions.get(topic)
+        if op is not None:
+            self.committer.submit(op, wait=Wait.UNAWAITED)
+        return op is not None
 
     def preview(self, message: Entry) -> None:
         """Replace a retained message in memory only. An empty payload hides the stored message.

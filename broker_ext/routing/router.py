@@ -303,6 +303,7 @@ class Router:
             for note in self.before_retain:
                 note(Entry(0, topic, payload, qos, RETAINED, origin, expires_ms, properties))
             stored = self.retained.keep(topic, payload, qos, origin, expires_ms, properties)
+            stored = stored or self.retained.confirm_deletion(topic)
             flags = RETAINED
         if route.has_receipts and qos and self.on_routed is not None:
             message = Entry(0, topic, b"", qos, flags, origin, expires_ms, properties)
@@ -375,7 +376,7 @@ class Router:
             await shared_log.retain(Entry(0, topic, payload, qos))
             return changes
         changes = self.keep_retained(Entry(0, topic, payload, qos))
-        if changes or self.committer.confirm_ownership():
+        if changes or self.retained.confirm_deletion(topic) or self.committer.confirm_ownership():
             await self._committed()
         return changes
 

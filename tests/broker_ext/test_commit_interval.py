@@ -93,6 +93,28 @@ async def test_qos0_is_delivered_before_its_commit_and_stored_at_a_stop(busy):
     assert busy.core.retained.get(b"t").payload == b"state"
 
 
+@pytest.mark.promise("P1")
+@pytest.mark.parametrize("repeated_by", ["client", "plugin"])
+async def test_a_confirmed_deletion_survives_although_it_repeats_a_qos0_deletion(busy, repeated_by):
+    await busy.core.router.retain_and_wait(b"state", b"on", 1)
+    device = await busy.connect()
+    device.publish(b"state", b"", 0, retain=True)
+    await device.quiet()
+    if repeated_by == "client":
+        device.publish(b"state", b"", 1, retain=True)
+        await device.next(Puback)
+    else:
+        assert not await busy.core.router.retain_and_wait(b"state", b"", 0)
+    await busy.crash_and_restart()
+    assert busy.core.retained.get(b"state") is None
+
+
+async def test_repeating_a_committed_deletion_writes_nothing(busy):
+    await busy.core.router.retain_and_wait(b"state", b"on", 1)
+    await busy.core.router.retain_and_wait(b"state", b"", 1)
+    assert not busy.core.router.publish(b"state", b"", 1, retain=True)
+
+
 @pytest.mark.parametrize(("given", "seconds"), [(0, 0), (0.25, 0.25), ("50ms", 0.05), ("1s", 1)])
 def test_the_interval_may_have_a_unit(given, seconds):
     assert read_settings({"commit_interval": given}).commit_interval_s == seconds
