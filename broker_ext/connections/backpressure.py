@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 SMALL_BYTES: Final = 1 << 10
 """Messages of one read are small if they take no more memory than this together."""
+QUEUE_AGAIN_S: Final = 0.01
+"""How often a message of a burst checks the queues of its subscribers."""
 
 _OWN_PAUSES: Final = frozenset({Pause.STORE, Pause.INBOX, Pause.UPLOAD})
 
@@ -153,6 +155,20 @@ class Backpressure:
         return max(size, LONG_READ_BYTES) if self._connection.decoder.pending_bytes else size
 
     # ------------------------------------------------------------------------------------ memory
+
+    @property
+    def is_in_burst(self) -> bool:
+        """Whether uploads exceed the memory pool."""
+        return self._connection.upload is not None or any(self._spool.used_bytes.values())
+
+    async def wait_for_subscribers(self, packet: Publish) -> None:
+        """Wait briefly if the message would overflow a queue (``connections.burst``)."""
+        connection, session = self._connection, self._session
+        pace = connection.connection_set.burst_pace
+        while connection.ended is None and Pause.SHUTDOWN not in connection.channel.paused:
+            if not pace.must_wait(session.publisher.router, packet, session.client_id):
+                return
+            await asyncio.sleep(QUEUE_AGAIN_S)
 
     def count_buffered(self) -> None:
         """Count what the connection buffers. If memory is short, spool or stop reading."""

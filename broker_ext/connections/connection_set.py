@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from broker_ext.access.rate_limits import FailedLogins, PublishBudget
 from broker_ext.config.rate_limit import UNLIMITED, PublishRate
 from broker_ext.connections.admission import ConnectQueue
+from broker_ext.connections.burst import BurstPace
 from broker_ext.connections.reading import LONG_READ_BYTES
 from broker_ext.connections.spool import Spool
 from broker_ext.connections.timers import TimerWheel
@@ -71,6 +72,7 @@ class ConnectionSet:
     connections: all open connections, including connections that have sent no CONNECT yet.
     unauthenticated: limits the memory of connections before their CONNACK.
     spool: limits the memory of incomplete and unhandled packets after the CONNACK.
+    burst_pace: delays uploads that would overflow the queue of a subscriber.
     read_buffer: receives each read of a socket (``connections.reading``).
     connects: limits the CONNECTs that are handled at a time.
     failures: the failed logins of each address.
@@ -93,6 +95,7 @@ class ConnectionSet:
         self.spool = Spool(
             registry.committer.bytes_max, Path(registry.settings.data), self.connections
         )
+        self.burst_pace = BurstPace(registry.settings.max_queued_bytes)
         self.read_buffer = memoryview(bytearray(LONG_READ_BYTES))
         self.connects = ConnectQueue(lambda: registry.acquiring)
         self.failures = FailedLogins(registry.settings.max_failed_logins, clock)

@@ -119,6 +119,7 @@ class Inbound:
                 connection.hooks.slow
                 or self.inbox is not None
                 or connection.upload is not None
+                or (self.backpressure.pooled_bytes and self.backpressure.is_in_burst)
                 or self._committer.is_nearly_full
                 or (self._committer.is_crowded and self.backpressure.must_queue(packets))
                 or (connection.throttle is not None and not connection.throttle.admits(packets))
@@ -277,6 +278,8 @@ class Inbound:
         """
         connection, committer = self._connection, self._committer
         publisher, registry = self._session.publisher, connection.connection_set.registry
+        if self.backpressure.is_in_burst:
+            await self.backpressure.wait_for_subscribers(packet)
         while committer.is_nearly_full and publisher.needs_space(packet):
             has_left = self.inbox is not None and self.inbox.disconnect is not None
             if has_left or connection.has_hung_up:

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.config.rate_limit import PublishRate, RateLimitSettings
+from broker_ext.connections.burst import WAIT_S
 from broker_ext.connections.connection_set import Traffic
 from broker_ext.connections.spool_file import SpoolFile
 from broker_ext.connections.timeouts import DRAIN_S
@@ -206,3 +207,36 @@ def test_a_file_has_no_plaintext_and_damage_is_noticed(tmp_path):
         file.read()
     file.close()
     assert not list(tmp_path.iterdir())
+
+
+async def burst_at_full_queue(broker, name, qos, *, clean=True):
+    """Return a busy subscriber whose queue cannot take all the uploads that have just finished."""
+    backend = await broker.subscriber(b"backend", name, clean=clean)
+    broker.session(b"backend").peer.pause_writing()
+    packet = encode(Publish(qos << 1, b"live", qos, PICTURE, None))
+    cameras = [await almost_upload(broker, b"%d" % n, packet) for n in range(8)]
+    for camera in cameras:
+        camera.send_bytes(packet[-1:])
+    pace, metrics = broker.core.connection_set.burst_pace, broker.core.metrics
+    await broker.turns(lambda: pace._full_since_s or metrics.published == len(cameras))
+    return backend
+
+
+@pytest.mark.parametrize("name", [b"live", b"$share/g/live"])
+@pytest.mark.parametrize(("qos", "clean"), [(0, False), (0, True), (1, True)])
+async def test_uploads_that_finish_together_do_not_overflow_a_queue(spooling, name, qos, clean):
+    async with spooling(max_queued_bytes=len(PICTURE), max_inflight=1) as (broker, _):
+        backend = await burst_at_full_queue(broker, name, qos, clean=clean)
+        broker.session(b"backend").peer.resume_writing()
+        for _ in range(8):
+            assert await backend.payloads(1) == [PICTURE]
+
+
+async def test_a_stuck_subscriber_delays_uploads_only_once(spooling):
+    async with spooling(max_queued_bytes=len(PICTURE)) as (broker, _):
+        await burst_at_full_queue(broker, b"live", 1)
+        other = await broker.connect()
+        await other.deliver(b"live", b"small")
+        broker.clock.advance(ms=int(1000 * WAIT_S) + 1)
+        await other.deliver(b"live", PICTURE, PICTURE)
+        await broker.turns(lambda: broker.core.metrics.published == 11)
