@@ -97,7 +97,7 @@ class SendResult(NamedTuple):
 
     def __repr__(self) -> str:
         """Without the receiver's answer (P13)."""
-        return f"Sent({self.failure.name}, {self.detail!r})"
+        return f"SendResult({self.failure.name}, {self.detail!r})"
 
 
 class Destination(Protocol):

@@ -18,6 +18,7 @@ from storage.disk.store import DurableStore
 from tests.storage.harness import Backend, OnDisk, scratch
 from tests.support.mqtt import Broker, running
 from tests.support.retention import run_retention
+from tests.support.waiting import REPLY_TIMEOUT_S
 
 # -------------------------------------------------------------------- a disk that cannot write
 
@@ -194,7 +195,8 @@ async def test_a_stop_while_the_disk_is_full_ends_in_bounded_time_and_loses_noth
     broker.store.fail_submit(StoreFull("no space"), times=1000)
     publisher.publish(b"a", b"2")
     await publisher.quiet()
-    await broker.stop()
+    await asyncio.wait_for(broker.stop(), REPLY_TIMEOUT_S)
+    await publisher.closed()
     assert not publisher._packets
     await broker.start()
     subscriber = await broker.connect(b"s")

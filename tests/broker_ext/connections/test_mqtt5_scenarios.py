@@ -268,9 +268,11 @@ async def test_a_will_waits_but_no_longer_than_its_session(broker: Broker) -> No
 
 async def test_wildcards_do_not_match_dollar_topics(broker: Broker) -> None:
     subscriber = await connect_subscriber(broker, b"#", b"+/x", clean=True)
-    publisher = await connect_publisher(broker)
-    publisher.publish(b"$SYS/x", b"1", 0)
-    await publisher.quiet()
+    explicit = await broker.subscriber(b"explicit", b"$SYS/#", clean=True, version=5)
+    broker.core.router.publish(b"$SYS/x", b"1", 0)  # a client may not publish to this topic
+    broker.core.router.publish(b"plain/x", b"2", 0)
+    assert await explicit.payloads(1) == [b"1"]
+    assert await subscriber.payloads(1) == [b"2"]
     await subscriber.quiet()
 
 

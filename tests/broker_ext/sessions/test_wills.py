@@ -17,7 +17,7 @@ from broker_ext.sessions import connect as registry
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connack, Properties, Puback
 from broker_ext.wire.properties import Property
-from storage.api import Will
+from storage.api import StoreWill, Will
 from storage.api.errors import StoreFull, StoreUnavailable
 from tests.broker_ext.sessions.wills import delayed, pass_time, wills
 from tests.support.mqtt import Broker, Client, running, will
@@ -25,15 +25,23 @@ from tests.support.mqtt import Broker, Client, running, will
 
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.promise("P9")
-async def test_a_will_is_stored_before_connack(broker: Broker, clean: bool) -> None:
-    gate = broker.store.hang_submit()
+async def test_a_will_is_stored_before_connack(
+    broker: Broker, clean: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit, gates = broker.store.submit, []
+
+    def hang_at_the_will(batch, done):
+        if any(isinstance(op, StoreWill) for op in batch.ops):
+            gates.append(broker.store.hang_submit())
+        submit(batch, done)
+
+    monkeypatch.setattr(broker.store, "submit", hang_at_the_will)
     client = await broker.dial()
     client.send(client.connect_packet(b"c", clean=clean, will=will(b"w")))
-    await gate.reached.wait()
-    for _ in range(3):
-        await broker.turns(lambda: True)
-    assert not client._packets
-    gate.release()
+    await broker.turns(lambda: gates)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(client.any(), 0.1)
+    gates[0].release()
     await client.next(Connack)
     assert await wills(broker) == [b"gone"]
 

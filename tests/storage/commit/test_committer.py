@@ -661,8 +661,14 @@ async def test_drain_waits_for_a_split_batch(committer: Committer) -> None:
     assert len(outcomes) == 3
 
 
-async def test_drain_returns_when_nothing_is_pending(committer: Committer) -> None:
-    await committer.drain()
+async def test_drain_returns_when_nothing_is_pending(
+    committer: Committer, store: FaultyStore
+) -> None:
+    draining = asyncio.ensure_future(committer.drain())
+    await asyncio.sleep(0)
+    assert draining.done()
+    await draining
+    assert store.batches == []
 
 
 async def test_closing_fails_queued_writes_and_lets_the_running_commit_finish(

@@ -140,6 +140,9 @@ async def test_a_repair_that_dies_can_be_run_again(files: Files) -> None:
     damaged = files.path / "state"
     files.data.rename(damaged)
     files.data.mkdir()
+    reset_data(files, damaged)
+    repair(files.data, keep_in=files.path / "uninterrupted")
+    expected = content(await files.dump())
     for steps in range(200):
         reset_data(files, damaged)
         lived = run_for(steps, partial(repair, files.data, keep_in=files.path / f"1-{steps}"))
@@ -147,6 +150,8 @@ async def test_a_repair_that_dies_can_be_run_again(files: Files) -> None:
         after = await files.dump()
         assert after.log[2] == ENTRIES
         assert len(after.consumers) == 5
+        assert content(after) == expected, steps
         if lived:
             assert steps > 5
             return
+    pytest.fail("the repair never finishes")
