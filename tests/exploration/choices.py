@@ -1,13 +1,13 @@
-"""Who decides what happens next, and how all that may happen is walked through.
+"""Strategies that choose the order of events in an exploration.
 
-A *choice point* is a moment at which more than one thing may happen. What may happen is a list of
-``Option``s, the usual one first; each belongs to an actor (the event loop, the store, a client, a
-plugin). A schedule is written as its deviations from the usual: ``"7=1 12=2"`` took the second
-option at the eighth choice point and the third at the thirteenth.
+At a *choice point*, several events (``Option``) are possible, and the first is the default. Each
+event belongs to an actor: the event loop, the store, a client or a plugin. A *schedule* lists the
+deviations from the default: ``"7=1 12=2"`` takes option 1 at choice point 7, and option 2 at choice
+point 12. Both count from 0.
 
-To *delay* is to pass over an actor until nothing else can happen. That is how one write, one answer
-of a plugin or one client is late by as much as can be, with a single deviation; so a few of them
-reach what needs hundreds of particular choices (as Emmi, Qadeer and Rakamaric's delay bounding).
+To *delay* an actor is to skip it until nothing else can happen. One deviation thus makes a write, a
+plugin or a client as late as possible, which would otherwise take hundreds of specific choices.
+This is the delay bounding of Emmi, Qadeer and Rakamaric.
 """
 
 from __future__ import annotations
@@ -22,8 +22,12 @@ __all__ = ["Chooser", "Delays", "Option", "Replay", "Usual", "Wandering", "syste
 
 
 class Option(NamedTuple):
-    """Something that may happen. actor: whose doing it is. name: in words, for the schedule.
-    rank: 0 = in the ordinary course of things; higher ones only happen if they are chosen."""
+    """An event that can happen next.
+
+    actor: who causes the event.
+    name: the description in the trace.
+    rank: 0 for a normal event. An event of a higher rank, such as a fault, is never the default.
+    """
 
     actor: str
     name: str
@@ -33,12 +37,12 @@ class Option(NamedTuple):
 
 class Chooser(Protocol):
     def choose(self, options: Sequence[Option]) -> int:
-        """The index of what happens. There are at least two options."""
+        """Return the index of the next event. There are at least two options."""
         ...
 
 
 class Usual:
-    """Whatever comes first."""
+    """Always chooses the default option."""
 
     def choose(self, options: Sequence[Option]) -> int:
         del options
@@ -46,7 +50,7 @@ class Usual:
 
 
 class Replay:
-    """Exactly what a recorded schedule took."""
+    """Repeats the choices of a recorded schedule."""
 
     def __init__(self, taken: dict[int, int]) -> None:
         self._taken = taken
@@ -54,7 +58,7 @@ class Replay:
 
     @classmethod
     def read(cls, text: str) -> Replay:
-        """text: ``"7=1 12=2"``."""
+        """Parse a schedule such as ``"7=1 12=2"``."""
         pairs = (pair.split("=") for pair in text.split())
         return cls({int(point): int(index) for point, index in pairs})
 
@@ -64,7 +68,7 @@ class Replay:
 
 
 class Delays:
-    """Delay the usual actors at a few choice points, and be usual otherwise.
+    """Delays actors at the given choice points, and otherwise chooses the default.
 
     at: choice point -> index of the option to take; the actors of those before it are delayed.
     widths: how many options each choice point had, for ``systematic``.
@@ -89,18 +93,21 @@ class Delays:
         return order[skip]
 
     def _order(self, options: Sequence[Option]) -> list[int]:
-        """In time, then those that are late, then what only happens if it is chosen."""
+        """Sort the options: normal events, then those of delayed actors, then higher ranks."""
         late = self._late
         if late and all(o.rank or o.actor in late for o in options):
-            late.clear()  # nothing else can happen: their time has come
+            late.clear()  # only delayed actors are left, so their delay ends
         return sorted(
             range(len(options)), key=lambda i: (options[i].rank, options[i].actor in late, i)
         )
 
 
 class Wandering:
-    """Random, from a seed, in one of three manners: a coin for each choice; now and then something
-    unusual; or actors with priorities that change now and then, so that some are very late."""
+    """Chooses at random, with one of three strategies that the seed selects.
+
+    "coin" chooses uniformly. "rare" seldom deviates from the default. "late" gives the actors
+    priorities that seldom change, so that some actors are very late.
+    """
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)  # noqa: S311 - chance, not secrets
@@ -129,10 +136,9 @@ class Wandering:
 def systematic(
     run: Callable[[Delays], None], *, delays_max: int, schedules_max: int, seed: int = 0
 ) -> Iterator[Delays]:
-    """Walk through the schedules with no delay, then one, then two, ...
+    """Run the schedules with no delay, then with one delay, and so on. Yield after each run.
 
-    run: run one schedule. Yields after each. Where there are more schedules than may be run, the
-    rest of that number of delays is drawn by ``seed``.
+    If the schedules with some number of delays exceed ``schedules_max``, ``seed`` draws a sample.
     """
     frontier: list[dict[int, int]] = [{}]
     draw = random.Random(seed)  # noqa: S311 - chance, not secrets

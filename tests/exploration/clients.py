@@ -1,7 +1,7 @@
-"""Clients that speak MQTT to a real ``Connection`` over a socket of ours.
+"""Scripted MQTT clients that talk to a real ``Connection`` over a fake transport.
 
-An ``Identity`` is what a client remembers from one connection to the next; a ``Link`` is one
-connection, and works off a script of ``Step``s. Acknowledgements are answered as MQTT wants it.
+An ``Identity`` is a client's session state, which outlives its connections. A ``Link`` is one
+connection. It runs a script of steps, and completes QoS 1 and 2 handshakes automatically.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ __all__ = [
 
 
 class Outgoing(NamedTuple):
-    """A message that its publisher has not seen acknowledged to the end. expires_s: 0 = never."""
+    """A published message whose handshake is incomplete. An ``expires_s`` of 0 means no expiry."""
 
     topic: bytes
     payload: bytes
@@ -97,8 +97,12 @@ class Identity:
 
 
 class Step(NamedTuple):
-    """A line of a script. ready: whether it may be done. do: do it. leaves: it ends the
-    connection, which is a choice of its own."""
+    """One step of a client's script.
+
+    ready: returns whether the step can run now.
+    do: runs the step.
+    leaves: whether the step ends the connection. The chooser decides when such a step runs.
+    """
 
     name: str
     ready: Callable[[Link], bool]
@@ -128,7 +132,7 @@ def unsubscribe(*filters: bytes) -> Step:
 
 
 def publish(topic: bytes, qos: int = 1, *, retain: bool = False, expires_s: int = 0) -> Step:
-    """expires_s: Message Expiry Interval (the link speaks MQTT 5)."""
+    """Publish a unique payload. ``expires_s`` is the Message Expiry Interval, and needs MQTT 5."""
 
     def do(link: Link) -> None:
         identity = link.identity
@@ -143,7 +147,7 @@ def publish(topic: bytes, qos: int = 1, *, retain: bool = False, expires_s: int 
 
 
 def settled() -> Step:
-    """Wait until everything that was asked and published is answered."""
+    """Wait until the broker has acknowledged all of the client's requests and messages."""
     return Step(
         "settled",
         lambda link: link.accepted and not link.asked and not link.identity.outgoing,
@@ -152,7 +156,7 @@ def settled() -> Step:
 
 
 def wait_step(name: str, condition: Callable[[World], bool]) -> Step:
-    """Wait for something in the world. As the first step, it holds back the dialling."""
+    """Wait for a condition. At the start of a script, this step delays the connection itself."""
     return Step(name, lambda link: condition(link.world), _nothing)
 
 
@@ -161,7 +165,7 @@ def disconnect() -> Step:
 
 
 def drop() -> Step:
-    """The socket breaks."""
+    """Break the connection without a DISCONNECT."""
     return Step("is lost", lambda link: not link.out, Link.lose, leaves=True)
 
 
@@ -170,7 +174,7 @@ def _nothing(link: Link) -> None:
 
 
 class Hooks(SilentHooks):
-    """amqtt's plugins (``PluginHooks``): each answer may be held back by the world."""
+    """Stands in for amqtt's plugins (``PluginHooks``). The world can delay each answer."""
 
     def __init__(self, world: World, link: Link) -> None:
         self.world = world
@@ -205,7 +209,7 @@ class Hooks(SilentHooks):
 
 
 class _Watched(Connection):
-    """The broker's side of a link."""
+    """A broker connection that reports each outgoing message to the ledger."""
 
     __slots__ = ()
 
@@ -216,13 +220,16 @@ class _Watched(Connection):
 
 
 class Link:
-    """One connection of a client; it is the transport of its ``Connection``.
+    """One connection of a client, which also acts as the transport of the broker's ``Connection``.
 
-    answers: SUBACKs and UNSUBACKs that came.
-    arrived: number of its CONNECT among those that were authenticated, 0 = not yet.
-    pipelines: it sends its script right behind the CONNECT. droppable: it may be lost at any time.
-    claims_max: deliveries that may be claimed for it, 0 = as many as usual.
-    version: 4, or 5. will_delay_s: of its will (MQTT 5). ended_ms: when the broker saw it end.
+    answers: the number of SUBACKs and UNSUBACKs received.
+    arrived: the position of its CONNECT in the order of authentication, or 0 before that.
+    pipelines: whether the client sends its script without waiting for CONNACK.
+    droppable: whether the connection may break at any time.
+    claims_max: the limit of claimed deliveries, or 0 for the default.
+    version: 4 for MQTT 3.1.1, or 5.
+    will_delay_s: the Will Delay Interval.
+    ended_ms: when the broker noticed the end of the connection.
     """
 
     def __init__(
@@ -274,13 +281,13 @@ class Link:
 
     @property
     def up(self) -> bool:
-        """Whether the socket stands, as both sides see it."""
+        """Whether both sides consider the connection open."""
         return self.connection is not None and not (self.closing or self.gone)
 
     # ----------------------------------------------------------------- what may happen
 
     def options(self) -> Iterator[Option]:
-        """Of one that is not gone."""
+        """Yield the events that can happen next on this link, which must not have ended."""
         if self.connection is None:
             if self._may_dial():
                 yield Option(self.name, f"{self} dials", self.dial)
@@ -305,7 +312,7 @@ class Link:
         return not (self.steps and self.steps[0].do is _nothing)
 
     def follow(self) -> None:
-        """Do what the script has next, as far as it only puts bytes into the socket."""
+        """Run the steps that are ready, up to a step that ends the connection."""
         while self.up and self.steps and not self.steps[0].leaves and self.steps[0].ready(self):
             self._do_step()
 
@@ -347,7 +354,7 @@ class Link:
         self.send(connect)
 
     def lose(self) -> None:
-        """The socket is gone, and the broker is told."""
+        """Break the connection, and notify the broker."""
         assert self.connection is not None
         self.gone = True
         self.out.clear()

@@ -1,8 +1,8 @@
-"""Nodes that share a log, moved step by step by a ``Chooser``: the real ReplicatedStore and the
-real engine, over databases in memory and a log that loses answers.
+"""A cluster for the exploration, in which a ``Chooser`` orders all events.
 
-The thread that commits waits for the log. So while it waits, everything else may happen: each call
-of the log lets others act first, as long as the chooser wants.
+The nodes run the real ReplicatedStore and engine on in-memory databases. Their shared log can lose
+or delay requests and answers. A real commit thread blocks while it waits for the log, so each call
+to the log first lets the chooser run any number of other events.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ T = TypeVar("T")
 
 STEPS_MAX: Final = 20_000
 MESSAGES: Final = 2
-"""That each owner stores."""
+"""The number of messages that each owner stores."""
 LATE_S: Final = 2.5
-"""What can happen happens within this time. It is enough for another node to take over."""
+"""The longest delay of an event. It is long enough for another node to take over."""
 
 
 class Dead(BaseException):
-    """Ends what the thread of a node was doing when the node died."""
+    """Aborts the running job of a node that has died."""
 
 
 class Rows:
@@ -91,7 +91,7 @@ class Rows:
 
 
 class Thread(StoreThread):
-    """Does a job when the world says so."""
+    """A fake store thread, which runs a job only when the chooser selects it."""
 
     def __init__(self, rows: Rows) -> None:
         super().__init__()
@@ -143,14 +143,14 @@ class Disk(DurableStore):
 
 
 class _Closing(Event):
-    """Nobody waits for time in a thread here: others act while the log is asked."""
+    """An event whose ``wait`` never blocks. Other actors run during calls to the log instead."""
 
     def wait(self, _: float | None = None) -> bool:
         return self.is_set()
 
 
 class Node:
-    """storage.log.api.Log, and the node that uses it."""
+    """A cluster node. It also implements ``storage.log.api.Log`` for its own store."""
 
     record_bytes_max = 4096
 
@@ -159,7 +159,7 @@ class Node:
         self.name = name
         self.is_dead = False
         self.is_heard = True
-        """By the others."""
+        """Whether the other nodes receive this node's heartbeats."""
         self.rows = Rows()
         self.disk = Disk(self.rows)
         self.replica = ReplicatedStore(
@@ -170,11 +170,11 @@ class Node:
         self.opening = asyncio.ensure_future(self.replica.open())
         self.opening.add_done_callback(self._opened)
         self.left = [b"%s-%d" % (name.encode(), number) for number in range(MESSAGES)]
-        """Messages that it has to store yet."""
+        """The messages that this node has not stored yet."""
         self.mismatch: ReplicaMismatch | None = None
 
     def _opened(self, opening: asyncio.Task[Any]) -> None:
-        """Store messages, one after the other, as a committer does: until they are taken."""
+        """Begin to store messages once this node is the owner. Failed commits are retried."""
         if isinstance(error := opening.exception(), ReplicaMismatch):
             self.mismatch = error
             return
@@ -252,8 +252,11 @@ class Node:
 
 
 class Cluster:
-    """names: of nodes; the first one is the owner when the exploration begins. faults: how many
-    appends may go wrong."""
+    """The nodes, their log, and the checks at the end of a run.
+
+    names: the names of the nodes. The first node is the initial owner.
+    faults: how many appends may fail.
+    """
 
     def __init__(self, chooser: Chooser, *names: str, faults: int = 0) -> None:
         self.chooser: Chooser = Usual()
@@ -262,7 +265,7 @@ class Cluster:
         self.records: list[bytes] = []
         self.acknowledged: list[bytes] = []
         self.lost: list[bytes] = []
-        """Records that the engine has lost although a majority had them."""
+        """Records that the log has lost, although a majority had stored them."""
         self.late: list[tuple[int, bytes]] = []
         """Appends that are in flight after their sender has given up."""
         self.reads: dict[Node, asyncio.Future[None]] = {}
@@ -272,7 +275,7 @@ class Cluster:
         self.taken: dict[int, int] = {}
         self.points = self.steps = self.faults = 0
         self._since_s: dict[str, float] = {}
-        """Since when an actor could have done something."""
+        """Actor -> since when it has had an event ready."""
         self.is_explored = False
         with self.loop.running():
             for name in names:
@@ -289,14 +292,14 @@ class Cluster:
     # ----------------------------------------------------------------------------- the log
 
     def add(self, before: int, record: bytes) -> bool:
-        """What the majority does with an append."""
+        """Append a record if the log has exactly ``before`` records. Return whether it had."""
         if len(self.records) != before:
             return False
         self.records.append(record)
         return True
 
     def append(self, before: int, record: bytes) -> bool:
-        """What its sender hears of it."""
+        """Append a record, possibly with a fault. Return whether the sender sees a success."""
         answers = {
             "the log answers": lambda: self.add(before, record),
             "the request is lost": lambda: False,
@@ -313,7 +316,7 @@ class Cluster:
         return found[0]
 
     def others_act(self, node: Node) -> None:
-        """While the thread of a node waits for the log."""
+        """Run other events while a node's thread waits for the log."""
         acts = Option(node.name, f"the log gets what {node.name} asks", lambda: None)
         while self._step([acts]) is not acts:
             if node.is_dead:
@@ -322,7 +325,7 @@ class Cluster:
     # --------------------------------------------------------------------------- the world
 
     def event(self, name: str, when: Callable[[], bool], do: Callable[[], None]) -> None:
-        """Something that happens once, at any moment at which ``when`` holds."""
+        """Add an event that happens once, at any moment at which ``when`` is true."""
         self.events.append((name, when, do))
 
     def die(self, node: Node) -> None:
@@ -388,7 +391,7 @@ class Cluster:
             self._step([])
 
     def run(self) -> None:
-        """Until an owner has stored all of its messages, and the others have read them."""
+        """Run until an owner has stored all its messages and the standbys have read them."""
         log = logging.getLogger("amqtt_durable.cluster")
         before, log.disabled = log.disabled, True
         try:
@@ -402,7 +405,7 @@ class Cluster:
             log.disabled = before
 
     def _end(self) -> None:
-        """Let go of what waits."""
+        """Cancel the nodes' tasks, and close their stores."""
         for node in self.nodes:
             node.opening.cancel()
             self.loop.create_task(node.replica.close())
@@ -418,7 +421,7 @@ class Cluster:
         return any(node.is_heard for node in owners) and all(map(self._has_read_all, self.nodes))
 
     def _has_read_all(self, node: Node) -> bool:
-        """Or never will."""
+        """Whether a node has applied the whole log, or no longer follows the log."""
         is_busy = bool(node.disk.thread.jobs) or node.disk.thread.is_busy
         return (
             node.is_dead
@@ -446,7 +449,7 @@ class Cluster:
         raise Violation(self.failure_report(what))
 
     def failure_report(self, what: str) -> str:
-        """As tests.exploration.world.World.failure_report."""
+        """Return the violation, the schedule that replays it, and the trace."""
         schedule = " ".join(f"{point}={index}" for point, index in self.taken.items())
         lines = "\n  ".join(self.trace)
         return f"broken:\n  {what}\nschedule: {schedule}\n  {lines}"

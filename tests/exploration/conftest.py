@@ -7,7 +7,7 @@ import os
 import pytest
 
 SCHEDULES = 150
-"""For each scenario."""
+"""The default number of schedules per scenario."""
 LONG = 100
 
 

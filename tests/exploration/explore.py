@@ -21,19 +21,23 @@ DELAYS_MAX = 2
 
 
 class Explorable(Protocol):
-    """A world of brokers and clients, or of nodes that share a log. See World for both lists."""
+    """A ``World`` or a ``Cluster``.
+
+    trace: the names of the events so far.
+    taken: the schedule so far, as choice point -> index of the chosen option.
+    """
 
     trace: list[str]
     taken: dict[int, int]
 
     def run(self) -> None:
-        """Let everything happen, as its chooser wants. Raises Violation."""
+        """Run to the end, in the chooser's order. Raises Violation if a promise is broken."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """name: for reports. make: a world under a chooser, ready to run."""
+    """A named scenario. ``make`` builds a fresh world for a chooser."""
 
     name: str
     make: Callable[[Chooser], Explorable]
@@ -41,7 +45,7 @@ class Scenario:
 
 @dataclass(slots=True)
 class Explored:
-    """schedules: how many were run. violation: the first that was found, "" = none."""
+    """The number of schedules that ran, and the report of the first violation, if any."""
 
     schedules: int = 0
     violation: str = ""
@@ -56,9 +60,11 @@ def _run(scenario: Scenario, chooser: Chooser, found: Explored, how: str) -> Non
 
 
 def explore(scenario: Scenario, schedules: int, seed: int) -> Explored:
-    """Half of the schedules systematically (no delay, each single delay, pairs of them), the other
-    half at random from ``seed``. Stops at the first violation. The halves take turns, since some
-    violations are found by only one of them."""
+    """Run a scenario under many schedules, and stop at the first violation.
+
+    Systematic schedules (up to DELAYS_MAX delays) alternate with random schedules, because some
+    violations are found by only one of the two kinds.
+    """
     found = Explored()
     before = logging.root.manager.disable
     logging.disable(logging.WARNING)

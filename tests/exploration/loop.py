@@ -1,9 +1,8 @@
-"""An event loop without sockets, threads or a clock of its own: the test decides what runs next.
+"""An event loop without sockets, threads or real time: the test decides what runs next.
 
-Rule 1. What was scheduled with ``call_soon`` runs first in, first out, as asyncio promises; but
-        between any two of these calls the test may let something happen outside.
-Rule 2. A timer fires when the test says so, in the order of their times, and only when nothing is
-        ready; then the clock jumps to it.
+Callbacks of ``call_soon`` run in order, as asyncio promises, but the test can insert an external
+event between any two callbacks. Timers fire in order of their deadlines, when no callback is ready
+and the test asks for it. The clock then jumps to the deadline.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ START_MS = 1_000_000_000_000
 
 
 class ControlledLoop(asyncio.AbstractEventLoop):
-    """errors: what asyncio would have logged (exceptions that nobody took)."""
+    """A loop that runs one callback at a time. ``errors`` collects unhandled exceptions."""
 
     def __init__(self) -> None:
         self._ready: deque[asyncio.Handle] = deque()
@@ -111,13 +110,13 @@ class ControlledLoop(asyncio.AbstractEventLoop):
 
     @property
     def ready(self) -> bool:
-        """Whether something is to be run now."""
+        """Whether a callback is ready to run."""
         while self._ready and self._ready[0].cancelled():
             self._ready.popleft()
         return bool(self._ready)
 
     def run_next(self) -> None:
-        """Run the next of what is ready."""
+        """Run the next ready callback."""
         self._ready.popleft()._run()
 
     @property
@@ -128,13 +127,13 @@ class ControlledLoop(asyncio.AbstractEventLoop):
         return self._timers[0][0] if self._timers else None
 
     def fire_timer(self) -> None:
-        """Let the time of the next timer come."""
+        """Advance the clock to the next timer, and make its callback ready."""
         when, _, handle = heapq.heappop(self._timers)
         self._now_s = max(self._now_s, when)
         self._ready.append(handle)
 
     def pass_time(self, seconds: float) -> None:
-        """The clock goes on by itself; timers become due with it."""
+        """Advance the clock without firing timers."""
         self._now_s += seconds
 
     def pending_tasks(self) -> list[str]:
@@ -161,11 +160,11 @@ class LoopClock:
         return ""
 
     def go_on_from(self, now_ms: int) -> None:
-        """This clock is set by nobody."""
+        """Do nothing, because this clock only follows the loop."""
 
 
 def result_of(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """What a coroutine returns that never waits."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as stop:

@@ -1,9 +1,9 @@
-"""What must hold, looked at from outside the broker: at each operation of the store, at each packet
-that is written, after each step, and when everything has come to rest.
+"""Checks the promises of DESIGN.md (P1, P2, ...) during an exploration.
 
-It knows three things: what is stored (the memory store, watched operation by operation), what was
-written to each socket, and what each client was told. It is independent of the code it judges: it
-never asks a session or the registry for a verdict, only which session owns which connection.
+The ``Ledger`` observes every store operation, every packet that the broker writes, and every
+request of a client. It checks each of these as it happens. The ``look`` methods check the whole
+state: after each step, when the broker is idle, and at the end. Expected results come from these
+observations, and never from the broker's own decisions. A unique payload identifies each message.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ __all__ = ["Ledger"]
 
 @dataclass(slots=True)
 class _Request:
-    """A SUBSCRIBE or UNSUBSCRIBE that waits for its answer. wants: filter -> QoS, None = gone."""
+    """An unanswered SUBSCRIBE or UNSUBSCRIBE. wants: filter -> QoS, or None to unsubscribe."""
 
     packet_id: int
     wants: dict[bytes, int | None]
@@ -68,11 +68,13 @@ class _Request:
 
 @dataclass(slots=True)
 class _Belief:
-    """What a client may believe of its session.
+    """What a client can assume about its session, from the packets that it has received.
 
-    base: filters that it was told. pending: by connection, what it has asked for since.
-    exists: it has a session that survives.
-    must_hear: its session was deleted, and it was not told yet. plugins: what others asked for it.
+    base: the acknowledged subscriptions, as filter -> QoS.
+    pending: the unanswered requests of each connection.
+    exists: whether the client has a persistent session.
+    must_hear: whether the session was deleted, and no CONNACK has reported that yet.
+    plugins: the subscriptions that plugins have requested for the client.
     """
 
     base: dict[bytes, int] = field(default_factory=dict)
@@ -82,7 +84,7 @@ class _Belief:
     plugins: dict[bytes, set[int]] = field(default_factory=dict)
 
     def possible(self, topic_filter: bytes) -> set[int | None]:
-        """The QoS values that the filter may stand at now; None = not there."""
+        """Return each QoS that a subscription may have now. None means not subscribed."""
         out: set[int | None] = {self.base.get(topic_filter)}
         out |= self.plugins.get(topic_filter, set())
         for link, requests in self.pending.items():
@@ -91,7 +93,7 @@ class _Belief:
         return out
 
     def certain(self, topic_filter: bytes) -> bool:
-        """Whether it stands with QoS >= 1, and nobody has asked for anything else."""
+        """Whether a subscription has QoS 1 or 2, whatever becomes of the pending requests."""
         wants = [r.wants.get(topic_filter, 1) for rs in self.pending.values() for r in rs]
         return bool(self.base.get(topic_filter)) and all(wants)
 
@@ -101,7 +103,7 @@ class _Belief:
         return any(None not in self.possible(topic_filter) for topic_filter in self.base)
 
     def others_ended(self) -> None:
-        """A newer connection was accepted: what older ones asked for was done, or never is."""
+        """Forget the pending requests of older connections, which can no longer take effect."""
         for link in [link for link in self.pending if link.accepted]:
             del self.pending[link]
 
@@ -112,14 +114,18 @@ class _Belief:
 
 @dataclass(slots=True)
 class _Record:
-    """What was seen of one consumer. claimed: offsets that were claimed and not given back."""
+    """The observed history of one consumer.
+
+    claimed: the offsets that were claimed and not given back.
+    left: the incarnations that have detached from the record or discarded it.
+    """
 
     claimed: set[int] = field(default_factory=set)
     left: set[bytes] = field(default_factory=set)
 
 
 class Ledger:
-    """All that was seen of a run. violations: the promises that were broken, in words."""
+    """Records and checks one run. ``violations`` describes the broken promises."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -128,7 +134,7 @@ class Ledger:
         """Payload -> how often it was appended."""
         self._appended: dict[bytes, int] = {}
         self._first_appended: dict[bytes, int] = {}
-        """A publisher may repeat a message, and only the repetition be logged (0)."""
+        """Payload -> offset of its first publication, or 0 if that was not stored."""
         self._offsets: dict[int, bytes] = {}
         self._published: dict[bytes, int] = {}
         self._records: dict[int, _Record] = {}
@@ -147,12 +153,12 @@ class Ledger:
         self.sessions: list[Session] = []
         self._owed_to_groups: dict[tuple[bytes, bytes], None] = {}
         self._given: dict[bytes, list[tuple[Link, int]]] = {}
-        """Payload -> links that a group gave it to, in their order, with the QoS."""
+        """Payload -> the links and QoS of its deliveries by a group, in order."""
         self._begun: dict[bytes, set[Link]] = {}
-        """The same, and those whose socket was closed before it was written."""
+        """Payload -> the links that it was handed to, even if their sockets closed first."""
         self._from_memory: set[bytes] = set()
         self._over: set[bytes] = set()
-        """Clients that a session of has ended."""
+        """The ids of the clients that have had a session deleted."""
         self.retained = RetainedLedger(self.broken)
         self.orphans: dict[bytes, set[int]] = {}
         """Wills of connections that died with the broker -> how often they may be published."""
@@ -191,7 +197,7 @@ class Ledger:
     # --------------------------------------------------------------- what clients have done
 
     def arrival(self) -> int:
-        """A CONNECT was authenticated: its number."""
+        """Return the sequence number for a CONNECT that has just been authenticated."""
         self._arrivals += 1
         return self._arrivals
 
@@ -217,7 +223,7 @@ class Ledger:
         self.belief(client_id).plugins.setdefault(topic_filter, set()).add(qos)
 
     def sent(self, link: Link, message: Outgoing, *, retain: bool) -> None:
-        """A PUBLISH is on its way: who is owed it, if it is acknowledged."""
+        """Record which subscribers must receive a PUBLISH if the broker acknowledges it."""
         del link, retain
         self._topics[message.payload] = (message.topic, message.qos)
         if not message.qos or message.expires_s:
@@ -241,7 +247,7 @@ class Ledger:
                     self._owed_to_groups[topic_filter, message.payload] = None
 
     def _starts_clean(self, client_id: bytes) -> bool:
-        """Whether its session may end at any moment."""
+        """Whether a client has sent a clean start, which may end its session at any moment."""
         return any(
             link.clean and link.connection is not None
             for link in self.world.links
@@ -249,7 +255,7 @@ class Ledger:
         )
 
     def _forgive(self, client_id: bytes, topic_filter: bytes | None) -> None:
-        """A subscription may end: what is owed to it need not come any more."""
+        """Stop expecting messages for a subscription that may end. None means all filters."""
         self.retained.forgive(client_id, topic_filter)
         for owed in list(self._owed):
             topic = self._topics[owed[1]][0]
@@ -294,7 +300,7 @@ class Ledger:
         if client_id.startswith(GROUP):
             return
         belief = self.belief(client_id)
-        # one with nothing in it may go: whether its client is told makes no difference to it
+        # an empty session may be deleted silently, because its client loses nothing
         had_something = belief.exists and belief.stands and not asked_for
         if had_something and not self.world.forgets:
             self.broken(f"P7: the session of {client_id!r} was deleted")
@@ -359,7 +365,7 @@ class Ledger:
     # ---------------------------------------------------------------------- what is written
 
     def written(self, link: Link, packet: Packet) -> None:
-        """Each answer is written only after the commit that holds what it says."""
+        """Check that a packet is written only after the commit that it confirms."""
         match packet:
             case Connack():
                 self._write_connack(link, packet)
@@ -405,7 +411,7 @@ class Ledger:
     def _resumed(
         self, link: Link, packet: Connack, session: Session, record: Snapshot | None
     ) -> None:
-        """A durable session was accepted: what it was told is what is stored."""
+        """Check that the CONNACK of a persistent session agrees with the stored record."""
         client_id = link.identity.client_id
         belief = self.belief(client_id)
         if record is None or record.consumer.incarnation != session.incarnation:
@@ -522,7 +528,7 @@ class Ledger:
         if delivery.state & RETAINED_COPY:
             stored = record.copies.get(delivery.offset)
             right = stored is not None and stored.payload == payload
-        else:  # by what it was appended as: it may have been pruned since
+        else:  # use the recorded offsets, because the message may have been pruned
             right = self._offsets.get(delivery.offset) == payload
         if not right:
             self.broken(f"P2: {link}: {payload!r} was sent under the claim of another message")
@@ -546,7 +552,7 @@ class Ledger:
                 self.broken(f"P6: {link}: {later!r} overtook {packet.payload!r}")
 
     def _at_most_once(self, link: Link, packet: Publish) -> None:
-        """P18: with QoS 0, whatever it was published with."""
+        """P18: no message is delivered twice with QoS 0, whatever its published QoS."""
         key = link.identity.client_id, packet.payload
         if packet.qos or packet.retain:
             return
@@ -555,8 +561,10 @@ class Ledger:
         self._sent_once.add(key)
 
     def _is_shared(self, link: Link, packet: Publish, record: Snapshot | None) -> bool:
-        """Whether a group gave it to this client. One that is also owed it, as a subscriber of its
-        own, is in no scenario."""
+        """Whether a delivery comes from a shared subscription.
+
+        No scenario gives a client both a shared and an ordinary subscription for one message.
+        """
         offset = self._appended.get(packet.payload, 0)
         groups = [s for s in self.world.store.memory.records if _is_group(s)]
         for claim in (claim for group in groups for claim in group.claims):
@@ -598,7 +606,7 @@ class Ledger:
         )
 
     def _write_shared(self, link: Link, packet: Publish) -> None:
-        """P15: it is with one member at a time, and with QoS 2 with one for good."""
+        """P15: one member has a message at a time, and a QoS 2 message never changes members."""
         payload = packet.payload
         given = self._given.setdefault(payload, [])
         for other, qos in given:
@@ -672,7 +680,7 @@ class Ledger:
     # ---------------------------------------------------------------------- after each step
 
     def look(self) -> None:
-        """One owner for each client id, and it is the one whose connection stands."""
+        """Check after each step that every active session is the only owner of its client id."""
         owners = self.world.core.registry.owners
         for session in self.sessions:
             if not session.has_ended and owners.get(session.client_id) is not session:
@@ -687,7 +695,7 @@ class Ledger:
             self.violations += [f"loop: {error}" for error in self.world.loop.errors]
 
     def look_when_idle(self) -> None:
-        """Nothing can happen any more: what is stored, what is told and what is counted agree."""
+        """Check that the store, the router and the clients agree once the broker is idle."""
         world, core = self.world, self.world.core
         memory = world.store.memory
         self._look_for_leftovers()
@@ -788,7 +796,7 @@ class Ledger:
                 self.broken(f"P15: {name!r} is {group}, and its record {record}")
 
     def _look_at_claims(self, record: Snapshot) -> None:
-        """What is stored as with somebody is with them, or waits for them."""
+        """Check that a group's stored claims agree with its members' in-flight messages."""
         here = {s.consumer_id: s for s in self.sessions if not s.has_ended and s.durable}
         known = {s.consumer.id for s in self.world.store.memory.records} | {0}
         for claim in record.claims:
@@ -827,7 +835,7 @@ class Ledger:
             self.broken("P9: a will is stored that belongs to nobody")
 
     def _look_at_delayed_will(self, link: Link) -> None:
-        """It is waiting, or was published, or its client came back or said goodbye."""
+        """Check that a delayed will is pending, published once, or rightly cancelled."""
         ended = link.connection.ended if link.connection is not None else None
         assert link.will is not None
         times = self._published.get(link.will.payload, 0)
@@ -851,7 +859,7 @@ class Ledger:
         )
 
     def _came_back(self, link: Link, before: int = 1 << 62) -> bool:
-        """Whether its client was accepted after it, in the same session."""
+        """Whether the client of a link resumed its session on a later connection."""
         return any(
             other.identity is link.identity
             and link.arrived < other.arrived < before
@@ -861,7 +869,7 @@ class Ledger:
         )
 
     def _look_at_wills_before(self, link: Link) -> None:
-        """A clean start was accepted: the session has ended, so no will of it waits."""
+        """Check that a clean start has published the delayed wills of the old session."""
         for other in self.world.links:
             ended = other.connection.ended if other.connection is not None else None
             if (
@@ -879,7 +887,7 @@ class Ledger:
                 self.broken(f"P9: the will of {other} was lost by a clean start")
 
     def _delayed_will(self, payload: bytes) -> None:
-        """A message is published: if it is a will that waits, its time must have come."""
+        """If a published message is a delayed will, check that the will was due."""
         for link in self.world.links:
             if link.will is None or link.will.payload != payload or not link.will_delay_s:
                 continue
@@ -897,7 +905,7 @@ class Ledger:
     # --------------------------------------------------------------------------- at the end
 
     def look_at_deliveries(self) -> None:
-        """Everybody has come back: nobody misses what was acknowledged to its publisher."""
+        """Check, after all clients have returned, that no acknowledged message is missing."""
         for client_id, payload in self._owed:
             if (
                 payload in self._acknowledged
@@ -917,7 +925,7 @@ class Ledger:
                 self.broken(f"P15: {payload!r} never came to {name!r}")
 
     def _waits(self, payload: bytes) -> bool:
-        """Whether a message is with a member that may come back for it."""
+        """Whether a QoS 2 message is assigned to a group member that may still return."""
         records = [s for s in self.world.store.memory.records if _is_group(s)]
         return any(
             delivery.offset == self._appended.get(payload) and delivery.qos == 2 and claim.member
@@ -926,7 +934,7 @@ class Ledger:
         )
 
     def look_at_stop(self) -> None:
-        """The broker has stopped: the wills of those who were connected stay, as after a crash."""
+        """Check that a stopped broker leaves no task, no active session and a consistent store."""
         world = self.world
         if pending := world.loop.pending_tasks():
             self.broken(f"P7: tasks are left behind: {pending}")
@@ -937,7 +945,7 @@ class Ledger:
         self.violations += [f"store: {wrong}" for wrong in memory_check(world)]
 
     def look_at_end(self) -> None:
-        """Everybody has left."""
+        """Check that no owner and no connection remains after all clients have left."""
         if self.world.core.registry.owners:
             self.broken("P7: an owner is left")
         if self.world.core.connection_set.connections:
@@ -945,7 +953,7 @@ class Ledger:
 
 
 def memory_check(world: World) -> list[str]:
-    """The store's own walk over its invariants."""
+    """Run the store's consistency check, and return the problems."""
     from tests.exploration.loop import result_of  # noqa: PLC0415 - only here
 
     found: list[str] = result_of(world.store.check())

@@ -1,4 +1,8 @@
-"""What must hold for the retained messages of a durable subscription, seen from outside."""
+"""Checks the retained messages that a persistent session receives during an exploration.
+
+Each retained message must arrive once per SUBSCRIBE, after the older messages of its topic and
+before the newer messages.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,11 @@ __all__ = ["RetainedLedger"]
 
 @dataclass(slots=True)
 class _Asked:
-    """A SUBSCRIBE that was saved. behind: the head that it found. owed: topic -> payload, of what
-    was retained with QoS >= 1."""
+    """A stored SUBSCRIBE.
+
+    behind: the head of the history at that time.
+    owed: topic -> payload of the matching retained messages with QoS 1 or 2.
+    """
 
     filter: bytes
     behind: int
@@ -28,23 +35,23 @@ class _Asked:
 
 
 class RetainedLedger:
-    """broken: is told each promise that is."""
+    """Tracks the retained messages that are due, and calls ``broken`` for each violation."""
 
     def __init__(self, broken: Callable[[str], None]) -> None:
         self._broken = broken
         self._asked: dict[bytes, list[_Asked]] = {}
         self._sent: dict[tuple[bytes, bytes], list[int]] = {}
-        """Packet ids that a message had as a retained one."""
+        """(Client id, payload) -> the packet ids of its deliveries with RETAIN."""
         self._newest: dict[tuple[bytes, bytes], int] = {}
         self._place: dict[tuple[bytes, bytes], int] = {}
 
     def subscribed(self, op: Subscribe, before: Snapshot, retained: dict[bytes, Entry]) -> None:
-        """Subscriptions were saved. retained: all messages that are, by topic."""
+        """Record which of the ``retained`` messages are due for newly stored subscriptions."""
         had = {sub.filter: sub.retained for sub in before.subscriptions}
         for sub in op.subscriptions:
             due = sub.retained
             if due is None or due == had.get(sub.filter):
-                continue  # it brings none, or is still sent what an earlier one brought
+                continue  # this SUBSCRIBE asks for no further retained messages
             asked = _Asked(sub.filter, due.behind)
             for topic, message in retained.items():
                 if matches(sub.filter, topic) and message.qos and message.offset <= due.through:
@@ -52,13 +59,13 @@ class RetainedLedger:
             self._asked.setdefault(before.consumer.client_id, []).append(asked)
 
     def forgive(self, client_id: bytes, topic_filter: bytes | None) -> None:
-        """Subscriptions may end: their retained messages need not come any more."""
+        """Stop expecting retained messages for a filter that may be removed. None means all."""
         for asked in self._asked.get(client_id, ()):
             if topic_filter in {None, asked.filter}:
                 asked.owed.clear()
 
     def sent(self, link: Link, packet: Publish, offset: int) -> None:
-        """A message was written. offset: of its entry, 0 = it has none."""
+        """Check a PUBLISH to a client. ``offset`` is 0 if the message is not in the history."""
         client_id = link.identity.client_id
         place = client_id, packet.topic
         if not packet.retain:
@@ -84,7 +91,7 @@ class RetainedLedger:
     def look_at_end(
         self, retained: dict[bytes, Entry], delivered: dict[tuple[bytes, bytes], int]
     ) -> None:
-        """Everybody has come back: what is still retained has come."""
+        """Check that each due message has arrived, unless it was replaced or deleted."""
         for client_id, all_asked in self._asked.items():
             for topic, payload in (owed for a in all_asked for owed in a.owed.items()):
                 message = retained.get(topic)

@@ -1,6 +1,7 @@
-"""What is explored: each a few clients with short scripts, around one shape of bug.
+"""The scenarios of the exploration. Each has a few scripted clients that provoke one kind of race.
 
-Names of links are ``client/number``; links of one client dial in any order unless held back.
+A scenario has no assertions, because ``promises.py`` checks every run. A *link* is one connection,
+named ``client/number``. Links connect in any order, unless their scripts begin with a wait.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {}
 
 
 def scenario(**facts: Any) -> Callable[[Callable[[World], None]], Scenario]:
-    """Make a scenario of a function that furnishes a world."""
+    """Register a function that sets up a world as a scenario. ``facts`` are passed to ``World``."""
 
     def decorate(furnish: Callable[[World], None]) -> Scenario:
         def make(chooser: Chooser) -> World:
@@ -70,7 +71,7 @@ def subscribed(name: str) -> Step:
 
 
 def asked(name: str) -> Step:
-    """Wait until a link has nothing more to say."""
+    """Wait until a link has finished its script, or has ended."""
     return wait_step(
         f"{name} has said all",
         lambda world: _link(world, name).gone or not _link(world, name).steps,
@@ -86,7 +87,7 @@ def _link(world: World, name: str) -> Link:
 
 @scenario(faults=1)
 def takeover_while_messages_flow(world: World) -> None:
-    """Acknowledgements in the turn of the takeover; saves in flight; a failing commit."""
+    """A takeover races with acknowledgements, running commits and a failing commit."""
     world.link("dev/1", subscribe((b"t", 1), (b"u", 2)), settled())
     world.link("dev/2", asked("dev/1"), subscribe((b"t", 1), (b"u", 2)))
     world.link(
@@ -109,8 +110,7 @@ def acknowledgements_in_the_turn_of_the_takeover(world: World) -> None:
 
 @scenario(faults=1, checks_acl=True, slow=frozenset({"may_subscribe"}))
 def late_subscribe(world: World) -> None:
-    """An old connection's late SUBSCRIBE, waiting on a slow topic plugin, would write its record
-    back."""
+    """A SUBSCRIBE that waits for a slow plugin must not change the session after a takeover."""
     world.link("dev/1", subscribe((b"old", 1)), subscribe((b"more", 1)))
     world.link("dev/2", accepted("dev/1"), subscribe((b"new", 1)), clean=False)
     world.link("dev/3", accepted("dev/1"), settled(), disconnect(), clean=True)
@@ -118,7 +118,7 @@ def late_subscribe(world: World) -> None:
 
 @scenario(faults=1)
 def save_in_flight_at_a_clean_start(world: World) -> None:
-    """A save in flight that lands after a clean start."""
+    """A write of the old session must not take effect after a clean start."""
     world.link("dev/1", subscribe((b"t", 1), (b"u", 2)), publish(b"t", 1), publish(b"u", 2))
     world.link("dev/2", accepted("dev/1"), subscribe((b"t", 0)), clean=True)
     world.link("dev/3", accepted("dev/2"), subscribe((b"x", 1)))
@@ -154,7 +154,7 @@ def contexts_subscribe_beside_the_client(world: World) -> None:
 
 @scenario(faults=1)
 def wills_of_two_connections(world: World) -> None:
-    """An older will that deletes a newer one, or is published for it."""
+    """An older connection must neither delete nor publish a newer connection's will."""
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
     world.link("dev/1", asked("watch/1"), will=b"will/1")
     world.link("dev/2", accepted("dev/1"), disconnect(), will=b"will/2")
@@ -170,7 +170,7 @@ def wills_that_wait_for_a_plugin(world: World) -> None:
 
 @scenario(faults=1, checks_acl=True, slow=frozenset({"may_publish_will"}))
 def wills_after_a_crash(world: World) -> None:
-    """The will of a connection that died with the broker, and its client that comes back."""
+    """A client reconnects while the broker recovers its will after a crash."""
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
     dev = world.link("dev/1", asked("watch/1"), will=b"will/dev", droppable=True)
     world.died(b"dev", b"will/dev")
@@ -179,7 +179,7 @@ def wills_after_a_crash(world: World) -> None:
 
 @scenario(faults=1, slow=frozenset({"authenticate"}))
 def connects_in_line(world: World) -> None:
-    """A CONNECT that passes one still loading."""
+    """A CONNECT must not overtake an earlier CONNECT whose session is still loading."""
     world.link("pub/1", publish(b"t", 1), publish(b"t", 2))
     world.link("dev/1", subscribe((b"t", 1)), pipelines=True)
     world.link("dev/2", subscribe((b"t", 2)), pipelines=True, clean=True)
@@ -210,7 +210,7 @@ def client_leaves_during_its_first_connect(world: World) -> None:
 
 @scenario(faults=2)
 def unsubscribe_whose_save_fails(world: World) -> None:
-    """An UNSUBSCRIBE reported done whose save failed, then retried."""
+    """An UNSUBSCRIBE whose commit fails must not be acknowledged. The client retries it."""
     world.link("dev/1", subscribe((b"t", 1)), settled(), unsubscribe(b"t"), settled())
     world.link("dev/2", over("dev/1"), unsubscribe(b"t"), settled())
     world.link("pub/1", accepted("dev/1"), publish(b"t", 1), publish(b"t", 2))
@@ -280,7 +280,7 @@ def qos2_both_ways_across_connections(world: World) -> None:
 
 @scenario(faults=1)
 def somebody_else_s_client_id(world: World) -> None:
-    """P14, and the wills of a session that a stranger asks for."""
+    """P14: another user connects with the client id of a session that has a will."""
     world.link("dev/1", subscribe((b"t", 1)), will=b"t", user=b"owner")
     world.link("dev/2", user=b"stranger", will=b"t")
     world.link("dev/3", user=b"stranger", clean=True)
@@ -296,7 +296,7 @@ def clean_sessions_with_wills(world: World) -> None:
 
 @scenario()
 def messages_while_subscriptions_change(world: World) -> None:
-    """What is published while a SUBSCRIBE is being saved belongs to it or to nobody."""
+    """Messages are published while SUBSCRIBE and UNSUBSCRIBE are being committed."""
     world.link("pub/1", accepted("dev/1"), *(publish(t, 1) for t in (b"t", b"u", b"t", b"u")))
     world.link(
         "dev/1", subscribe((b"t", 1)), subscribe((b"u", 1)), unsubscribe(b"t"), subscribe((b"t", 2))
@@ -305,7 +305,7 @@ def messages_while_subscriptions_change(world: World) -> None:
 
 @scenario(settings=Settings(max_inflight=1), faults=1)
 def retained_messages_of_a_new_subscription(world: World) -> None:
-    """Cut off amid them, with newer messages of their topics, and asked for twice."""
+    """A client reconnects and resubscribes amid retained messages, while newer messages arrive."""
     topics = (b"r/1", b"r/2", b"r/3", b"r/4")
     world.link(
         "old/1", *(publish(t, n % 3, retain=True) for n, t in enumerate(topics, 1)), settled()
@@ -350,7 +350,7 @@ def wills_with_a_delay_that_wait_for_a_plugin(world: World) -> None:
 
 @scenario(settings=Settings(max_inflight=1), faults=1)
 def qos_0_for_an_offline_client(world: World) -> None:
-    """Before, between and after its connections, in front of and behind what is claimed."""
+    """QoS 0 and QoS 1 messages alternate while their subscriber leaves and returns."""
     world.link("other/1", subscribe((b"#", 1)), disconnect())
     world.link("dev/1", subscribe((b"t", 1)), droppable=True, claims_max=1)
     world.link(
@@ -365,7 +365,7 @@ def qos_0_for_an_offline_client(world: World) -> None:
 
 @scenario(settings=Settings(max_inflight=1), faults=1)
 def messages_that_expire(world: World) -> None:
-    """While they wait for the window, for a commit, for their subscriber."""
+    """Messages expire while they wait for send quota, a commit or their subscriber."""
     world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True, version=5)
     world.link(
         "pub/1",
@@ -407,7 +407,7 @@ def a_group_whose_members_come_and_go(world: World) -> None:
 
 @scenario(faults=1)
 def members_that_unsubscribe(world: World) -> None:
-    """With messages in flight, the last one too; and somebody joins while the record goes."""
+    """All members unsubscribe with messages in flight, and a client joins as the group ends."""
     delivered = wait_step("delivered", lambda w: bool(_link(w, "one/1").received))
     world.link("one/1", subscribe((JOBS, 2)), delivered, unsubscribe(JOBS), settled())
     world.link("pub/1", subscribed("one/1"), *_four(2), publish(b"t", 1))
@@ -417,7 +417,7 @@ def members_that_unsubscribe(world: World) -> None:
 
 @scenario(faults=1)
 def the_last_one_here_unsubscribes(world: World) -> None:
-    """With messages claimed and sent; another member is at rest."""
+    """The last online member unsubscribes with messages in flight. Another member is offline."""
     world.link("two/1", subscribe((JOBS, 1)), settled(), disconnect())
     world.link("one/1", over("two/1"), subscribe((JOBS, 2)), settled(), unsubscribe(JOBS))
     world.link("pub/1", subscribed("one/1"), *_four(2), publish(b"t", 1))
@@ -425,7 +425,7 @@ def the_last_one_here_unsubscribes(world: World) -> None:
 
 @scenario(faults=1)
 def transient_members_beside_a_durable_one(world: World) -> None:
-    """From memory to the history and back."""
+    """A group moves from memory to the history and back, as a durable member joins and leaves."""
     world.link("one/1", subscribe((JOBS, 2)), settled(), clean=True, droppable=True)
     world.link("two/1", subscribe((JOBS, 1)), settled(), clean=True, droppable=True)
     world.link("pub/1", subscribed("one/1"), *_four(2), *_four(1))
@@ -435,7 +435,7 @@ def transient_members_beside_a_durable_one(world: World) -> None:
 
 @scenario(faults=1)
 def two_who_make_one_group(world: World) -> None:
-    """At the same moment, and one of them starts clean right after it."""
+    """Two clients create a group at the same time, and one of them then makes a clean start."""
     world.link("one/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("two/1", subscribe((JOBS, 1)), settled(), droppable=True)
     world.link("pub/1", accepted("one/1"), *_four(1), *_four(2))
@@ -464,7 +464,7 @@ def the_broker_stops_under_a_group(world: World) -> None:
 
 @scenario()
 def fenced_by_another_node(world: World) -> None:
-    """Another owner takes the record past the registry: everything that comes later is late."""
+    """Another node acquires the record, so the store must refuse the session's later writes."""
     world.outsiders = True
     world.link(
         "dev/1",
@@ -505,7 +505,7 @@ def history_is_lost_under_a_fenced_session(world: World) -> None:
 
 @scenario()
 def claims_are_reaped(world: World) -> None:
-    """Somebody settles the claims of a session; what it says of them later is refused."""
+    """Another writer settles a session's claims, so the session's own updates are refused."""
     world.outsiders = True
     world.link("dev/1", subscribe((b"t", 1)))
     world.link("pub/1", subscribed("dev/1"), publish(b"t", 1), publish(b"t", 1))
@@ -522,8 +522,11 @@ def slow_topic_plugins(world: World) -> None:
 
 @scenario(checks_acl=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
 def slow_topic_plugins_before_each_delivery(world: World) -> None:
-    """What is asked about when a connection ends was not sent; what an earlier one has sent may be
-    acknowledged while it is asked about again."""
+    """Connections end while deliveries wait for a topic plugin.
+
+    A waiting delivery must count as unsent. A delivery of an earlier connection may be acknowledged
+    while the plugin checks it again.
+    """
     world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True)
     world.link("pub/1", asked("dev/1"), *[publish(b"t", 2) for _ in range(3)], publish(b"t", 1))
     world.link("dev/2", over("dev/1"), settled(), droppable=True)
@@ -558,21 +561,21 @@ def cluster(*names: str, faults: int = 0) -> Callable[[Callable[[Cluster], None]
 
 @cluster("one", "two", faults=2)
 def an_owner_that_nobody_hears_any_more(nodes: Cluster) -> None:
-    """It lives, and writes on while another node takes over."""
+    """The owner's heartbeats are lost, and it keeps writing while another node takes over."""
     one = nodes.nodes[0]
     nodes.event("one is not heard any more", lambda: True, lambda: setattr(one, "is_heard", False))
 
 
 @cluster("one", "two", faults=2)
 def an_owner_that_dies(nodes: Cluster) -> None:
-    """In the middle of whatever it does."""
+    """The owner dies at any step."""
     one = nodes.nodes[0]
     nodes.event("one dies", lambda: True, lambda: setattr(one, "is_dead", True))
 
 
 @cluster("one", "two", "three")
 def the_log_loses_a_record(nodes: Cluster) -> None:
-    """That a majority had, and that one of two standbys has applied."""
+    """The log loses a committed record that only one of two standbys has applied."""
     one, two, three = nodes.nodes
 
     def may_lose() -> bool:
@@ -594,7 +597,7 @@ def the_log_loses_a_record(nodes: Cluster) -> None:
 
 @scenario(settings=Settings(max_inflight=1))
 def order_across_qos(world: World) -> None:
-    """Live, lagging and on resume."""
+    """Messages keep their order across QoS levels, for a live, lagging or resuming session."""
     world.is_ordered = True
     world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True, claims_max=2)
     messages = (publish(b"t", qos) for qos in (1, 0, 2, 1, 0, 1, 0))
@@ -604,7 +607,7 @@ def order_across_qos(world: World) -> None:
 
 @scenario(settings=Settings(max_inflight=1, max_queued_bytes=400))
 def queued_qos_0_overtakes_and_the_connection_ends(world: World) -> None:
-    """Then the cursor goes back over a message that was sent."""
+    """The cursor moves back over a QoS 0 message that was sent, which must not be sent again."""
     world.link("dev/1", subscribe((b"t", 1), (b"u", 0)), settled(), drop())
     backlog = (publish(b"t", qos) for qos in (1, 1, 0, 1, 1, 1))
     world.link("pub/1", over("dev/1"), *backlog, settled())

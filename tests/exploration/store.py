@@ -1,7 +1,7 @@
-"""The memory store with every answer held back until the test lets it go, and watched.
+"""An in-memory store whose commits and reads complete only when the test says so.
 
-A batch goes through two moments: it is *stored* (reads see it), and later its submitter is *told*.
-Between them the process may do anything; before the first it may fail.
+A batch takes two steps: ``commit`` makes it visible to reads, and ``tell`` calls its submitter
+back. Any other event can happen between the two. ``fail`` takes the place of ``commit``.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ OwnerOp = Advance | Subscribe | Unsubscribe | Bind | Detach | Discard
 
 
 class Watch(Protocol):
-    """Who is told of each operation as it is applied."""
+    """An observer of each operation that the store applies."""
 
     def appended(self, entry: Entry) -> None: ...
 
@@ -55,12 +55,12 @@ class Watch(Protocol):
     def applied(
         self, op: Op, before: Snapshot | None, after: Snapshot | None, outcome: Outcome
     ) -> None:
-        """before, after: the record of a ``OwnerOp``; otherwise None."""
+        """Observe an operation. The two snapshots are None unless it is an ``OwnerOp``."""
         ...
 
 
 class WatchedMemory(MemoryStore):
-    """rewrite: what a broken build makes of an operation; the healthy one leaves it alone."""
+    """A memory store with an observer. A mutation sets ``rewrite`` to alter operations."""
 
     def __init__(self, watch: Watch) -> None:
         super().__init__()
@@ -73,12 +73,12 @@ class WatchedMemory(MemoryStore):
         return None if client_id is None else self._tables.consumers[client_id]
 
     def record_of(self, client_id: bytes) -> Snapshot | None:
-        """The same, by client id."""
+        """Return the stored record of a client id."""
         return self._tables.consumers.get(client_id)
 
     @property
     def records(self) -> list[Snapshot]:
-        """All of them."""
+        """The records of all consumers."""
         return list(self._tables.consumers.values())
 
     @property
@@ -122,7 +122,8 @@ class WatchedMemory(MemoryStore):
 
 
 class _Submitted:
-    """was: what the batch says. It must not change before its submitter is told."""
+    """A pending batch. ``was`` records its operations, which must not change while it is
+    pending."""
 
     def __init__(self, batch: Batch, done: Callable[[list[Outcome] | BaseException], None]) -> None:
         self.batch = batch
@@ -139,7 +140,7 @@ class _Asked:
 
 
 class ControlledStore:
-    """A ``Store`` whose answers wait. submitted, asked: what waits, oldest first."""
+    """A ``Store`` that queues batches in ``submitted`` and reads in ``asked``, oldest first."""
 
     name = "controlled"
 
@@ -160,7 +161,7 @@ class ControlledStore:
         return bool(self.submitted) and self.submitted[0].result is not None
 
     def commit(self) -> None:
-        """The oldest batch reaches the disk."""
+        """Apply the oldest batch."""
         first = self.submitted[0]
         try:
             first.result = self.memory.apply_whole(first.batch)
@@ -168,11 +169,11 @@ class ControlledStore:
             first.result = error
 
     def fail(self) -> None:
-        """The oldest batch does not."""
+        """Fail the oldest batch without applying it."""
         self.submitted[0].result = StoreUnavailable("injected")
 
     def tell(self) -> None:
-        """Its submitter hears of it."""
+        """Pass the result of the oldest batch to its submitter."""
         first = self.submitted.popleft()
         assert first.result is not None
         if repr(first.batch.ops) != first.was:

@@ -1,4 +1,7 @@
-"""The line of CONNECTs in numbers: many for one client id, and one that connects in a loop."""
+"""Many CONNECTs with one client id: their order, rate limit and timeout.
+
+The tests run the real broker on the exploration's event loop, with simulated time.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,7 @@ if TYPE_CHECKING:
 
 
 def run(world: World, *, seconds: float | None = None) -> None:
-    """In the usual order, without looking at every client after each step; ``seconds``: of the
-    world's clock, at most."""
+    """Run the broker until it is idle, or for at most ``seconds`` of simulated time."""
     loop, store = world.loop, world.store
     until = float("inf") if seconds is None else loop.time() + seconds
     while True:
@@ -39,7 +41,7 @@ def run(world: World, *, seconds: float | None = None) -> None:
 
 
 def arrive(link: Link) -> None:
-    """Its CONNECT arrives, and what it sends behind it."""
+    """Open a connection, and deliver its CONNECT to the broker."""
     link.dial()
     link._deliver_all()
 
@@ -97,7 +99,7 @@ def test_a_client_id_in_a_tight_loop_waits_in_its_own_line() -> None:
 
 
 def test_four_who_fight_for_one_id_are_not_slowed() -> None:
-    """About 100 CONNECTs a second, as four clients make that dial again as soon as they lose."""
+    """Four clients that take over from each other make about 100 CONNECTs per second."""
     world = World(Usual())
     with world.loop.running():
         for n in range(1000):
@@ -144,7 +146,7 @@ def test_a_pause_of_the_process_does_not_count_against_a_connect(pause_s: float)
 
 
 def test_a_connect_is_answered_when_the_store_hangs() -> None:
-    """And the next one, and the one after; memory for them is not kept."""
+    """Each of 50 CONNECTs is refused after the timeout, and their tasks do not pile up."""
     world = World(Usual(), settings=Settings(takeover_timeout_s=2.0))
     with world.loop.running():
         for n in range(50):

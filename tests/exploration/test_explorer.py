@@ -1,4 +1,4 @@
-"""The explorer itself: it is deterministic, it replays, and it walks through what it says."""
+"""The explorer is deterministic, replays a failure, and reaches the expected orders of events."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _orders(run: Callable[[Chooser, list[str]], None], delays_max: int) -> set[s
 
 
 def _three_actors(chooser: Chooser, done: list[str]) -> None:
-    """a, b and c each have two things to do."""
+    """Let the actors a, b and c take two steps each, and record their order in ``done``."""
     left = {"a": 2, "b": 2, "c": 2}
     while options := [
         Option(actor, actor, lambda actor=actor: done.append(actor))  # type: ignore[misc]

@@ -1,8 +1,8 @@
-"""Whatever an old connection does late touches nothing of the new one.
+"""A late write of a connection that was taken over must not change the new owner's session.
 
-The old connection is held just before it writes; its client id is taken over; then it is let go,
-and the stored rows are compared. It is taken over in two ways: by a newer CONNECT of this broker,
-and past its registry (by another node), where nothing but the fence in the store is left.
+Each test pauses the old connection before a write, takes its client id over, lets the write
+continue, and compares the stored rows. The new owner is either a newer connection or another node.
+Another node bypasses this broker's registry, so only the store's incarnation check protects it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Rows(NamedTuple):
-    """All that is stored, but for the will of the old connection, which is its own."""
+    """The stored data, except for the old connection's own will."""
 
     record: Snapshot | None
     wills: dict[bytes, Will]
@@ -75,7 +75,7 @@ def change_subscriptions(world: World, old: Link) -> None:
 
 
 def change_at_the_plugin(world: World, old: Link) -> None:
-    """The SUBSCRIBE that had waited for a topic plugin goes on."""
+    """Let the topic plugin answer, so that the waiting SUBSCRIBE continues."""
     assert world.questions
     while world.questions:
         world._answer(0)
@@ -89,14 +89,14 @@ def checkpoint(world: World, old: Link) -> None:
 
 
 def leave(world: World, old: Link) -> None:
-    """The late disconnect handler: the final save, Detach, and the will."""
+    """End the old connection, which triggers its final save, its Detach and its will."""
     del world
     if not old.gone:
         old.lose()
 
 
 def save(world: World, old: Link) -> None:
-    """A participant that is asked for its operations after all."""
+    """Ask the old session's record for its pending operations, as a closing batch does."""
     del world
     late = record(old)
     late._is_checkpoint = True
@@ -104,7 +104,7 @@ def save(world: World, old: Link) -> None:
 
 
 def offer(world: World, old: Link) -> None:
-    """A dispatch in progress reaches it."""
+    """Route a message, and offer it to the old session even if that session has ended."""
     world.core.router.publish(b"t", b"late", 1)
     if connected(old).has_ended:
         connected(old).subscriber.offer(Entry(world.core.committer.last, b"t", b"late", 1), 1)
@@ -122,8 +122,10 @@ LATE: Final[dict[str, Callable[[World, Link], None]]] = {
 
 
 def furnish(kind: str) -> tuple[World, Link]:
-    """An old connection with subscriptions, deliveries that are not acknowledged, and a will; and
-    held at a topic plugin, if that is what is late."""
+    """Create a world and a connection with subscriptions, unacknowledged deliveries and a will.
+
+    If ``kind`` requires it, the connection also has a SUBSCRIBE that waits for a topic plugin.
+    """
     plugin = kind == "SUBSCRIBE at a topic plugin"
     world = World(Usual(), checks_acl=plugin)
     old = world.link("dev/1", subscribe((b"t", 1), (b"u", 2)), settled(), will=b"w")
@@ -147,7 +149,7 @@ def furnish(kind: str) -> tuple[World, Link]:
 
 
 def rest(world: World, until: Callable[[], bool] = lambda: False) -> None:
-    """Go on until nothing happens but what the old connection has to do."""
+    """Run until ``until`` is true, or only plugin answers for the old connection are left."""
     while not until():
         options = [o for o in world.options() if not o.rank and not _is_held(o.actor)]
         if not options:
@@ -169,7 +171,7 @@ def test_a_late_write_of_a_connection_that_was_taken_over_changes_nothing(kind: 
     with world.loop.running():
         new = world.link("dev/2", will=b"w", claims_max=8)
         rest(world, until=lambda: new.accepted)
-        new.reading = False  # what it is sent is not acknowledged meanwhile
+        new.reading = False  # the new connection's acknowledgements do not reach the broker
         rest(world)
         before = rows(world, old)
         assert before.record is not None

@@ -1,4 +1,4 @@
-"""Promises P3, P4, P7, P8 and P9 under every interleaving that there is time for."""
+"""Runs each scenario under many orders of events, and checks the promises of DESIGN.md."""
 
 from __future__ import annotations
 

@@ -30,15 +30,15 @@ if TYPE_CHECKING:
 __all__ = ["Violation", "World"]
 
 STEPS_MAX = 20_000
-"""No scenario takes a tenth of it: one that does never comes to rest."""
+"""A run with more steps is a livelock. No scenario needs a tenth of this number."""
 
 
 class Violation(AssertionError):
-    """A promise was broken. The text says which, and how it came to that."""
+    """A promise was broken. The message has the promise, the schedule and the trace."""
 
 
 class _Errors(logging.Handler):
-    """Exceptions that the broker logs instead of raising: bugs of ours, all of them."""
+    """Reports each exception that the broker logs as a violation."""
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(logging.ERROR)
@@ -50,8 +50,13 @@ class _Errors(logging.Handler):
 
 
 class World:
-    """checks_acl: every packet is asked about. slow: questions whose answers are held back.
-    faults: how many commits and reads may fail. forbidden: names that topic plugins refuse."""
+    """One run of a scenario.
+
+    checks_acl: whether topic plugins are asked about every packet.
+    slow: the plugin hooks whose answers the chooser can delay.
+    faults: how many commits and reads may fail.
+    forbidden: the topics and filters that the plugins deny.
+    """
 
     def __init__(
         self,
@@ -83,7 +88,7 @@ class World:
         self.ledger = Ledger(self)
         self.store = ControlledStore(self.ledger)
         self.outsiders = False
-        """Somebody writes to records past the registry: fences do refuse."""
+        """Whether another writer bypasses the registry, so that refused writes are expected."""
         self.forgets = False
         """Sessions are pruned or expire: they may be deleted, if their clients are told."""
         self.is_ordered = False
@@ -104,7 +109,7 @@ class World:
     # --------------------------------------------------------------------- making a scenario
 
     def link(self, name: str, *steps: Step, will: bytes | None = None, **facts: Any) -> Link:
-        """A connection. name: ``client/number``. will: its topic; the payload is the name."""
+        """Add a connection named ``client/number``. ``will`` is the topic of its will."""
         client_id = name.partition("/")[0].encode()
         identity = self.identities.setdefault(client_id, Identity(client_id))
         message = ConnectWill(will, b"will-" + name.encode(), 1, retain=False) if will else None
@@ -117,11 +122,11 @@ class World:
         return link
 
     def event(self, name: str, when: Callable[[World], bool], do: Callable[[World], None]) -> None:
-        """Something that happens once, at any moment at which ``when`` holds."""
+        """Add an event that happens once, at any moment at which ``when`` is true."""
         self.events.append((name, when, do))
 
     async def ask(self, question: str, link: Link | None) -> None:
-        """A question to a plugin; it is answered when the world says so."""
+        """Wait until the chooser lets a plugin hook answer, if that hook is slow."""
         if question not in self.slow:
             return
         answer: asyncio.Future[None] = self.loop.create_future()
@@ -156,12 +161,12 @@ class World:
             await subscribe(self.core.registry, client_id, Grant(topic_filter, qos))
 
     async def expire(self) -> None:
-        """What the broker does once a second."""
+        """Delete expired sessions, as the broker's timer does once a second."""
         with contextlib.suppress(StoreError):
             await self.core._expire()
 
     async def prune(self) -> None:
-        """The hard caps take all there is."""
+        """Delete the whole history, as a retention limit could."""
         with contextlib.suppress(StoreError):
             await self.core.committer.apply(Prune(self.store.memory.head, 0, 1000))
         self.flags.add("pruned")
@@ -174,20 +179,22 @@ class World:
         self.core.committer.submit(acquire, lambda _: None)
 
     def died(self, client_id: bytes, topic: bytes) -> None:
-        """A connection of this client died with the broker, before it was started again."""
+        """Store and load a will, as if its client had been connected when the broker crashed."""
         will = Will(client_id, b"died with broker", b"", Entry(0, topic, b"orphan", 1))
         self.store.memory.apply_whole(Batch(ops=[StoreWill(will)]))
         self.core.wills.load((will.header,))
 
     def recover(self, link: Link) -> None:
-        """The wills of those who have not come back are published; of one who is about to be
-        told that it has, perhaps."""
+        """Publish the recovered wills, and tell the ledger what to expect.
+
+        If the CONNECT of ``link`` is still in progress, its old will may or may not be published.
+        """
         told = link.session is not None
         self.ledger.orphans[b"orphan"] = {0} if told else {0, 1} if link.arrived else {1}
         self.core.wills.publish_due()
 
     def reap(self, link: Link) -> None:
-        """Somebody settles all claims of a connected session in its name."""
+        """Settle all claims of an online session, without the session's knowledge."""
         record = self.store.memory.record_of(link.identity.client_id)
         if record is not None and record.claims:
             numbers = tuple(claim.number for claim in record.claims)
@@ -210,7 +217,7 @@ class World:
         self.event(f"{names} are allowed", lambda _: names[0] in self.forbidden, end)
 
     def stop(self) -> None:
-        """The broker stops; whatever comes after that is nobody's."""
+        """Begin to stop the broker. The run then ends without the clients' return."""
         self.stopped = True
         self.spawn(self.core.stop())
 
@@ -222,7 +229,7 @@ class World:
     # ----------------------------------------------------------------------------- running
 
     def options(self) -> list[Option]:
-        """What may happen now, the usual first."""
+        """Return the events that can happen next, with the default first."""
         loop, store = self.loop, self.store
         out: list[Option] = []
         if loop.ready:
@@ -275,7 +282,7 @@ class World:
         self.store.refuse()
 
     def _step(self, chooser: Chooser) -> bool:
-        """Let one thing happen. False: nothing can."""
+        """Run one event. Return False if no event is possible."""
         options = self.options()
         usual = [option for option in options if option.rank == 0]
         if not usual:
@@ -310,7 +317,7 @@ class World:
         return True
 
     def rest(self, chooser: Chooser) -> None:
-        """Let things happen until nothing can, and look at the promises after each."""
+        """Run events until the broker is idle, and check the promises after each event."""
         ledger = self.ledger
         while self._step(chooser) or self._try_wills_again():
             ledger.look()
@@ -322,7 +329,7 @@ class World:
             raise Violation(self.failure_report())
 
     def run(self) -> None:
-        """The scenario, in the order that is chosen; then everybody comes for what is theirs."""
+        """Run the scenario in the chooser's order. Raises Violation if a promise is broken."""
         log = logging.getLogger("amqtt_durable")
         log.addHandler(self._errors)
         level, propagate = log.level, log.propagate
@@ -344,7 +351,7 @@ class World:
             log.propagate = propagate
 
     def _epilogue(self) -> None:
-        """Every client comes back for what it has not had, and leaves; then nothing is left."""
+        """Let all clients fetch their backlogs and leave, and check that nothing is left over."""
         for client_id in list(self.identities):
             name = client_id.decode()
             last = [link for link in self.links if link.identity.client_id == client_id][-1]
@@ -360,7 +367,7 @@ class World:
         self.ledger.look_at_end()
 
     def failure_report(self) -> str:
-        """What happened, to be read, and the schedule, to be replayed."""
+        """Return the violations, the schedule that replays them, and the trace."""
         schedule = " ".join(f"{point}={index}" for point, index in self.taken.items())
         lines = "\n  ".join(_shortened(self.trace))
         broken = "\n  ".join(dict.fromkeys(self.ledger.violations))
@@ -368,7 +375,7 @@ class World:
 
 
 def _shortened(trace: list[str]) -> list[str]:
-    """Runs of the same line as one."""
+    """Collapse consecutive equal lines into one line with a count."""
     out: list[str] = []
     count = 1
     for line, following in zip(trace, [*trace[1:], ""], strict=True):

@@ -44,7 +44,7 @@ class Recorder(BasePlugin[BrokerContext]):
     async def wait_for(
         self, event: str, condition: Callable[[dict[str, Any]], bool] = lambda _: True
     ) -> dict[str, Any]:
-        """The arguments of the first such event, now or soon."""
+        """Wait for the first event that matches, and return its arguments."""
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             while True:
                 for name, arguments in self.events:
@@ -97,7 +97,7 @@ class Recorder(BasePlugin[BrokerContext]):
 
 
 class Running:
-    """A broker that runs."""
+    """A running amqtt broker, with access to its plugins and with raw clients."""
 
     def __init__(self, broker: Broker) -> None:
         self.broker = broker
@@ -128,7 +128,7 @@ class Running:
 
     @property
     def context(self) -> BrokerContext:
-        """What any plugin gets."""
+        """The context that amqtt gives to each plugin."""
         return self.recorder.context
 
     async def dial(self, listener: str = "default", *, tls: ssl.SSLContext | None = None) -> Client:
@@ -142,7 +142,7 @@ class Running:
         return client
 
     async def connect(self, client_id: bytes, **options: Any) -> Client:
-        """A client that is connected; durable unless ``clean``."""
+        """Connect a new client. Its session is persistent unless ``clean`` is set."""
         client = await self.dial()
         client.connack = await client.connect(client_id, **options)
         assert client.connack.reason == 0, client.connack
@@ -151,7 +151,7 @@ class Running:
     async def subscriber(
         self, client_id: bytes, *filters: bytes | tuple[bytes, int], **options: Any
     ) -> Client:
-        """A durable client, connected and subscribed (QoS 1 where nothing is said)."""
+        """Connect a new client and subscribe it. The default QoS is 1."""
         client = await self.connect(client_id, **options)
         await client.subscribe(*filters)
         return client
@@ -187,7 +187,7 @@ async def running(
     options: dict[str, Any] | None = None,
     **rest: Any,
 ) -> AsyncIterator[Running]:
-    """A broker until the block ends. plugins: without our own and the recorder."""
+    """Run a broker during a block. The durable plugin and a Recorder are added to ``plugins``."""
     logging.getLogger("transitions").setLevel(logging.WARNING)
     broker = Broker(
         configuration(data, plugins=plugins, listeners=listeners, options=options, **rest)

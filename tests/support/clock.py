@@ -38,7 +38,7 @@ class ManualClock:
         self._mono_ms += ms
 
     def jump(self, *, ms: int) -> None:
-        """Set the wall clock, and start the broker with it after a reboot."""
+        """Simulate a reboot, after which the wall clock differs by ``ms``."""
         self._boot_id = uuid.uuid4().hex
         self._now_ms += ms
         self._wall_ms += ms

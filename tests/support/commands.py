@@ -1,8 +1,8 @@
-"""The commands of `amqtt-durable`, for tests that run them in their own process."""
+"""The commands of `amqtt-durable`, for tests that run them without a subprocess."""
 
 from functools import cache
 
 from typer.main import get_command
 
 commands_of = cache(get_command)
-"""Typer builds all commands for each call, which takes longer than most of them."""
+"""Cached, because Typer takes longer to build the commands than most commands take to run."""

@@ -1,5 +1,4 @@
-"""Compaction at its most eager, so that a test fails if a broker relies on a message that the
-store may delete."""
+"""Compacts in every commit, to expose a broker that relies on a message the store may delete."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ class EagerCompaction:
         self.history = {}
 
     def attach(self, store, core):
-        """Begin to compact a ``FaultyStore``, for one life of the broker."""
+        """Compact a ``FaultyStore`` until the broker stops."""
         committer, retain_ms = core.committer, int(core.settings.retain_for_s * 1000)
         submit, commit = store.submit, store.inner.submit
         prunable = {}  # by the id of a batch, which ``store.batches`` keeps alive

@@ -1,4 +1,4 @@
-"""Counts the steps that the broker executes, which do not depend on the machine's load."""
+"""Measures cost in executed lines of Python, which do not depend on the machine's load."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ PRODUCT: Final = tuple(str(Path(package.__file__).parent) for package in (broker
 
 
 class Steps:
-    """Counts the steps inside a ``with`` block, also of the jobs that stores begin meanwhile."""
+    """Counts the broker's trace events during a ``with`` block, including those of store
+    threads."""
 
     def __enter__(self):
         self.count = 0

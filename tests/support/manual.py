@@ -20,7 +20,7 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 def made_by(page: str, name: str) -> Any:
-    """What a program of a page defines."""
+    """Run the first Python block of a page that mentions ``name``, and return that object."""
     text = next(text for text in blocks(page, "python") if name in text)
     defined: dict[str, Any] = {}
     exec(compile(text, f"{page}.md", "exec"), defined)  # noqa: S102 - it is ours
@@ -28,7 +28,7 @@ def made_by(page: str, name: str) -> Any:
 
 
 def sh(text: str, typed: str = "") -> None:
-    """Run a block as a person does who has the package's commands."""
+    """Run a shell block with the package's commands on PATH, and ``typed`` as its input."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["sh", "-ec", text],

@@ -1,8 +1,7 @@
-"""A broker behind real sockets, and a raw client: what the tests of sessions use.
+"""A test broker on a real socket, and a raw MQTT client.
 
-The broker is the real ``Core`` with the real ``Connection``; only amqtt is not there: ``Hooks``
-that permit everything, unless they are told otherwise, stand in its place. Time stands still
-unless a test moves it, and what the broker does by the clock is done when a test calls for it.
+The broker is the real ``Core`` with the real ``Connection``, but ``Hooks`` replaces amqtt. The
+clock is manual and the periodic timers are off by default, so a test triggers timed work itself.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ CONNACK = b"\x20\x02\x00\x00"
 
 
 class Variant:
-    """How the suites are run once more (see conftest.py).
+    """Switches with which conftest.py repeats the tests under other conditions.
 
     is_abrupt: clients close right behind their DISCONNECT.
     has_plugin: a topic plugin is awaited for every packet and delivery, and takes a turn of the
@@ -95,7 +94,11 @@ def will(topic: bytes, payload: bytes = b"gone", qos: int = 1, *, retain: bool =
 
 @dataclass(eq=False)
 class Hooks(SilentHooks):
-    """amqtt's plugins, as a test wants them. Refusals and gates are looked up in the broker."""
+    """Stands in for amqtt's plugins.
+
+    The hooks refuse the user "nobody", publishing and subscribing to "forbidden...", and receiving
+    "secret...". Attributes of the ``Broker`` add further refusals and delays.
+    """
 
     broker: Broker
     slow: bool = False
@@ -149,7 +152,7 @@ def _sets_a_limit(settings: Settings) -> bool:
 
 
 class Broker:
-    """A broker over a store that fails when it is told to, behind a socket."""
+    """A broker on a loopback port, with a store into which tests can inject faults."""
 
     def __init__(self, backend: Backend | None = None, **settings: Any) -> None:
         self.backend = backend or Memory(None)  # type: ignore[arg-type]
@@ -211,7 +214,7 @@ class Broker:
         await self.core._timers.cancel()
 
     async def stop(self) -> None:
-        """In good order."""
+        """Shut the broker down gracefully."""
         self._server.close()
         await self.core.stop()
         await self._all_gone()
@@ -245,7 +248,7 @@ class Broker:
         self.hooks_by_name.clear()
 
     def recover_wills(self) -> None:
-        """The clients of wills that a crash left had time to return."""
+        """Advance the clock by the will recovery delay, and publish the wills that are due."""
         self.clock.advance(ms=int(self.settings.will_recovery_delay_s * 1000))
         self.core.wills.publish_due()
 
@@ -260,14 +263,14 @@ class Broker:
     # ------------------------------------------------------------------------------ clients
 
     async def dial(self) -> Client:
-        """A socket, nothing sent yet."""
+        """Open a connection without sending CONNECT."""
         reader, writer = await open_connection(self.port)
         client = Client(self, reader, writer)
         self.clients.append(client)
         return client
 
     async def connect(self, client_id: bytes | None = None, **options: Any) -> Client:
-        """A client that is connected; durable unless ``clean``."""
+        """Connect a new client. Its session is persistent unless ``clean`` is set."""
         if client_id is None:
             client_id = b"client-%d" % next(self._names)
         client = await self.dial()
@@ -278,20 +281,20 @@ class Broker:
     async def subscriber(
         self, client_id: bytes, *filters: bytes | tuple[bytes, int], **options: Any
     ) -> Client:
-        """A durable client, connected and subscribed (QoS 1 where nothing is said)."""
+        """Connect a new client and subscribe it. The default QoS is 1."""
         client = await self.connect(client_id, **options)
         await client.subscribe(*filters)
         return client
 
     async def offline_session(self, client_id: bytes, *filters: bytes | tuple[bytes, int]) -> None:
-        """A durable offline session."""
+        """Create a persistent session with these subscriptions, and disconnect its client."""
         client = await self.subscriber(client_id, *filters)
         await client.disconnect()
 
     # ------------------------------------------------------------------------------ looking
 
     async def turns(self, until: Callable[[], object]) -> None:
-        """Let the loop turn until something is so that nobody signals."""
+        """Yield to the event loop until the condition is true."""
         async with asyncio.timeout(REPLY_TIMEOUT_S):
             while not until():  # noqa: ASYNC110 - a turn, not a time
                 await asyncio.sleep(0)
@@ -310,7 +313,7 @@ class Broker:
         return self.core.registry.owners[client_id]
 
     async def snapshot(self, client_id: bytes) -> Snapshot | None:
-        """What is stored of a session. None: there is none, but maybe a record that says so."""
+        """Return a stored session, or None if its record is missing or only holds a notice."""
         await self.core.committer.drain()
         found = await self.store.inner.snapshot(client_id)
         return None if found is None or is_blank(found) else found
@@ -367,7 +370,7 @@ class _Accepted(asyncio.Protocol):
 
 
 class _Closing(asyncio.StreamReaderProtocol):
-    """Closes its side when the other one has, as clients do."""
+    """Closes the socket when the broker closes its side, as real clients do."""
 
     def eof_received(self) -> bool:
         super().eof_received()
@@ -386,8 +389,10 @@ async def open_connection(
 
 
 class Client:
-    """A raw MQTT client, 3.1.1 unless it connects with ``version=5``: it sends what it is told to,
-    and acknowledges only then."""
+    """A raw MQTT client, which sends packets and acknowledgements only when the test asks.
+
+    It speaks MQTT 3.1.1, unless it connects with ``version=5``.
+    """
 
     def __init__(
         self, broker: Broker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -429,7 +434,7 @@ class Client:
         return number
 
     def reads(self, version: int) -> None:
-        """From now on it speaks this version."""
+        """Use this protocol version from now on."""
         self.version = version
         self._decoder = Decoder(server=False, version=version)
 
@@ -455,12 +460,12 @@ class Client:
         return packet
 
     async def quiet(self) -> None:
-        """Nothing has been sent to us: the answer to a PINGREQ is what comes next."""
+        """Assert that no packet arrives before the answer to a PINGREQ."""
         got = await self.until_ping()
         assert not got, got
 
     async def until_ping(self) -> list[Any]:
-        """Everything that comes before the answer to a PINGREQ."""
+        """Send PINGREQ, and return the packets that arrive before PINGRESP."""
         got = await self._ping()
         asked = -1
         while Variant.has_plugin and asked < self.broker.questions:  # PINGREQ overtakes a plugin
@@ -541,7 +546,7 @@ class Client:
         expiry: int | None = None,
         properties: Properties | None = None,
     ) -> Connect:
-        """Version 5: ``expiry`` is the Session Expiry Interval: for ever unless ``clean``."""
+        """Build a CONNECT. With MQTT 5, ``expiry`` defaults to never, or to 0 if ``clean``."""
         if version == 5:
             if expiry is None:
                 expiry = 0 if clean else FOR_EVER
@@ -559,7 +564,7 @@ class Client:
     async def subscribe(
         self, *filters: bytes | tuple[bytes, int], properties: Properties | None = None
     ) -> bytes:
-        """Returns the return codes. With a filter: its QoS, or the whole options byte of MQTT 5."""
+        """Subscribe, and return the SUBACK's codes. A tuple gives a filter its QoS or options."""
         number = self.send_subscribe(*filters, properties=properties)
         suback = await self.next(Suback)
         assert suback.packet_id == number
@@ -584,7 +589,7 @@ class Client:
         return unsuback.reasons
 
     async def deliver(self, topic: bytes, *payloads: bytes, qos: int = 1) -> None:
-        """Publish, and finish each exchange."""
+        """Publish the payloads, and complete their QoS handshakes."""
         for payload in payloads:
             self.publish(topic, payload, qos)
         answers = [await self.next(Puback if qos == 1 else Pubrec) for _ in payloads if qos]
@@ -601,12 +606,12 @@ class Client:
         await self.gone()
 
     async def cut(self) -> None:
-        """The network is gone, and the broker has noticed."""
+        """Abort the connection, and wait until the broker has noticed."""
         self.abort()
         await self.gone()
 
     def abort(self) -> None:
-        """Be gone, unless it is already: asyncio cannot abort what it has closed."""
+        """Abort the connection, unless it is closing: asyncio cannot abort a closed transport."""
         if not self._writer.transport.is_closing():
             self._writer.transport.abort()
 
@@ -621,8 +626,11 @@ async def running(
     prepare: Callable[[Broker], None] | None = None,
     **settings: Any,
 ) -> AsyncIterator[Broker]:
-    """A broker that runs. At the end its store is sound, no loss is recorded without a cause, and
-    no connection is left."""
+    """Run a broker during a block.
+
+    Afterwards, assert that the store is consistent, that no loss was recorded without a cause, and
+    that no connection is left.
+    """
     if backend is None and Variant.is_on_sqlite:
         with scratch() as path:
             async with running(OnDisk("sqlite", path), prepare=prepare, **settings) as broker:

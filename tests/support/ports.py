@@ -11,8 +11,8 @@ from typing import Final
 
 HOST: Final = "127.0.0.1"
 PORTS: Final = range(10_000, 20_000)
-"""Below the ports that systems give to outgoing connections: one of those, dialled while nobody
-listens, can connect to itself and keep a broker out."""
+"""These ports are below the ephemeral range. A client that dials an unused ephemeral port can
+connect to itself, and then the broker cannot bind that port."""
 _given: deque[int] = deque(maxlen=800)
 
 

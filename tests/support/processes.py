@@ -35,7 +35,7 @@ AMQTT: Final = partial(
 
 forking: Final = multiprocessing.get_context("forkserver")
 forking.set_forkserver_preload(
-    [  # nothing of `tests`: where a test changed the directory, it would be another one's
+    [  # omit `tests`, which could resolve to another package after a test changes directory
         "pytest",  # multiprocessing imports the main module of the process that asks for another
         "amqtt.broker",
         "aiosqlite",
@@ -51,7 +51,7 @@ forking.set_forkserver_preload(
 START_S: Final = 30
 COMMAND: Final = (sys.executable, "-c", "from broker_ext.cli import main; main()")
 IN_MOUNT_NAMESPACE = ["env", "unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
-"""Run something that may mount what nobody else sees. Without unshare, env exits with an error."""
+"""Runs a shell command in a private mount namespace. Without unshare, env exits with an error."""
 
 
 class Program:
@@ -103,7 +103,7 @@ def _run(
     out: Connection,
     err: Connection,
 ) -> None:
-    """Be the program."""
+    """Set up the child process, and run the program in it."""
     gc.freeze()  # or the first collection walks, and so copies, all that the server has imported
     os.chdir(folder)
     os.environ.clear()
@@ -135,12 +135,12 @@ class Start(Protocol):
 
 
 def forked(*arguments: str, out: int, err: int) -> Process:
-    """The quick way."""
+    """Start `amqtt-durable` from the fork server, which saves the time for imports."""
     return Program(OURS, *arguments, out=out, err=err)
 
 
 def executed(*arguments: str, out: int, err: int) -> Process:
-    """As a user does."""
+    """Start `amqtt-durable` in a new interpreter, as a user does."""
     return subprocess.Popen([*COMMAND, *arguments], stdout=out, stderr=err)
 
 
@@ -151,7 +151,8 @@ class Ended(NamedTuple):
 
 
 class Serving:
-    """A running `serve`. line: what it said when it listened; out, err: what it says after it."""
+    """A running `serve`. ``line`` is its first line of output; ``out`` and ``err`` have the
+    rest."""
 
     def __init__(self, process: Process, line: str, out: IO[str], err: IO[str]) -> None:
         self.process = process
@@ -203,8 +204,10 @@ def run(*arguments: str, start: Start = forked) -> Ended:
 
 @contextmanager
 def serving(*arguments: str, start: Start = forked) -> Iterator[Serving]:
-    """Run `serve` until the block ends; it listens when the block begins. It has a page for
-    operators only where a test names its address."""
+    """Run `serve` during a block, which begins once the broker listens.
+
+    The admin API is off unless the arguments include ``--admin``.
+    """
     if "--admin" not in arguments:
         arguments = (*arguments, "--admin", "off")
     (reads_out, out), (reads_err, err) = os.pipe(), os.pipe()

@@ -21,10 +21,12 @@ def publish(broker: Serving, topic: str, *payloads: bytes) -> None:
 
 
 class Flood(threading.Thread):
-    """A raw client that publishes at QoS 1 as fast as it is acknowledged.
+    """A raw client that publishes at QoS 1 as fast as the broker acknowledges.
 
-    acked: how many so far. Payloads are the numbers 1, 2, 3, ... and some ballast. pause_s: between
-    windows, where each message is read again later.
+    The payloads are the numbers 1, 2, 3, ..., padded with ``ballast_bytes``.
+
+    acked: the number of PUBACKs so far.
+    pause_s: a pause after each burst, for tests that have to read all messages later.
     """
 
     WINDOW = 200
