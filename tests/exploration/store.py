@@ -122,8 +122,7 @@ class WatchedMemory(MemoryStore):
 
 
 class _Submitted:
-    """A pending batch. ``was`` records its operations, which must not change while it is
-    pending."""
+    """A pending batch. ``was`` records its operations, which must not change meanwhile."""
 
     def __init__(self, batch: Batch, done: Callable[[list[Outcome] | BaseException], None]) -> None:
         self.batch = batch

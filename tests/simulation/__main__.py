@@ -22,7 +22,7 @@ TRIES_MAX = 5000
 
 
 BAD_INPUT = 2
-"""The exit code for it. 1 means that a world has failed."""
+"""The exit code for bad arguments. Exit code 1 means that a world has failed."""
 
 
 def seed_range(word):
@@ -118,7 +118,7 @@ def replay(given):
 
 
 def having(features, plans):
-    """Yield the plans that have these features. Exit if none of the first ones has."""
+    """Yield the plans that have these features. Exit if the first TRIES_MAX plans all lack them."""
     has_found = False
     for number, plan in enumerate(plans):
         if features.issubset(plan.features):
@@ -131,7 +131,7 @@ def having(features, plans):
 
 
 def until_interrupted(plans):
-    """Yield plans. Ctrl-C ends that behind the present world, and a second one at once."""
+    """Yield plans until Ctrl-C, which lets the current world finish. A second Ctrl-C exits."""
     interrupts = []
 
     def interrupt(*_):

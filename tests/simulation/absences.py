@@ -8,7 +8,7 @@ from __future__ import annotations
 
 
 class Absence:
-    """Adds one episode to a ``Script``, with a new device and a witness of what it publishes."""
+    """Adds one episode to a ``Script``, with a new device and a subscriber to its messages."""
 
     def __init__(self, script, sender):
         self.script, self.sender = script, sender

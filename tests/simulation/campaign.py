@@ -1,4 +1,4 @@
-"""Runs seeds, and counts what they reach."""
+"""Turns seeds into plans, runs and shrinks plans, and counts the rare states that they reach."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def plan_of(kind, seed):
 
 
 def run(plan):
-    """Return the world of a plan, when it has ended and is judged."""
+    """Run a plan, and return its world with the oracle's findings."""
     gc.collect()
     return KINDS[plan.kind].live(plan)
 

@@ -1,4 +1,7 @@
-"""Clients that keep the protocol, and do whatever it allows. Their public methods are steps."""
+"""Simulated MQTT clients, which may be slow or unreliable but never violate the protocol.
+
+A plan's steps call the public methods of ``Client``. Every packet is recorded for the oracle.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +34,11 @@ from broker_ext.wire import (
 from tests.simulation.facts import Closed, Got, Pace, Sent
 
 SECRET = b"confidential"
-"""Every payload has it. No log may, nor an encrypted store."""
+"""A word in every payload, which must not appear in a log or in an encrypted store."""
 
 TRAITS = {
     "version": 5,
-    "expiry_s": 3600,  # of the session, 0 = it is a clean one
+    "expiry_s": 3600,  # Session Expiry Interval; 0 means a clean session
     "window": 0,  # its Receive Maximum
     "packet_max": 0,
     "keep_alive_s": 0,
@@ -147,7 +150,7 @@ class Client:
         self._in_flight = {}
         """Packet id -> the packet that waits for its answer."""
         self._repeats = deque()
-        """Those of them that this connection has not sent yet."""
+        """The in-flight packets that still have to be resent on this connection."""
         self._last_id = 0
         self._last_packets = None
         self._rejects = 0
@@ -210,7 +213,7 @@ class Client:
             self.link.set_pace("deaf")
 
     def subscribe(self, filters):
-        """filters: pairs of a filter and its Subscription Options."""
+        """Subscribe. ``filters`` has pairs of a topic filter and its Subscription Options."""
         self._queue(lambda link: self._subscribe(link, filters))
 
     def unsubscribe(self, filters):
@@ -245,14 +248,14 @@ class Client:
         self.hang_up()
 
     def hang_up(self, how="closed", packets=0):
-        """End the connection now, or after so many further packets in either direction."""
+        """End the connection now, or after ``packets`` more packets in either direction."""
         self._last_packets = (packets, how) if packets else None
         if self.is_connecting and not packets:
             self._unsent.clear()
             self.link.end(how)
 
     def behave(self):
-        """From now on stay online, and take every message."""
+        """Connect if necessary, and acknowledge every message promptly from now on."""
         self._last_packets, self._rejects = None, 0
         self.traits |= {"pace": "prompt"}
         if self.is_connecting:
@@ -264,7 +267,7 @@ class Client:
             )
 
     def close(self):
-        """Free what the client holds: its world has ended."""
+        """Release the client's resources at the end of the world."""
 
     # ----------------------------------------------------------------------------------- sending
 

@@ -21,7 +21,7 @@ POLL_S = 0.5
 
 
 class _Socket:
-    """What paho takes for a socket. unread: the bytes that have come."""
+    """A fake socket for paho. ``unread`` has the received bytes."""
 
     def __init__(self, link):
         self._link = link
@@ -56,7 +56,7 @@ class _Socket:
 
 
 class Commander(Client):
-    """Its steps are ``command``, ``crash``, ``hang_up`` and ``connect``, which starts it."""
+    """A client with the steps ``connect`` (its start), ``command``, ``crash`` and ``hang_up``."""
 
     def __init__(self, world, name, traits):
         super().__init__(world, name, traits)

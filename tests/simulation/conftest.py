@@ -1,4 +1,4 @@
-"""Worlds run in a process of their own (``seams``)."""
+"""Runs the simulation in a subprocess, because ``seams.py`` patches its process permanently."""
 
 from __future__ import annotations
 

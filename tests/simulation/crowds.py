@@ -1,7 +1,8 @@
-"""Bounded turns: the work of one transaction, and of an idle broker, does not grow with a crowd.
+"""Checks that the work per transaction, and of an idle broker, does not grow with the load.
 
-A plan of this kind runs twice, the second time with GROWTH times the sessions or the messages. All
-pages and batches of the broker are so small that the first run already fills them.
+Work is measured in database rows accessed. Each plan runs twice, the second time with GROWTH times
+the sessions or messages. The broker's pages and batches are so small that the first run already
+fills them.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ PAGES = {
     "storage.engine.deletion.compaction.YOUNG_BLOCKS_MAX": 4,
     "storage.engine.deletion.compaction.YOUNG_ENTRIES_MAX": 8,
 }
-"""Constants that only a crowd reaches."""
+"""Small values for limits that only these larger worlds reach."""
 
 
 class _CrowdedWorld(World):
-    """work: what -> rows."""
+    """A world that measures ``work``: the rows accessed per transaction and per idle second."""
 
     def _end(self):
         machine = self.deployment.node.machine
@@ -47,7 +48,7 @@ class _CrowdedWorld(World):
         self.work["an idle second"] = (machine.rows - rows) // IDLE_S
 
     def _run_oracle(self):
-        """What the clients of a crowd see is left to the other kinds."""
+        """Skip the oracle, because the other kinds of deployment check what clients see."""
 
 
 class Crowd(Single):
@@ -109,7 +110,7 @@ class Crowd(Single):
                 client.disconnect()
 
     def flood(self, qos, expiry_s, shares):
-        """Messages are published, one after the other: the same ones for all, or each its own."""
+        """Publish messages to one topic (``shares``), or to a topic per session."""
         world, speeds = self.world, self.world.plan.speeds
         topics = ["all"] if shares else range(SESSIONS * speeds["sessions"])
         for _ in range(MESSAGES * speeds["messages"] // (1 if shares else 5)):

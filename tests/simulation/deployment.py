@@ -1,4 +1,8 @@
-"""What a world has in place of a server room. ``Deployment`` is the seam for each kind of it."""
+"""The server side of a simulated world: its brokers, their faults and the operator's actions.
+
+``Deployment`` is the interface that a world uses, and ``Single`` implements it for one broker.
+``Node`` runs one broker process. The deployments with several brokers are in ``networked/``.
+"""
 
 from __future__ import annotations
 
@@ -68,11 +72,11 @@ class Deployment:
 
     @classmethod
     def live(cls, plan):
-        """Return the world of a plan, when it has ended and is judged."""
+        """Run a plan, and return its world with the oracle's findings."""
         return World(plan, cls).run()
 
     def start(self):
-        """Begin to start. Note ``Up`` when clients can connect, and ``Down`` when they cannot."""
+        """Start the brokers. Record ``Up`` when clients can connect, and ``Down`` when not."""
         raise NotImplementedError
 
     @property
@@ -88,27 +92,27 @@ class Deployment:
         raise NotImplementedError
 
     def password(self, client, token_s, link=None):
-        """Return what a client logs in with, None = it needs nothing.
+        """Return a client's password or token, or None if the broker needs no login.
 
-        token_s: it wants a token that is valid for so long, for this link.
+        token_s: if not 0, the lifetime of a token for the connection ``link``.
         """
 
     def audit(self):
-        """Ask what the oracle holds against the receipts. Nothing is under way now."""
+        """Query the idle broker for the counters and traces that the oracle checks."""
 
     def heal(self):
-        """End all faults, and let none begin that was planned."""
+        """End all faults, and cancel the scheduled faults."""
         raise NotImplementedError
 
     def wait(self):
         """Take a step that only lets time pass."""
 
     def drain(self, seconds):
-        """Give the broker so long to delete what nobody is owed."""
+        """Give the broker time to delete the messages that no consumer needs."""
         self.world.loop.run(seconds)
 
     def inspect(self):
-        """Look at what no client sees, when everything has arrived. Call ``world.fail``."""
+        """Check internal state at the end, and report problems with ``world.fail``."""
 
     def excuse(self, finding, evidence):
         """Return the sentence of the manual (``oracle.manual``) that allows a finding, or None."""
@@ -120,7 +124,7 @@ class Deployment:
         return manual.ESTIMATE if is_about_sessions and may_estimate else None
 
     def findings(self, evidence):
-        """Yield what only this kind of deployment can get wrong."""
+        """Yield the violations that are specific to this kind of deployment."""
         del evidence
         return ()
 
@@ -200,7 +204,7 @@ class Node:
         }
 
     def start(self, on_up, on_exit):
-        """on_exit: is called if the broker refuses to start."""
+        """Start a broker process. Call ``on_up`` when it serves, or ``on_exit`` if it fails."""
         process = self.process = Process(self.world.loop, self.machine)
         process.operations, process.endpoint = None, self.endpoint
 
@@ -246,7 +250,7 @@ class Node:
             self.process.call(self.plugin.reload)
 
     def ask(self, name, arguments, answered):
-        """answered: is called once with the status and the result. 0 = the broker has died."""
+        """Call the admin API, then ``answered(status, result)``. Status 0 means the broker died."""
         process = self.process
         waiting = [answered]
 
@@ -347,7 +351,7 @@ class Single(Deployment):
         self.trace(TRACED_MAX)
 
     def inspect(self):
-        # once may be chance: a client is taken to have read its CONNACK after 30 s
+        # a single commit may be the timer that confirms a CONNACK after 30 s
         if self.world.is_meant_to_idle and self._commits_in(2.5) > 1 and self._commits_in(2.5):
             self.world.fail("never-idle", "the broker goes on committing without traffic")
         self.node.inspect()
@@ -388,7 +392,7 @@ class Single(Deployment):
             self.node.logins.write([*self.world.clients, "reader"])
 
     def kill(self, down_s=0.1, commits=0, *, reboots=False):
-        """Kill the broker now, or right after so many further commits."""
+        """Kill the broker now, or right after ``commits`` more commits."""
         node = self.node
         node.machine.after_commit = lambda: None
         if commits:
@@ -421,7 +425,7 @@ class Single(Deployment):
             self.kill(down_s, commits)
 
     def stop(self, down_s=0.1, options=None):
-        """Stop the broker, and start it with other options. One that is None is removed."""
+        """Restart the broker with changed options. A value of None removes its option."""
         if self.node.is_up:
             changed = self.node.options | (options or {})
             self.node.options = {name: one for name, one in changed.items() if one is not None}
@@ -441,7 +445,7 @@ class Single(Deployment):
             machine.set_disk(disk)
 
     def set_clock(self, by_s):
-        """Not between a reboot and the start: the broker could not tell that from an outage."""
+        """Shift the wall clock, except during a reboot, when that would look like downtime."""
         if not self._is_booting:
             self._facts.add(ClockSet, by_s)
             self._clock_sets += 1

@@ -1,9 +1,9 @@
-"""What clients and operators saw and did: the oracle's only evidence.
+"""The *facts*: records of what clients and operators did and saw. The oracle uses nothing else.
 
-Each fact has its time in seconds, ``at``, and no two have the same. A packet is noted just before
-it is sent, and just after it is read. A *link* is one connection of a client, known by a number.
-A message is known by the first word of its payload, which is also its Correlation Data.
-One without a payload may have that word in its topic, behind ``/empty/``.
+Each fact has a unique time in seconds, ``at``. A packet is recorded just before it is sent, or just
+after it is read. A *link* is one numbered connection of a client. The *key* that identifies a
+message is the first word of its payload, and also its Correlation Data. A message without a payload
+may have its key in the topic, after ``/empty/``.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Closed(NamedTuple):
 
 
 class Pace(NamedTuple):
-    """A client changes how it takes messages: "prompt", "withholding" acknowledgements, "deaf"."""
+    """A client becomes "prompt", "withholding" (sends no acknowledgements) or "deaf" (no reads)."""
 
     at: float
     link: int
@@ -70,14 +70,14 @@ class Down(NamedTuple):
 
 
 class Stopping(NamedTuple):
-    """The server of some clients may begin to stop. It closes their connections when it has."""
+    """The broker of these clients may begin to shut down, which will close their connections."""
 
     at: float
     clients: tuple
 
 
 class Trouble(NamedTuple):
-    """Something begins or ends that may delay anything, such as a full disk."""
+    """A fault that may delay anything, such as a full disk, begins or ends."""
 
     at: float
     what: str
@@ -85,7 +85,7 @@ class Trouble(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """An operator has an answer to what was asked at ``since``. status 0: none came."""
+    """An admin request that began at ``since`` has ended. Status 0 means no response."""
 
     at: float
     since: float
@@ -201,7 +201,7 @@ class Outcome(NamedTuple):
 
 
 class Noted(NamedTuple):
-    """Something for the trace alone."""
+    """A remark for the trace, which the oracle ignores."""
 
     at: float
     text: str
@@ -214,7 +214,7 @@ class Ended(NamedTuple):
 
 
 class Facts(list):
-    """now: returns the time."""
+    """The facts of a run, in order. ``now`` is a function that returns the time."""
 
     def __init__(self, now):
         super().__init__()

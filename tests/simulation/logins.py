@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from broker_ext.access.hashes import quick_hash
 
 PASSWORD = b"the confidential password"
-"""Of every user. It has the word that no log may have."""
+"""The password of every user. It contains ``clients.SECRET``, so a leak into a log is noticed."""
 _ISSUER, _AUDIENCE = "the issuer", "mqtt"
 _KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
@@ -35,6 +35,6 @@ class LoginFiles:
 
     @property
     def options(self):
-        """Those under ``access``."""
+        """The broker's ``access`` options for these files."""
         tokens = {"key_file": str(self._key), "issuer": _ISSUER, "audience": _AUDIENCE}
         return {"password_file": str(self._passwords), "jwt": tokens, "allow_anonymous": False}

@@ -1,9 +1,8 @@
 """An event loop with simulated time, on which several processes run, hang and die.
 
-Rule 1. Every callback belongs to the process in whose context it was scheduled, or to the world.
-Rule 2. A process that was killed runs nothing more. One that is paused runs nothing until it is
-        resumed, and then all that it has missed.
-Rule 3. A turn of the loop takes TURN_S. When nothing is ready, time jumps to the next timer.
+Every callback belongs to the process that scheduled it, or else to the world. The callbacks of a
+killed process are dropped. The callbacks of a paused process run when the process resumes. Each
+iteration of the loop takes TURN_S. When no callback is ready, time jumps to the next timer.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from tests.exploration.loop import ControlledLoop
 TURN_S = 0.00002
 EXECUTOR_S = 0.001
 TURNS_MAX = 400_000
-"""No world takes a tenth of it."""
+"""More loop iterations mean a livelock. No world needs a tenth of this number."""
 
 CURRENT = contextvars.ContextVar("process", default=None)
 """The process that runs now. None = the world: clients, operators and the network."""
@@ -30,7 +29,7 @@ class NeverRests(Exception):
 
 
 class _Task(asyncio.Task):
-    """Sets of tasks have the same order in every run."""
+    """A task with a deterministic hash, so that sets of tasks have the same order in every run."""
 
     def __init__(self, coroutine, serial, **options):
         self.serial = serial
@@ -100,12 +99,12 @@ class Process:
                 )
 
     def _is_told_of(self, task):
-        """Whether a callback for the end of a task has not had its turn yet."""
+        """Whether a done callback of the task is still waiting to run."""
         return any(task in (handle._args or ()) for handle in (*self.loop._ready, *self.missed))
 
 
 class Loop(ControlledLoop):
-    """network: makes the connections that programs ask the loop for."""
+    """The event loop of all processes. ``network`` provides their connections."""
 
     def __init__(self):
         super().__init__()
@@ -159,14 +158,14 @@ class Loop(ControlledLoop):
     # ------------------------------------------------------------------------ what the world calls
 
     def later(self, delay_s, function, *args):
-        """Call a function as the world, whoever asks for it."""
+        """Schedule a call outside any process, so that a kill or a pause does not affect it."""
         return self.call_later(delay_s, function, *args, context=self.world.copy())
 
     def run_again(self, handles):
         self._ready.extend(handles)
 
     def run(self, seconds, until=lambda: False):
-        """Run for so long, or until a condition holds. Returns whether it holds."""
+        """Run for ``seconds``, or until the condition is true. Return whether it became true."""
         end_s, ready, timers = self._now_s + seconds, self._ready, self._timers
         while not until():
             if not ready:

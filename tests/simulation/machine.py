@@ -1,7 +1,7 @@
-"""A machine: its clocks, its disk, and the threads of the stores on it.
+"""A simulated machine: its clocks, its disk, and the threads of its stores.
 
-The store is the real one, on SQLite. Only its threads are simulated: a job runs whole at one
-moment, and its caller hears of it at a later one. A kill may come before either.
+The store is the real SQLite store, and only its threads are simulated. A job runs atomically after
+a random delay, and its caller gets the result after another delay. A kill can come during either.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ DISK_BYTES = 64 << 30
 
 
 class Disk(Enum):
-    """What a disk does."""
+    """The health of a disk."""
 
     SOUND = "is sound"
     STALLED = "is stalled"
@@ -36,7 +36,9 @@ _FREE_BYTES = {Disk.NEARLY_FULL: 20 << 20, Disk.FULL: 1 << 20}
 
 
 class Machine:
-    """directory: stands for its disk.
+    """The clocks and the disk that outlive a broker process.
+
+    directory: stands for its disk.
 
     commit_s: about how long a commit takes. A read takes a quarter of it.
     wrong_by_s: how far its wall clock is ahead.
@@ -82,7 +84,7 @@ class Machine:
             self.loop.call_soon(job, context=process.context.copy())
 
     def holds_back(self, job):
-        """Whether the disk is stalled. Then the job is called again when that has changed."""
+        """Return whether the disk is stalled. If so, retry the job when its state changes."""
         if self.disk is Disk.STALLED:
             self._stalled.append((CURRENT.get(), job))
         return self.disk is Disk.STALLED
@@ -118,7 +120,7 @@ class _CountedTxn:
 
 
 class _Database:
-    """A database (storage.rows.kv) on the disk of a machine."""
+    """Wraps a database to count the rows accessed and to inject the machine's disk faults."""
 
     def __init__(self, machine, database):
         self._machine = machine
@@ -152,7 +154,7 @@ class _Database:
         return 0
 
     def sync(self):
-        """No power fails here."""
+        """Do nothing, because power cuts are not simulated."""
 
     def close(self):
         if self._is_open:

@@ -1,6 +1,7 @@
-"""TCP between the processes of a world, and its clients.
+"""Simulated TCP between the processes and clients of a world.
 
-Bytes arrive in order, after a delay, and sometimes in pieces. So do the connections of one host.
+Bytes arrive after a random delay, and sometimes in pieces. All data from one host to another
+arrives in order, even across connections.
 """
 
 from __future__ import annotations
@@ -189,14 +190,14 @@ class Endpoint(asyncio.Transport):
 
 
 class Network:
-    """delay_s: about how long bytes are on their way."""
+    """Connects endpoints. ``delay_s`` is the average one-way latency."""
 
     def __init__(self, loop, chance, delay_s):
         self.loop = loop
         self.chance = chance
         self.delay_s = delay_s
         self.send_buffer_bytes = 0
-        """A broker's socket is busy while more is on its way to a client. 0 = no limit."""
+        """A broker's writes pause while more bytes are in transit to a client. 0 = no limit."""
         self.on_drained = lambda _port, _since: None
         """Is called when a socket to the client at this port is no longer busy."""
         self.after_write = lambda _host, _data: None

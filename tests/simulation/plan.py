@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Step(NamedTuple):
-    """``who`` calls its method ``verb``, so many seconds after the last step.
+    """``who`` calls its method ``verb``, ``after_s`` seconds after the previous step.
 
     who: a client, or "operator" for the deployment.
     """
@@ -26,7 +26,9 @@ class Step(NamedTuple):
 
 @dataclass
 class Plan:
-    """kind: of the deployment.
+    """The configuration and the steps of one simulated run.
+
+    kind: of the deployment.
 
     features: those that the seed has drawn, for the report of what was reached.
     options: of the plugin, and amqtt's ``session_expiry_interval``.
@@ -45,7 +47,7 @@ class Plan:
     steps: list = field(default_factory=list)
 
     def chance(self, purpose):
-        """Return random numbers for one purpose. What one draws changes nothing for the others."""
+        """Return a seeded random generator that is independent of those for other purposes."""
         return random.Random(f"{self.kind} {self.seed} {purpose}")  # noqa: S311 - no secret
 
     def to_json(self):

@@ -1,4 +1,4 @@
-"""The facts of a campaign with real processes and real time, for the simulation's oracle."""
+"""Records the packets of a test with real processes, for the simulation's oracle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ SHOWN_MAX = 20
 
 
 class Recording(Facts):
-    """The oracle is told that anything may be late, so the speed of the machine does not count.
+    """Facts in real time. The oracle is told that anything may be late, so machine speed is
+    ignored.
 
     reached: how often the oracle has granted each exception, and what else it has counted.
     """

@@ -1,4 +1,4 @@
-"""The plans that are kept: of fixed faults, of mutations, and of faults that are still open."""
+"""Replays the saved plans. Regressions must pass; mutations and open faults must be caught."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.simulation.plan import Plan
 PLANS = Path(__file__).with_name("plans")
 SHRINK_RUNS = 30
 TIMINGS = 40
-"""A race may need other delays than it once did. So many are tried."""
+"""The number of seeds to try per plan, because a code change can shift the timing of a race."""
 
 
 def _read(folder, name):

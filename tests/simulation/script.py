@@ -1,8 +1,9 @@
-"""Draws the clients of a plan, and the steps that they and the operator take.
+"""Generates the random clients of a plan, and the steps that they and the operator take.
 
-A script is a few *episodes*. Each gives one device a backlog, and then takes some random steps that
-mostly concern that device, its filter and its topic: so steps meet. A seed gives each kind of step
-a weight of its own, often 0. A step often follows the last one within a commit.
+A script has a few *episodes*. Each gives a device a backlog, and then makes random *moves* of one
+or more steps. Most moves concern the same device, filter and topic, so that they interact. Each
+seed gives each kind of move its own weight, often 0. To provoke races, steps are often less than
+one commit apart.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from tests.simulation.last_packets import LastPacket
 from tests.simulation.plan import Step
 
 WATCHER = "backend"
-"""It has a persistent session for events, receipts and wills."""
+"""The client whose persistent session receives events, receipts and wills."""
 SENDER = "app"
 COMMANDER = "commander"
 NO_LOCAL = 0x04
@@ -31,7 +32,7 @@ RESTARTED_WITH = ("max_held", "max_history", "retain_for", "rules", "windows", "
 
 
 class Script:
-    """moves: method -> its weight. A move adds one step or a few."""
+    """Writes the steps of a plan. ``moves`` maps the method of each move to its weight."""
 
     def __init__(self, plan):
         self.plan = plan
@@ -369,7 +370,7 @@ class Script:
             self.add(who, "disconnect", 0.1)
 
     def visit(self):
-        """A device connects, takes little, leaves, and perhaps starts anew."""
+        """A device connects, acknowledges at most one message, leaves, and may start clean."""
         who = self.device()
         self.add(who, "connect", pace="withholding", window=1)
         if self.maybe(0.5):  # with QoS 2, its PUBCOMP is then missing
@@ -397,7 +398,7 @@ class Script:
             self.leave(who)
 
     def flap(self):
-        """A device does something, and is gone before the answer."""
+        """A device sends a request, and disconnects before the answer."""
         who = self.device()
         if self.maybe(0.5):
             self.add(who, "connect")
@@ -414,7 +415,7 @@ class Script:
             self.add(SENDER, "publish", topic=self.topic, retain=True, empty=number % 2 == 1)
 
     def rush(self):
-        """A device that was away does something behind its CONNECT, and may miss the CONNACK."""
+        """A returning device sends a packet right after its CONNECT, and may miss the CONNACK."""
         who = self.device()
         self.add(who, "hang_up")
         if self.maybe(0.4):
@@ -497,7 +498,7 @@ class Script:
         self.wait(2.1)
 
     def choke(self):
-        """A device hangs up at its backlog, again and again."""
+        """A device repeatedly disconnects without acknowledging, using up delivery attempts."""
         who = self.device()
         self.add(who, "subscribe", filters=[[self.topic, 1]])
         self.add(who, "pace", 0.1, pace="withholding")
@@ -515,7 +516,7 @@ class Script:
         self.add(who, "subscribe", filters=[[name, 1] for name in names[1:]])
 
     def stumble(self):
-        """A device dies, and does so again while it connects."""
+        """A device with a will loses its connection, and loses the next one during CONNECT."""
         who = self.device()
         will = {"topic": f"state/{who}", "qos": 1, "delay_s": 2}
         self.add(who, "connect", will=self.maybe(0.7) and will)

@@ -1,4 +1,4 @@
-"""Where the broker meets the operating system, the simulation stands in its place.
+"""Patches the broker's clocks, randomness, disk and HTTP, so that a simulation is deterministic.
 
 ``install`` changes this Python process for good, so worlds run in a process of their own. That
 process also needs PYTHONHASHSEED=0: the order of a set of bytes depends on it.
@@ -54,7 +54,7 @@ class _Time:
         return CURRENT.get().machine.uptime_s()
 
     def sleep(self, _seconds):
-        """No other thread waits for the interpreter."""
+        """Do nothing, because there are no other threads to yield to."""
 
 
 class _TrueTime:
@@ -68,7 +68,7 @@ class _TrueTime:
 
 
 class _Datetime(datetime):
-    """PyJWT reads the clock itself."""
+    """Gives PyJWT the simulated time."""
 
     @classmethod
     def now(cls, tz=None):
@@ -140,7 +140,7 @@ def holders(constant):
     home, _, name = constant.rpartition(".")
     modules = {module.__name__: module for module in _modules()}
     if not hasattr(modules.get(home), name):
-        return []  # a test names it
+        return []  # test_coverage.py reports a constant that no longer exists
     value = getattr(modules[home], name)
     importers = (
         module
@@ -152,7 +152,7 @@ def holders(constant):
 
 @contextmanager
 def seeded(seed, constants):
-    """Make chance repeat, and give the broker's constants other values."""
+    """Seed all randomness, and override the broker's constants during a block."""
     install()
     _serials.clear()
     _bytes.seed(seed)

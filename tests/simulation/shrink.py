@@ -71,7 +71,7 @@ class _Shrinker:
 
 
 def shrink(plan, fails, runs_max):
-    """fails: runs a plan, and returns whether it has the fault."""
+    """Return a smaller plan for which ``fails(plan)`` is true, in at most ``runs_max`` runs."""
     shrinker = _Shrinker(plan, fails, runs_max)
     shrinker.drop_steps()
     shrinker.drop_settings()

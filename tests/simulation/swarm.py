@@ -1,6 +1,7 @@
-"""Each seed draws its own features, options and constants, so small that they are reached.
+"""Swarm testing: each seed draws its own subset of features, options and constants.
 
-An option is in ``FEATURES``, in ``ELSEWHERE`` or in ``IRRELEVANT``; a test sees to that.
+Limits get values so small that a short run reaches them. test_coverage.py checks that every option
+of the broker is in ``FEATURES``, ``ELSEWHERE`` or ``IRRELEVANT``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The simulation keeps up with the broker and its manual."""
+"""The options, constants and quotations that the simulation lists match the broker and its docs."""
 
 from __future__ import annotations
 

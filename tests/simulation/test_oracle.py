@@ -1,7 +1,8 @@
-"""The oracle, as the campaigns with real processes use it: it finds each fault in written facts.
+"""The simulation's oracle accepts correct packet sequences, and reports each kind of violation.
 
-A scenario is a list of steps, each a method of ``Scenario`` with arguments. Before it ``pub`` and
-``sub`` are online, and ``sub`` has subscribed to ``t/#`` with QoS 2.
+No broker runs: the sequences are written by hand. A scenario is a string of steps, separated by
+semicolons. Each step names a method of ``Scenario`` and its arguments. At the start, the clients
+``pub`` and ``sub`` are online, and ``sub`` has subscribed to ``t/#`` with QoS 2.
 """
 
 from __future__ import annotations
@@ -54,7 +55,12 @@ MESSAGES = {
 
 
 class Scenario:
-    """``name:`` before a step makes that client the subscriber. Last words are options."""
+    """Records the facts for a string of steps.
+
+    The prefix ``name:`` makes that client the subscriber from that step on. Among a step's options,
+    "absent" means Session Present 0, "brief" a session expiry of 2 s, and "unanswered" that the
+    broker's reply is missing.
+    """
 
     def __init__(self, options):
         self.now = 1.0
@@ -127,7 +133,7 @@ class Scenario:
         self._note(Got, Pubrel(self._publish(name, options).packet_id))
 
     def deliver(self, name, *options):
-        """A whole handshake."""
+        """Record a delivery to the subscriber with its complete QoS handshake."""
         self.arrive(name, *options)
         self.answer(name, *options)
         if (packet := self._publish(name, options)).qos == 2:

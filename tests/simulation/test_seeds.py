@@ -1,4 +1,4 @@
-"""Fixed seeds find nothing, reach every rare state, and replay exactly."""
+"""Runs the simulation: fixed seeds break no promise, reach every rare state, and replay exactly."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 pytestmark = pytest.mark.campaign
 
 SEEDS = {"single": "1-400", "crowd": "1-16", "bridge": "1-130", "shards": "1-75", "cluster": "1-40"}
-"""Of each kind of deployment. A change of the broker or of a script gives them other worlds."""
+"""The seeds for each kind of deployment. Their worlds change with the broker and the scripts."""
 
 
 def test_a_seed_replays_exactly_whatever_ran_before(simulate):

@@ -1,4 +1,4 @@
-"""Tells what happened in a world, for a person."""
+"""Formats the plan, packets and findings of a simulated run as a readable trace."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def _sentence(fact, links):
 
 
 def happenings(facts, findings, log=()):
-    """Return a line for each fact up to the first finding. Those of little news are left out."""
+    """Return a line for each fact up to the first finding, without noise such as pings."""
     links, lines, readers = {}, [], set()
     for fact in facts:
         if type(fact) is kinds.Sent and fact.link not in links:

@@ -1,4 +1,8 @@
-"""A world runs one plan: the steps, then an end without faults, then the oracle."""
+"""A *world* is one simulated run of a plan.
+
+The world takes the plan's steps, ends all faults, and lets every client return for its backlog. The
+oracle then checks the recorded facts.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ MEMORY = Path("/dev/shm")  # noqa: S108 - only for speed
 FLOW_S = 120.0
 """How much longer than TIMEOUT_S messages may keep coming: small limits make a backlog slow."""
 TIMEOUT_S = 60.0
-"""What has not happened so long after the last fault will never happen."""
+"""The longest wait for progress after the last fault."""
 LIMITS_S = 2.5
 """Time for the limits to act, before anybody returns."""
 OVERDUE_S = 11.0
@@ -35,7 +39,7 @@ DRAIN_S = 7.0
 
 
 class _Log(logging.Handler):
-    """Keeps the log of the brokers. An exception in it is a bug, and so is a payload."""
+    """Collects the brokers' log, and fails the world if the log has an exception or a payload."""
 
     def __init__(self, world):
         super().__init__()
@@ -56,7 +60,9 @@ class _Log(logging.Handler):
 
 
 class World:
-    """findings: what is wrong.
+    """The clients, network and deployment of one run, and its results.
+
+    findings: what is wrong.
 
     known: what is wrong because of a fault that is known to be open.
     reached: how often each rare state occurred.
@@ -99,7 +105,7 @@ class World:
 
     @property
     def digest(self):
-        """The same for two runs only if the same packets came at the same times."""
+        """A hash of all packets and their times, which shows whether two runs were identical."""
         packets = ((fact.at, repr(fact.packet)) for fact in self.facts if hasattr(fact, "packet"))
         return hashlib.sha256(repr([*packets, self.loop.turns]).encode()).hexdigest()[:12]
 
@@ -186,7 +192,7 @@ class World:
             self.deployment.inspect()
 
     def _serve(self, clients, quiet_s):
-        """Keep clients online until no message has come for so long."""
+        """Keep clients online until they are idle for ``quiet_s``. Return False on timeout."""
         end_s, fewest = self.loop.time() + TIMEOUT_S, inf
         busy_s = 0.0
         while self.loop.time() < min(max(end_s, busy_s + TIMEOUT_S), end_s + FLOW_S):

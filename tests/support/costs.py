@@ -14,8 +14,7 @@ PRODUCT: Final = tuple(str(Path(package.__file__).parent) for package in (broker
 
 
 class Steps:
-    """Counts the broker's trace events during a ``with`` block, including those of store
-    threads."""
+    """Counts the broker's trace events during a ``with`` block, also in store threads."""
 
     def __enter__(self):
         self.count = 0

@@ -151,8 +151,7 @@ class Ended(NamedTuple):
 
 
 class Serving:
-    """A running `serve`. ``line`` is its first line of output; ``out`` and ``err`` have the
-    rest."""
+    """A running `serve`. ``line`` is its first output line; ``out`` and ``err`` have the rest."""
 
     def __init__(self, process: Process, line: str, out: IO[str], err: IO[str]) -> None:
         self.process = process

@@ -1,6 +1,7 @@
-"""The thread that commits in a cluster waits for the log in the middle of a transaction.
+"""Simulates the blocking waits of a cluster's commit thread, without real threads.
 
-Here its job runs in a greenlet, which hands over to the event loop for as long as it waits.
+That thread waits for the replicated log in the middle of a transaction. Here each job runs in a
+greenlet, which switches to the event loop while it waits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""What the oracle has to know of a bridge. To it, both brokers are one that is slow."""
+"""The oracle's additional checks (``findings``) and exemptions (``excuse``) for bridges.
+
+The common rules treat the gateway (``edge``) and the remote broker (``hub``) as one slow broker.
+This module also checks dead letters, loops, and that retained messages converge. Each ``_why_*``
+function returns the documented sentence that allows a deviation, or None. A *write* is a retained
+PUBLISH, and a *round* is the time between two moments at which the bridge was idle.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +64,7 @@ def _is_outbound(message):
 
 
 def _upsets(bridged, message):
-    """Return what has happened to the bridge's sessions in the round of a message."""
+    """Return the session losses and renames of the bridge in the round of a message."""
     begin, end = bridged.round_of(message.sent)[0], bridged.round_of(message.routed)[1]
     return [one for one in bridged.upsets if begin < one.begin < end]
 
@@ -68,7 +74,7 @@ def _is_dead(bridged, message):
 
 
 def _is_odd(bridged, message):
-    """Whether one of the brokers may refuse a message for what it is."""
+    """Whether a broker may refuse a message for its size, topic or RETAIN flag."""
     size, habits = message.size + PACKET_OVERHEAD_BYTES, bridged.remote and bridged.remote.habits
     if message.retain and "max_retained_messages" in bridged.hub_options:
         return True
@@ -126,12 +132,12 @@ def _may_be_missed(bridged, write):
 
 
 def _taken(write):
-    """A publisher may repeat a message long after its first PUBLISH."""
+    """Return when a write was acknowledged, or else sent. It may be resent much later."""
     return write.accepted if write.accepted < inf else write.sent
 
 
 def _converged(bridged, evidence, topic):
-    """Both brokers have the same value. It is the newer one, if the bridge can know which."""
+    """Check that both brokers retain the same message, and the newest if the order is known."""
     writes = [one for one in evidence.messages.values() if one.topic == topic]
     if not writes or "max_retained_messages" in bridged.hub_options:
         return

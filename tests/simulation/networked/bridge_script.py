@@ -1,4 +1,4 @@
-"""Draws a gateway with a bridge, its hub, and what happens to both.
+"""Generates random plans for a gateway that has a bridge to a remote broker, the *hub*.
 
 A script is a few *rounds* of traffic and faults. After each the bridge has time to settle.
 Options that begin with "bridge." are those of the bridge, and "hub." has the hub's.
@@ -140,7 +140,7 @@ class BridgeScript:
         self._send("office", self.chance.choice(IN))
 
     def send_odd(self):
-        """A message that one of the brokers may not take, between others."""
+        """Publish a message that one of the brokers may refuse, among ordinary messages."""
         chance = self.chance
         who, others = chance.choice([("sensor", self.send_up), ("office", self.send_down)])
         odd = [("up/odd", 0), ("up/a\r", 0), ("up/a", LARGE_BYTES // 2)]
@@ -171,7 +171,7 @@ class BridgeScript:
             self.add(who, "publish", after_s, topic=topic, qos=qos, retain=True)
 
     def cross_a_fetch(self):
-        """Retained messages flow while the bridge fetches, and perhaps the uplink breaks again."""
+        """Publish retained messages while the bridge downloads them, and perhaps cut the uplink."""
         chance = self.chance
         self.add("operator", "cut")
         self.add("operator", "await_fetch", is_early=chance.random() < 0.5)
@@ -194,7 +194,7 @@ class BridgeScript:
         self.add("operator", "settle")
 
     def upgrade(self):
-        """The hub changes a value while the gateway is down, and that returns without notes."""
+        """The hub changes a value while the gateway restarts without its stored bridge state."""
         topic, qos = self.chance.choice(STATE["office"]), self.chance.choice([0, 1])
         self.add("sensor", "publish", topic=STATE["sensor"][0], retain=True)
         self.add("operator", "settle")
@@ -202,7 +202,7 @@ class BridgeScript:
         self.add("office", "publish", 0.5, topic=topic, qos=qos, retain=True)
 
     def restore(self):
-        """The last round: values change, and then one broker forgets that, or everything."""
+        """Add a last round, in which values change and then one broker is restored or wiped."""
         chance = self.chance
         node = 0 if "foreign" in self.plan.features else chance.choice([0, 1, 1])
         self.retain()

@@ -1,4 +1,7 @@
-"""A gateway with a bridge to its hub, which is a second broker of this kind or a foreign one."""
+"""The deployment ``bridge``: a gateway (``edge``) with a bridge to a remote broker (``hub``).
+
+The hub is a second amqtt-durable, or the stand-in for other brokers in ``remote.py``.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ from tests.simulation.networked import bridge_rules, bridge_script, remote, upli
 from tests.simulation.networked.servers import Servers, Span
 
 SETTLED_S = 20.0
-"""Longer than each pause of a bridge before it tries something again."""
+"""A bridge that is idle for this long has settled: all its retry delays are shorter."""
 BLOCKED_S = 250.0
 OF_BRIDGE = {"client_id": remote.BRIDGE.decode(), "max_reconnect_delay": 2}
 
 
 async def create_connection(loop, protocol_factory, host, port, ssl=None):
-    """Take the place of the event loop's."""
+    """Replace ``loop.create_connection`` with a connection over the simulated network."""
     del ssl
     endpoint = loop.network.dial("edge", (host, port))
     if endpoint is None:
@@ -44,13 +47,15 @@ def _patterns(qos=2, state_qos=1, *, overlap=False):
 
 
 class Bridged(Servers):
-    """settled: the times at which the bridge had done all that it had to.
+    """Runs both brokers, and records what ``bridge_rules.py`` needs.
 
-    upsets: when the hub has "lost" the bridge's session, and when the bridge was "renamed".
-    upgrades: when the bridge has lost its notes.
-    forgotten: the span that a broker has lost with its store, None = none has.
-    dead_letters: the names of those of the gateway, at the end.
-    losses: those that the gateway has recorded. losses_before: how many before ``forgotten``.
+    settled: the times at which the bridge had no work left.
+    upsets: when the hub lost the bridge's session, and when the bridge was renamed.
+    upgrades: when the bridge lost its stored state.
+    forgotten: the period that a broker lost through a restore or a wipe, or None.
+    dead_letters: the topic and key of each of the gateway's dead letters.
+    losses: the losses that the gateway has recorded.
+    losses_before: the number of those losses before the restore or wipe.
     """
 
     kind = "bridge"
@@ -122,7 +127,7 @@ class Bridged(Servers):
 
     @property
     def version(self):
-        """That of MQTT on the uplink."""
+        """The MQTT version that the bridge uses."""
         return min(self.bridge.get("version", 5), self.hub_options.get("version_max", 5))
 
     @property
@@ -141,7 +146,7 @@ class Bridged(Servers):
             self.uplink.gateway_ends()
 
     def ask(self, name, **arguments):
-        """The oracle cannot know the counts of two brokers."""
+        """Skip admin requests, because the oracle cannot predict the counts of two brokers."""
 
     def heal(self):
         world = self.world
@@ -201,7 +206,10 @@ class Bridged(Servers):
                 line.cut(inf)  # the rest of the world would only repeat it
 
     def _report(self):
-        """A hub with a full disk takes a message without subscribers, too. So it gets one."""
+        """Publish a valid message that has a subscriber at the hub.
+
+        Without a subscriber, even a hub with a full disk would accept the message.
+        """
         clients = self.world.clients
         if self.forgotten and not clients.keys() & {"archive", "logger"}:
             clients["logger"] = Client(self.world, "logger", {"expiry_s": 0})
@@ -222,14 +230,17 @@ class Bridged(Servers):
         self.world.loop.run(4, lambda: (line.pings if is_early else line.subscribes) > before)
 
     def crash_remote(self):
-        """Only if the gateway has what is in flight. Else the hub would lose that itself."""
+        """Crash the hub, but only if the gateway has received the message in flight.
+
+        Otherwise the hub itself would lose that message.
+        """
         lost, self.uplink.last_lost = self.uplink.last_lost, None
         if self.remote is not None and lost == ("edge", "PUBREC") and not self.uplink.is_connected:
             self.facts.add(Noted, "the hub crashes")
             self.remote.crash()
 
     def upgrade(self):
-        """Stop the gateway without the notes of its bridge, as an earlier release or an import."""
+        """Restart the gateway without its stored bridge state, as after an upgrade or an import."""
         edge = self.edge
         if edge.is_up:
             (name,) = edge.options["bridges"]
@@ -273,7 +284,7 @@ class Bridged(Servers):
         self.start_after(one, 0.1)
 
     def _replace_clients(self, node):
-        """The clients of a broker with an empty disk do not return. Another one reports."""
+        """Remove the clients of a wiped broker, and let a new client publish instead."""
         clients, is_edge = self.world.clients, node is self.edge
         for name in [one for one in clients if (one in bridge_script.AT_EDGE) == is_edge]:
             del clients[name]
@@ -288,13 +299,13 @@ class Bridged(Servers):
             self.upsets[-1] = self.upsets[-1]._replace(what="may have lost")
 
     def rename(self):
-        """Start the gateway with a bridge that has the old client id, and nothing else of it."""
+        """Restart the gateway with a new name for the bridge, but the same client id."""
         self.facts.add(Noted, "the bridge is renamed")
         self.upsets.append(Span(None, "renamed", self.facts[-1].at))
         self.edge.options = self.options | {"bridges": {f"hub{len(self.upsets)}": self.bridge}}
         self.kill()
 
     def round_of(self, at):
-        """Return the last time before another at which the bridge had settled, and the next."""
+        """Return when the bridge last settled before ``at``, and when it next settled."""
         before = max((one for one in self.settled if one < at), default=0.0)
         return before, min((one for one in self.settled if one > at), default=inf)

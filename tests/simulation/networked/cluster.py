@@ -17,7 +17,7 @@ FAULTS = {"failovers": 0.7, "pauses": 0.4, "partitions": 0.4, "log_faults": 0.3,
 """Further features, and the share of seeds that have them."""
 FAILOVER_S = 2.2
 NOTICE_S = 5.0
-"""A node that is connected again finds out within this that it is no longer the owner."""
+"""A reconnected node learns within this time that it is no longer the owner."""
 REPLACED = "is not the owner any more"
 
 FORMER_OWNER = cite("former owner", "cluster", "after several seconds the owner disconnects")
@@ -41,7 +41,7 @@ class _NoSockets:
 
 
 class ClusterScript(ServersScript):
-    """In a step, node 0 is the owner of that moment."""
+    """Adds the faults of a cluster to a script. In a step, node 0 is the current owner."""
 
     restarted_with = ("windows", "webhook")  # a new owner may inherit the others
 
@@ -78,7 +78,7 @@ class ClusterScript(ServersScript):
 
 
 class Cluster(Servers):
-    """owner: the node that has last begun to serve."""
+    """Two or three nodes. ``owner`` is the node that most recently began to serve."""
 
     kind = "cluster"
     states = (
@@ -145,7 +145,7 @@ class Cluster(Servers):
         self.facts.add(Up, self.options)
 
     def _note_lost(self, old):
-        """To its sessions, an owner that was succeeded has crashed when its trouble began."""
+        """Record a replaced owner as killed when its fault began, as its sessions see it."""
         now = self.facts.tick()
         begins = (one.begin for one in self.spans if one.end > now - NOTICE_S)
         last_up = max(fact.at for fact in self.facts if type(fact) is Up)
@@ -155,7 +155,7 @@ class Cluster(Servers):
         self.begin(old, REPLACED)
 
     def excuse(self, finding, evidence):
-        """Until it knows of its successor, an owner passes its own clients' messages on."""
+        """Excuse findings caused by a former owner that did not yet know of its successor."""
         if finding.rule == "lost":
             return FORMER_OWNER if self._has_ended_unaware(finding, evidence) else None
         if finding.rule != "not-subscribed":

@@ -1,4 +1,4 @@
-"""The disk of the shared log. It has the records of the simulated NATS, and other files."""
+"""Simulates the free space on the disk of the shards' shared log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulation.machine import DISK_BYTES
 
 
 def space(_directory):
-    """``log_disk_bytes`` of a plan is the size at which the disk leaves the log no more room."""
+    """Return the disk's space. The log has no room left at the plan's ``log_disk_bytes``."""
     nats = CURRENT.get().machine.nats
     if not (most := nats.world.plan.speeds.get("log_disk_bytes")):
         return DiskSpace(DISK_BYTES, DISK_BYTES // 2)
@@ -18,7 +18,7 @@ def space(_directory):
 
 
 class WatchedLogDisk(LogDisk):
-    """Tells the world of a refusal, as the server does of its own."""
+    """Reports each record that is refused for lack of disk space."""
 
     def takes(self, size):
         if not (is_taken := super().takes(size)):

@@ -1,6 +1,7 @@
-"""NATS with JetStream, and the part of nats-py that the brokers use.
+"""A fake NATS server with JetStream, and the part of nats-py that the brokers use.
 
-One server stands for all. It keeps what it has acknowledged, and may lose all that is on its way.
+One server stands in for a whole NATS cluster. It never loses an acknowledged record, but may lose
+any message in transit.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from tests.simulation.loop import CURRENT
 
 
 class State(Enum):
-    """What the server does."""
+    """The health of the server."""
 
     SOUND = "is sound"
     DOWN = "is down"
@@ -40,7 +41,7 @@ class Message(NamedTuple):
 
 
 class _Refusal(Exception):
-    """args: the ``err_code``, the ``code`` and the description."""
+    """A JetStream API error, with the arguments ``err_code``, ``code`` and description."""
 
 
 def _matches(pattern, subject):
@@ -48,7 +49,9 @@ def _matches(pattern, subject):
 
 
 class Stream:
-    """records: number -> subject and data.
+    """A JetStream stream in memory.
+
+    records: number -> subject and data.
 
     record_bytes: what each record takes, whatever its data. 0 = the stream never fills.
     """
@@ -119,7 +122,9 @@ class Stream:
 
 
 class Server:
-    """pending_max: a paused process with more unread messages is dropped, as a slow consumer.
+    """Routes messages and serves the JetStream API.
+
+    pending_max: a paused process with more unread messages is dropped, as a slow consumer.
 
     record_bytes: see ``Stream``. It lets a few records fill a log of the least size.
     unreachable: the machines that nothing comes from or gets to.
@@ -173,7 +178,7 @@ class Server:
             connection.push(None)
 
     def receive(self, connection, item):
-        """item: a message, or the future of a ping."""
+        """Handle a client's message, or the future that stands for its ping."""
         if connection not in self.connections:
             return
         if self.state is State.FROZEN:

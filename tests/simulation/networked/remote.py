@@ -1,4 +1,7 @@
-"""A broker that is not ours. To the bridge it does what some real broker does (``HABITS``)."""
+"""A small MQTT broker that stands in for third-party brokers at the far end of a bridge.
+
+``HABITS`` lists the quirks of real brokers that a plan can turn on. They apply only to the bridge.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ HABITS = {
     "has_retain": True,
     "downloads": "all",  # "exact": a filter with a wildcard gets no retained messages (RabbitMQ)
     "dislikes": "",  # a "topic", a "control" character or a "size": see ``is_disliked``
-    "answer": "hang_up",  # to that: also "disconnect", or a reason code where there are any
+    "answer": "hang_up",  # to a disliked message; or "disconnect", or an MQTT 5 reason code
     "ack_delay_s": 0,  # acknowledgements that wait are lost with their connection
     "releases_late": False,  # it passes a QoS 2 message on at its PUBREL, as Mosquitto does
     "lags_with_qos1": False,  # a later message with another QoS may overtake, as with aedes
@@ -62,7 +65,10 @@ def is_disliked(habits, topic, size):
 
 @dataclass
 class _Session:
-    """unreleased: packet id -> the message that waits for its PUBREL, None = it was passed on."""
+    """The state of one session.
+
+    unreleased: packet id -> the message that waits for its PUBREL, None = it was passed on.
+    """
 
     subscriptions: dict = field(default_factory=dict)
     queue: deque = field(default_factory=deque)
@@ -74,7 +80,11 @@ class _Session:
 
 
 class Remote:
-    """habits: see ``HABITS``. new_sessions: when it has made one for the bridge."""
+    """The remote broker.
+
+    habits: overrides of ``HABITS``.
+    new_sessions: the times at which it created a session for the bridge.
+    """
 
     def __init__(self, world, habits):
         self.world = world
@@ -128,7 +138,7 @@ class Remote:
 
 
 class _Peer(asyncio.Protocol):
-    """One connection. Its methods with the name of a packet take that packet."""
+    """One connection. Each packet is handled by the method that is named after its type."""
 
     def __init__(self, remote, endpoint):
         self._remote = remote

@@ -1,4 +1,4 @@
-"""What deployments of several brokers share: each of them may be killed, paused or out of space."""
+"""Base classes for deployments of several brokers, which can each be killed, paused or full."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.simulation.script import RESTARTED_WITH, Script
 
 
 class Span(NamedTuple):
-    """A fault. where: a broker's ``Node``, or None for what they share."""
+    """The duration of a fault. ``where`` is a ``Node``, or None for a shared part such as NATS."""
 
     where: object
     what: str
@@ -69,7 +69,7 @@ def restart_process():
 
 
 class Servers(Deployment):
-    """A broker that has ended is started again. A step names a broker by its number, ``node``.
+    """Several brokers, which restart whenever they end. A step selects one by its number, ``node``.
 
     stand_ins: what else is replaced while such a world runs, by its full name.
     options: those of all brokers, without their sections ``shards`` and ``cluster``.
@@ -155,7 +155,7 @@ class Servers(Deployment):
             self.start_after(node, 0.1)
 
     def serves(self, node):
-        """Note that a broker takes clients."""
+        """Record that a broker accepts clients."""
         self.end(node, "is killed")
         self.end(node, "is stopped")
 
@@ -226,7 +226,7 @@ class Servers(Deployment):
         return self.nodes[number % len(self.nodes)]
 
     def kill(self, node=0, down_s=0.1, commits=0):
-        """Kill a broker now, or right after so many further commits."""
+        """Kill a broker now, or right after ``commits`` more commits."""
         one = self.node_of(node)
         if self.world.is_healed:
             return
@@ -244,7 +244,7 @@ class Servers(Deployment):
             self.stop_node(one, down_s)
 
     def reconfigure(self, options):
-        """Stop all brokers, and start them with other options. One that is None is removed."""
+        """Restart all brokers with changed options. A value of None removes its option."""
 
         def changed(old):
             return {name: one for name, one in (old | options).items() if one is not None}
@@ -285,7 +285,7 @@ class Servers(Deployment):
             self.world.loop.later(seconds, self._set_log, nats.State.SOUND)
 
     def _set_log(self, state):
-        """Brokers need a while to notice that NATS is back."""
+        """Set the health of NATS. A fault counts for one more second, while the brokers recover."""
         before = self.nats.state
         if before is not nats.State.SOUND:
             self.world.loop.later(1, self._end_log_fault, before)

@@ -1,4 +1,9 @@
-"""What follows when a client acts while its shard has not read an acknowledged message yet."""
+"""Excuses the oracle's findings that a lagging shard explains.
+
+A message is acknowledged once it is in the shared log, but a shard may read it much later. If a
+client subscribes, unsubscribes or reconnects meanwhile, its shard sees that action before the
+message. A client's *home* is the shard that has its session.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +30,7 @@ def excuse(shards, finding, evidence):
 
 
 def kills_before_position(shards, client, message, evidence):
-    """Return the kills of a client's home that may have kept it from storing that it has read a
-    message."""
+    """Return the kills after which a client's shard may have read a message again."""
     stored = evidence.time.by(message.routed)
     return [
         one
@@ -101,7 +105,7 @@ class _Lag:
         shards = self._shards
         spans = [one for one in shards.spans if one.where in (None, shards.home(client, one.begin))]
         busy = [(one.begin, one.end) for one in spans if any(why in one.what for why in _CAUSES)]
-        # a shard reads all before it serves, unless it starts in such trouble
+        # a shard catches up before it serves, unless it starts during one of these faults
         busy += [
             (one.begin, one.end)
             for one in spans
@@ -111,8 +115,7 @@ class _Lag:
         return first_free(sorted(busy), at - GRACE_S, GRACE_S + 1e-9) - 2e-9
 
     def is_read_again(self, finding):
-        """Whether a new session has begun while its shard lagged behind a kill, which may have
-        come before the position of a message was stored."""
+        """Whether a new session may have received a message that its shard reread after a kill."""
         if finding.rule not in ("twice", "of-an-old-session"):
             return False
         client, message = finding.client, finding.message
@@ -124,7 +127,10 @@ class _Lag:
         )
 
     def _has_subscribed(self, consumer, message, until):
-        """Whether a SUBSCRIBE may have come before a message for its shard. None = anybody's."""
+        """Whether a shard may have handled a later SUBSCRIBE before it read a message.
+
+        A ``consumer`` of None stands for any subscriber.
+        """
         return any(
             message.routed < one.asked < min(until, self._read_by(one.client, message.routed))
             for one in self._evidence.subscriptions

@@ -1,4 +1,9 @@
-"""What the oracle has to know of shards: further promises, and the manual's exceptions."""
+"""The oracle's additional checks (``findings``) and exemptions (``excuse``) for shards.
+
+A client's *home* is the shard that has its session. A shard is *given up* when the shared log no
+longer keeps messages for it, and its sessions are then reset. A *job* is a message for a shared
+subscription. An exemption is the sentence of the manual that allows a finding.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from tests.simulation.oracle.outcomes import DeliveryOutcomes
 from tests.simulation.oracle.timeline import GRACE_S
 
 START_S = 5.0
-"""A shard that can start serves within this."""
+"""A healthy shard starts within this time."""
 ANSWER_S = 5.0
 _SERVING = (f"has a disk that {Disk.NEARLY_FULL.value}", shard_lag.CATCHES_UP)
 """Troubles in which a shard serves its clients."""
@@ -66,7 +71,7 @@ def _is_at_home(shards, span, client):
 
 
 def _is_well(shards, client, begin, end):
-    """Whether nothing excuses the home of a client from serving it between two times."""
+    """Whether a client's shard and NATS had no disabling fault between two times."""
     return not _faults(shards, [shards.home(client, begin), None], begin, end)
 
 
@@ -81,7 +86,7 @@ def _faults(shards, places, begin, end):
 
 
 def _waits_for_others(shards, client, at):
-    """Whether the home of a client has not served since a joint start, and another one is sick."""
+    """Whether a client's shard is waiting for a faulty shard, in a start that needs all shards."""
     since = max((one for one in shards.joint_starts if one < at), default=None)
     return since is not None and any(
         one.begin < since + 1e-3 and one.end > at and _faults(shards, shards.nodes, at, at)
@@ -91,13 +96,13 @@ def _waits_for_others(shards, client, at):
 
 
 def _is_turned_away(link):
-    """Whether a CONNECT is refused, and not for a limit of its own."""
+    """Whether a CONNECT was refused for any reason except Quota Exceeded."""
     answers = (one.packet for one in link.packets if type(one.packet) is Connack)
     return any(one.reason not in (0, Reason.QUOTA_EXCEEDED) for one in answers)
 
 
 def _served(shards, evidence):
-    """One sick shard harms only its own clients, and a nearly full one still serves them."""
+    """Check that a faulty shard harms only its own clients, and a nearly full shard serves."""
     if evidence.time.lowest("max_connects_per_second") < inf:
         return
     for client, at in shards.refusals:
@@ -122,7 +127,7 @@ def _served(shards, evidence):
 
 
 def _present_after_giving_up(shards, evidence):
-    """A session that is reset because its shard was given up, has not resumed since."""
+    """Check that no session resumes between the give-up of its shard and the resulting reset."""
     for client, links in evidence.links.items():
         times = [one.begin for one in shards.given_up if _is_at_home(shards, one, client)]
         firsts = {}  # a client without a record may hear of its last loss again, much later
@@ -137,7 +142,7 @@ def _present_after_giving_up(shards, evidence):
 
 
 def _losses_of_groups(shards, evidence, outcomes):
-    """A group that a give-up has taken a member from is listed among the losses."""
+    """Check that a loss is listed for each group that lost a member when a shard was given up."""
     for member in (one for one in evidence.subscriptions if one.group and one.qos):
         for link in evidence.links[member.client]:
             if not (link.resume.endswith(RESET) and member.granted < link.opened < member.changed):
@@ -153,7 +158,7 @@ def _losses_of_groups(shards, evidence, outcomes):
 
 
 def _jobs_beside_members(evidence, outcomes):
-    """P15: a job with QoS 1 does not end with its members while one stays, on whichever shard."""
+    """P15: a group keeps a QoS 1 message as long as it has a member on any shard."""
     for event in evidence.events if not evidence.time.restores else ():
         key = base64.b64decode(event.fields.get("correlation_data") or "").decode()
         message, group = evidence.messages.get(key), event.fields.get("client_id")
@@ -230,7 +235,7 @@ def _wills_over_newer_messages(shards, evidence):
 
 
 def _lost(shards, outcomes, message, subscription):
-    """The oracle's exceptions for a restore and for a full queue are narrower with shards."""
+    """Apply the stricter rules of shards to losses from a restore or a full queue."""
     client, evidence = subscription.client, outcomes.evidence
     until = evidence.served(client, message.accepted)
     if until == inf or any(_is_at_home(shards, one, client) for one in shards.restored):
@@ -294,7 +299,7 @@ def _may_be_listed(shards, consumer):
 
 
 def _passed_over(shards, evidence, message, until):
-    """Return the spans after which a shard may lack a message, or what it has made of it."""
+    """Return the give-ups and restores through which a shard may have lost a message."""
     return [
         one
         for one in (*shards.given_up, *shards.restored)
@@ -315,7 +320,7 @@ def _has_met_failure(shards, message):
 
 
 def _lost_with_shard(shards, finding, evidence):
-    """A message may be lost with a shard that is given up, if somebody is told."""
+    """Return the sentence that allows a message to be lost together with a shard, or None."""
     consumer = finding.client
     spans = _passed_over(shards, evidence, finding.message, finding.at)
     if consumer in evidence.links:  # a restored shard joins at the end, and resets no session
@@ -334,7 +339,7 @@ def _lost_with_shard(shards, finding, evidence):
     if spans and _may_be_listed(shards, consumer):
         return LOSS_OF_GROUP
     if any(one.what == DISK_LOST and one.end < at for one in spans for at in shards.lost_logs):
-        return manual.UNCHECKED  # no seat is left to name the group, and all shards are restored
+        return manual.UNCHECKED  # no membership names the group any more, and all are restored
     return IN_MEMORY if _has_died_in_memory(shards, finding, evidence) else None
 
 

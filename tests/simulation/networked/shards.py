@@ -1,6 +1,8 @@
-"""Shards: the real ones, each a process with a disk of its own, over one simulated NATS.
+"""The deployment ``shards``: real shards, each with its own disk, over one simulated NATS.
 
-The deployment is their supervisor and their load balancer: a client reaches its home at once.
+``ShardScript`` generates the faults, and ``Shards`` carries them out. ``Shards`` also replaces the
+supervisor and the load balancer: each client connects directly to its *home*, the shard that has
+its session.
 """
 
 from __future__ import annotations
@@ -45,11 +47,11 @@ THEMES = (
     ("give_up", "retained", "wills"),
     ("small_log",),
 )
-"""Features that shards have to hold together."""
+"""Combinations of features. Each seed gets one combination, and further features by chance."""
 LOG_BYTES = 1 << 20
-"""Of a small log, after it was lowered."""
+"""The size limit of a small log, after ``lower_log`` has halved it."""
 NOTICE_S = 1.0
-"""After a fault, a shard knows within this how far it is behind."""
+"""After a fault, a shard learns within this time how far it is behind."""
 DRAINS_MAX = 12
 FULL_S = 1.5
 """A log that has refused nothing for so long has room again."""
@@ -226,7 +228,9 @@ class ShardScript(ServersScript):
 
 
 class Shards(Servers):
-    """refusals: when a client found its home without a listener.
+    """Runs the shards, and records what ``shard_rules.py`` needs.
+
+    refusals: when a client found its home without a listener.
 
     given_up: the spans for which a shard was given up, and the moments at which its disk died.
     restored: the spans from the backup of a shard to its restore.
@@ -341,8 +345,7 @@ class Shards(Servers):
             self._abandon(span, shard_rules.RESET)
 
     def _is_returning(self, node):
-        """Whether a shard has just removed its mark, and does not serve yet. Another one may write
-        that back."""
+        """Whether a starting shard has just cleared its given-up mark, which a peer may restore."""
         since = self.facts.tick() - shard_rules.START_S
         return not node.is_up and any(
             one.where is node and one.what != shard_rules.DISK_LOST and one.end > since
@@ -364,7 +367,7 @@ class Shards(Servers):
                 loop.later(NOTICE_S, self._watch_catching_up, node, due_s)
 
     def _watch_catching_up(self, node, due_s):
-        """A shard that is still behind after a fault is in trouble, as long as its pace allows."""
+        """Record a fault for as long as a shard is catching up, but not beyond ``due_s``."""
         shard = node.plugin.broker.shard if node.is_up else None
         if shard and shard.is_behind and self.world.loop.time() < due_s:
             self.begin(node, shard_lag.CATCHES_UP)
@@ -415,8 +418,7 @@ class Shards(Servers):
         self.facts.add(Down, "stopped")
 
     def drain(self, seconds):
-        """Receipts that are left may fill a tiny log a few more times, or pass tiny limits one by
-        one."""
+        """Wait until the remaining receipts are published, which tiny logs and limits make slow."""
         loop = self.world.loop
         for _ in range(DRAINS_MAX):
             begun_s = loop.time()
@@ -462,7 +464,7 @@ class Shards(Servers):
             self.ask_node(node, name, **arguments)
 
     def split(self, count):
-        """Stop the broker, and serve more shards. After a fault it may be refused."""
+        """Stop all brokers, and split the store into ``count`` shards. A fault may prevent that."""
         if any(node.machine.disk is not Disk.SOUND for node in self.nodes):
             return
         is_calm = self._is_calm

@@ -1,4 +1,8 @@
-"""The line between a bridge and its remote broker. It can be slow, and break at any packet."""
+"""A proxy between a bridge ("edge") and its remote broker ("hub"), which can be slow or break.
+
+The proxy also records the traffic that ``bridge_rules.py`` needs. A *fetch* is the download of
+retained messages that follows a SUBSCRIBE of the bridge.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ ADDRESS = "uplink", 1883
 PIECE_BYTES = 100
 FETCH_S = 3.0
 LONG_BYTES = 2500
-"""A line that is not steady breaks in the middle of a longer packet to the gateway."""
+"""An unsteady uplink breaks in the middle of any longer packet to the gateway."""
 KINDS = (
     *("", "CONNECT", "CONNACK", "PUBLISH", "PUBACK", "PUBREC", "PUBREL", "PUBCOMP", "SUBSCRIBE"),
     *("SUBACK", "UNSUBSCRIBE", "UNSUBACK", "PINGREQ", "PINGRESP", "DISCONNECT", "AUTH"),
@@ -20,7 +24,7 @@ KINDS = (
 
 
 def _split(data):
-    """Return the first packet and what follows it. None = it is not whole."""
+    """Return the first packet and the remaining bytes, or None if the packet is incomplete."""
     length = 0
     for index, byte in enumerate(data[1:5]):
         length |= (byte & 127) << 7 * index
@@ -65,7 +69,7 @@ class _Side(asyncio.Protocol):
         self._name = name
         self._unread = b""
         self._pieces = deque()
-        """Each with the first byte of the packet that it completes, else 0."""
+        """Queued pairs of data and the first byte of the packet that it completes, or else 0."""
 
     def data_received(self, data):
         self._unread += data
@@ -77,7 +81,7 @@ class _Side(asyncio.Protocol):
                 self._forward(packet, packet[0] if self._name == "hub" else 0)
 
     def _break_off(self, packet):
-        """The hub hears nothing more, so also no acknowledgement of this packet."""
+        """Forward half of a packet, and close the connection so that the hub receives no more."""
         world = self._uplink.world
         world.facts.add(Noted, f"the uplink breaks in the middle of {_described(packet)}")
         world.reached["a download breaks off"] += 1
@@ -122,7 +126,9 @@ class _Side(asyncio.Protocol):
 
 
 class Uplink:
-    """bytes_per_s: of the way to the gateway, 0 = any.
+    """Forwards the bridge's connections, and injects faults.
+
+    bytes_per_s: of the way to the gateway, 0 = any.
 
     is_steady: see ``LONG_BYTES``.
     busy_s: when it last carried anything but a ping.
@@ -224,7 +230,7 @@ class Uplink:
             self._is_fetch_unknown |= self._awaits_suback
 
     def _follow_value(self, publish):
-        """A message without DUP and its copy look like two new messages."""
+        """Record a retained message that arrives under two packet ids after a cut fetch."""
         key, (_, packet_id) = _key_of(publish), _topic_and_id(publish)
         if self._cut_s < self._subscribed_s + FETCH_S and not publish[0] & 8:
             self._behind_cut.setdefault(key, packet_id)
@@ -247,11 +253,11 @@ class Uplink:
             self._is_fetch_unknown = self._has_gateway_ended = True
 
     def cut_at(self, kind, down_s):
-        """Lose the next packet of a kind, and break."""
+        """Drop the next packet of this type, and then cut the connection."""
         self._trap = kind, down_s
 
     def cut(self, down_s):
-        """Break, and let no connection through for so long."""
+        """Cut the connection, and refuse new connections for ``down_s`` seconds."""
         self._trap, self._up_from_s = None, self.world.loop.time() + down_s
         self._cut_s = min(self._cut_s, self.world.loop.time())
         self.world.facts.add(Noted, f"the uplink is cut for {down_s} s")

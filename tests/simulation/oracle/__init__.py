@@ -1,4 +1,4 @@
-"""The oracle: what the manual promises, held against what clients and operators saw.
+"""The oracle: checks what clients and operators observed against the promises of the manual.
 
 It shares no logic with the broker. Where the facts leave open what the broker knew, it decides for
 the broker, so each finding is a broken promise. Each exception is a sentence in ``manual``.

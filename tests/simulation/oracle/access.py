@@ -1,4 +1,4 @@
-"""Logins that end, who may join a shared subscription, and rate limits."""
+"""Checks expired tokens, deleted users, the ACL of shared subscriptions, and rate limits."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _locked_out(evidence, answer):
 
 
 def _within_rate(evidence, link):
-    """No message is acknowledged sooner than the limit lets it pass, also on the next links."""
+    """Check that acknowledgements stay within the rate limit, even across reconnects."""
     time = evidence.time
     rate = time.rate()
     if rate == inf:

@@ -1,4 +1,4 @@
-"""The broker's accounts agree: drop counters, `sessions` and `trace` with receipts and arrivals."""
+"""Checks the admin API's drop counters, `sessions` and `trace` against receipts and deliveries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulation.oracle.events import watcher
 from tests.simulation.oracle.evidence import Finding
 
 SESSIONS = "session_*"
-"""Counters and receipts share the ends of sessions out differently, so the sums are compared."""
+"""Counters and receipts classify the end of a session differently, so only sums are compared."""
 COUNTERS = {
     **{name: name for name in ("expired", "superseded", "forbidden", "rejected", "retention")},
     **{name: name for name in ("too_large", "never_acknowledged", "queue_full")},
@@ -21,7 +21,7 @@ COUNTERS = {
 }
 """The reason of a receipt or of a counter -> the sum that it belongs to."""
 NEVER_COMES = {"lost", "expired", "superseded", "dead letter"}
-"""Outcomes of `trace`."""
+"""The outcomes of `trace` that say that a message will never be delivered."""
 
 
 def findings(evidence, outcomes):
@@ -57,7 +57,7 @@ def _receipts(evidence, outcomes):
 
 
 class _Counters:
-    """Each drop is counted once, with its reason, and nothing else is."""
+    """Checks that each drop counter lies between the certain and the possible number of drops."""
 
     def __init__(self, evidence, outcomes, receipts, answer):
         self._evidence = evidence
@@ -70,7 +70,7 @@ class _Counters:
         evidence, answer = self._evidence, self._answer
         readers = (one for one in evidence.subscriptions if one.name.startswith("$events/"))
         if any(map(self._may_have_lost_events, readers)):
-            return  # those are counted, too
+            return  # the counters would include an unknown number of dropped events
         counted, least, most = Counter(), Counter(), Counter()
         for reason, count in answer.result["dropped"].items():
             counted[COUNTERS.get(reason)] += count
@@ -121,7 +121,7 @@ class _Counters:
                 yield COUNTERS[reason]
 
     def _most(self, message):
-        """Yield each counter as often as the message may be in it."""
+        """Yield a counter's name once for each time that it may have counted the message."""
         outcomes, until = self._fates, self._answer.at
         receipts = (self._receipts or {}).get(message, [])
         yield from (COUNTERS.get(one.fields.get("reason")) for one in receipts)
@@ -182,7 +182,7 @@ class _Counters:
 
 
 def _counts_what_comes(evidence, outcomes, answer, row):
-    """A message that an offline session gets later was in its backlog."""
+    """Check that an offline session's reported backlog covers the messages that it got later."""
     client, time = row["client_id"], evidence.time
     since = answer.since - 3  # a list may have been counted a moment ago
     if "waits" not in row or evidence.links_in(client, since, answer.at):
@@ -230,7 +230,7 @@ def _traced(evidence, receipts, answer):
 
 
 def _names(evidence, consumer):
-    """Return the names in the receipts of a session or group, or none if others have them, too."""
+    """Return the client ids in a consumer's receipts, or nothing if they are ambiguous."""
     clients = {one.client for one in evidence.subscriptions if consumer in (one.client, one.group)}
     theirs = {one.group or one.client for one in evidence.subscriptions if one.client in clients}
     return {consumer, *clients} if theirs == {consumer} else ()

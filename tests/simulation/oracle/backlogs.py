@@ -1,7 +1,7 @@
-"""The least and the most that each consumer was owed, and the limits that this may have reached.
+"""Computes lower and upper bounds of each backlog, to decide whether a limit could delete from it.
 
-A limit is *necessary* for a session at a time if the most that it may be owed reaches that limit.
-For a limit of the whole history, backlogs that are certainly larger have to give way first.
+A limit counts as *necessary* for a session if the upper bound of its backlog exceeds the limit.
+Under a limit of the whole history, backlogs that are certainly larger must be deleted first.
 """
 
 from __future__ import annotations
@@ -16,21 +16,22 @@ from tests.simulation.oracle.timeline import GRACE_S, matches
 
 SINK = "$sink"
 OVERHEAD_BYTES = 160
-"""More than a message takes beside its payload, with its properties and encrypted."""
+"""An upper bound of a message's stored size beyond its payload, with properties and encryption."""
 EVENT_BYTES = 500
 EVENTS_A_LINK = 3
 """``connected``, ``disconnected``, and the end of a session."""
 STALE_SLACK_S = 0.1
 """A limit acts on what it has counted a moment ago."""
 MOMENTS_MAX = 60
-"""A longer history is looked at in so many spans, each with all that is owed during it."""
+"""A long run is checked in about this many intervals, each with all messages queued during it."""
 LIMITS = ("max_held_messages", "max_held_bytes", "max_messages", "max_bytes", "max_age")
 
 
 class Holding(NamedTuple):
-    """A consumer may be owed something between two times. what: the same for all consumers.
+    """A message or event that may be in a consumer's backlog from ``begin`` to ``end``.
 
-    told: by then the receipt is made. That may be long after a message has left the backlog.
+    what: identifies the message across consumers.
+    told: the latest time of its receipt, which may be long after ``end``.
     """
 
     what: object
@@ -46,13 +47,13 @@ def _amount(holdings, option):
 
 
 class Backlogs:
-    """A consumer is a client, a shared subscription, or SINK."""
+    """The bounds for each consumer: a client, a shared subscription, or SINK."""
 
     def __init__(self, evidence):
         self._evidence = evidence
         self._time = evidence.time
         self.takers = {message: evidence.met(message) for message in evidence.messages.values()}
-        """Message -> the subscriptions that it may have met."""
+        """Message -> the subscriptions that may have matched it."""
 
     # ---------------------------------------------------------------------------------- the most
 
@@ -204,7 +205,7 @@ class Backlogs:
         return max(message.sent, links[0].opened) if links else inf
 
     def most(self, consumer, at, until=0.0):
-        """Return what a consumer may be owed at a time, or later up to another one."""
+        """Return what may be in a consumer's backlog at ``at``, or at any time up to ``until``."""
         until = max(at, until)
         return [
             one for one in self.holdings.get(consumer, ()) if one.begin <= until and at < one.end
@@ -252,7 +253,7 @@ class Backlogs:
 
     @cached_property
     def dangers(self):
-        """Consumer -> (option, begin, end) for the times at which a limit may take from it."""
+        """Consumer -> (option, begin, end) for the periods in which a limit may apply."""
         found = defaultdict(list)
         if all(self._time.lowest(option) == inf for option in LIMITS):
             return found
@@ -287,7 +288,7 @@ class Backlogs:
         ]
 
     def _rest(self, option, most, least, consumer):
-        """Return the most that the history has, once all larger backlogs have given way."""
+        """Return an upper bound of the history's size once all larger backlogs are deleted."""
         own = _amount(most[consumer], option)
         has_copies = any(self._time.values("shards"))  # of a group
         kept = {
@@ -300,7 +301,7 @@ class Backlogs:
         return _amount(kept.values(), option) + min(_amount(of_sink, option), own)
 
     def necessary(self, consumer, begin, end):
-        """Return the limits that may have taken from a consumer between two times."""
+        """Return the limits that may have deleted a consumer's messages between two times."""
         return {
             option
             for option, first, last in self.dangers.get(consumer, ())

@@ -1,4 +1,4 @@
-"""A ``Commander`` sends each command once, and comes to know its true outcome."""
+"""Checks that a ``Commander`` publishes each command once, and reports its true outcome."""
 
 from __future__ import annotations
 

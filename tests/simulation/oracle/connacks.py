@@ -1,4 +1,4 @@
-"""The property ``resume`` of each CONNACK: a reason is true, and a due reason is not left out.
+"""Checks that the ``resume`` property of each CONNACK is true, and is present when it is due.
 
 These rules need the facts to name every restore and every loss of a store, and the clients that
 each concerns. So a deployment opts in (``Deployment.rules``).
@@ -26,7 +26,7 @@ CAUSES = {
 }
 """Each value of ``resume``, and the causes that justify it."""
 NOTICE_FACTOR = 10
-"""The broker remembers a deleted session for so many times its expiry interval."""
+"""The broker remembers a deleted session for this multiple of its expiry interval."""
 
 
 def findings(evidence, outcomes):

@@ -1,4 +1,4 @@
-"""What a session gives up is a dead letter, until a limit of dead letters deletes it."""
+"""Checks that messages out of delivery attempts become dead letters, within their limits."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _missing(evidence, answer, letters):
 
 
 def _may_be_from_memory(evidence, receipt):
-    """Return the sentence for a message that its client may have got of a group without a queue."""
+    """Return the exemption for a message that may have come from a group of clean sessions."""
     groups = {
         one.group
         for one in evidence.subscriptions

@@ -1,4 +1,8 @@
-"""Conservation, and what may arrive: only what is subscribed, once, within the window."""
+"""Checks that no message is lost, duplicated, or delivered when it should not be.
+
+A delivery needs a subscription, the right QoS and free send quota, and must not be expired,
+superseded or denied. ``evidence.py`` defines the terms and times that the checks use.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from tests.simulation.oracle.timeline import GRACE_S
 
 OF_SESSIONS = {manual.SESSION_RESET, manual.SESSION_EXPIRED, manual.SESSION_ENDED}
 TRANSIT_S = 0.3
-"""Without trouble, a client reads a packet within this."""
+"""Without a fault, a client reads a packet within this time."""
 
 
 def findings(evidence, outcomes):
@@ -41,7 +45,7 @@ def findings(evidence, outcomes):
 
 
 class _Progress:
-    """How far a client has come in the order in which the broker took the messages."""
+    """A client's progress through the messages, in the order in which the broker accepted them."""
 
     def __init__(self, evidence, client):
         self._sent, self._arrived = [0.0], [0.0]
@@ -54,13 +58,13 @@ class _Progress:
                 self._arrived.append(one.at)
 
     def passed(self, message):
-        """Return when the client first got a message from after this one was accepted."""
+        """Return when the client first got a message published after this message was accepted."""
         index = bisect_right(self._sent, message.accepted)
         return self._arrived[index] if index < len(self._sent) else inf
 
 
 def _conserved(evidence, outcomes, message, progress):
-    """P1, P2, P11, P15: what is owed arrives, unless the manual has a reason."""
+    """P1, P2, P11, P15: each subscriber gets an acknowledged message, unless excused."""
     owed = defaultdict(list)
     for one in outcomes.owed(message):
         owed[one.group or one.client].append(one)
@@ -106,7 +110,11 @@ def _without_harmless_restore(outcomes, message, subscription, ends):
 
 
 def _ends_in_group(outcomes, message, group, subscriptions, until):
-    """A group keeps a message while any member stays. What one member may do to it, ends it."""
+    """Return the valid reasons for a group not to deliver a message.
+
+    The end of a membership counts only if all members have left. Other reasons, such as a
+    rejection, count if they apply to any member.
+    """
     ends = [_ends(outcomes, message, one, until) for one in subscriptions]
     found = set().union(*ends) if all(ends) else set()
     for one in (
@@ -128,7 +136,7 @@ def _ends_in_group(outcomes, message, group, subscriptions, until):
 
 
 def _not_too_often(evidence, outcomes, message):
-    """P5, P10, P18."""
+    """P5, P10, P18: a message is delivered once per client and group, apart from resends."""
     groups = {one.group for one in outcomes.takers[message] if one.group}
     total = 0
     for client in {one.link.client for one in message.arrivals}:
@@ -179,7 +187,7 @@ def _retained_once(evidence, message):
 
 
 def _to_one_member(evidence, outcomes, message):
-    """P15: a group hands on only what a member has not acknowledged, and with QoS 2 not that."""
+    """P15: a group reassigns only unacknowledged messages, and never a QoS 2 message."""
     by_group = defaultdict(list)
     for arrival in message.arrivals if message.copies == 1 else ():
         client = arrival.link.client
@@ -294,7 +302,7 @@ def _of_subscriptions(evidence, outcomes, arrival, takers):
 
 
 def _within_window(link):
-    """[MQTT5-3.3.4-9], and no packet id for two messages at once."""
+    """Check Receive Maximum [MQTT5-3.3.4-9], and that in-flight packet ids are unique."""
     in_flight = set()
     for fact in link.packets:
         packet, kind = fact.packet, type(fact.packet).__name__
@@ -333,7 +341,7 @@ def _only_latest(evidence, outcomes, link):
 
 
 def _expired_in_flight(evidence, link):
-    """An expired message comes only if it was in flight, and no more were than the window has."""
+    """Check that no more expired messages are resent than can have been in flight."""
     unseen = [
         one.message
         for one in link.arrivals

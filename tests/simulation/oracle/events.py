@@ -1,4 +1,4 @@
-"""Receipts and presence, as a client saw them that was subscribed to ``$events/#`` throughout."""
+"""Checks receipts and presence events, as read by a client that has missed no event."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import matches
 
 OVERDUE_S = 8.0
-"""The receipt of an expired message comes within this: compaction waits about five seconds."""
+"""An expired message gets its receipt within this time. Compaction waits about five seconds."""
 SESSION_EVENTS = {"session_reset": "reset", "session_expired": "expired"}
 OF_SESSIONS = {"session_reset", "session_expired", "session_ended"}
 
@@ -61,7 +61,7 @@ def findings(evidence, outcomes):
 
 
 def _presence(evidence, subscription, events):
-    """Each accepted link has ``connected``, and each of those one ``disconnected``."""
+    """Check that each connection has one ``connected`` event, and then one ``disconnected``."""
     links = {link.address: link for links in evidence.links.values() for link in links}
     online, seen = {}, set()
     for event in events:
@@ -235,7 +235,7 @@ class _Receipts:
         return "" if reason in ends else "that cannot be its reason"
 
     def _has_no_successor(self, message, consumer):
-        """Whether no other message has taken the place of one in a queue in memory."""
+        """Whether no newer message can have superseded this message in an in-memory queue."""
         evidence, members = self._evidence, self._fates.members(consumer)
         links = (link for name in members or {consumer} for link in evidence.links.get(name, ()))
         if any(link.expiry_s for link in links) or any(self._time.values("shards")):
@@ -254,7 +254,7 @@ class _Receipts:
 
 
 def _was_sent(message, fields):
-    """Return who contradicts a receipt for nobody, if that says that the message was never sent."""
+    """Describe a delivery that contradicts a receipt which says that a message was never sent."""
     arrival = next((one for one in message.arrivals if not one.packet.retain), None)
     is_false = arrival is not None and message.copies == 1 and fields.get("in_flight") is False
     return f"it is not in_flight, and {arrival.link} got it" if is_false else ""

@@ -1,7 +1,8 @@
-"""The facts as links, messages, arrivals and subscriptions.
+"""Turns the recorded facts into the objects that the oracle's rules check.
 
-A client cannot know when the broker acts. So most things have two times: from one on they *may*
-hold, and from the other on they *certainly* do. inf = never.
+A *link* is one connection, and an *arrival* is a PUBLISH that a client has read. A client cannot
+know exactly when the broker acts. So most changes have two times: from the first they *may* be in
+effect, and from the second they *certainly* are. A time of ``inf`` means never.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ NO_PROPERTIES = Properties(())
 
 
 class Finding(NamedTuple):
-    """rule: a name for the kind of fault.
+    """A violation of a promise.
+
+    rule: a name for the kind of fault.
 
     client, message: what it is about, if anything.
     known: the open fault that explains it (``known``).
@@ -45,7 +48,9 @@ class Finding(NamedTuple):
 
 @dataclass(eq=False)
 class Link:
-    """opened, accepted: the times of CONNECT, and of a CONNACK that accepts it.
+    """One connection of a client.
+
+    opened, accepted: the times of CONNECT, and of a CONNACK that accepts it.
 
     left: when it ended for the client.
     alive: up to here the broker certainly had it, if it was accepted.
@@ -100,7 +105,7 @@ class Link:
 
     @property
     def is_silent(self):
-        """Whether its client has ended no delivery. For one that has, the broker claims ahead."""
+        """Whether the client has settled no delivery. Otherwise the broker may claim ahead."""
         return not any(
             one.answered < inf or (one.message and one.message.qos and not one.packet.qos)
             for one in self.arrivals
@@ -108,7 +113,7 @@ class Link:
 
     @property
     def watched(self):
-        """Up to here its client would have noticed its end: not if it was deaf until then."""
+        """The time until which the client was reading, and so would have noticed a disconnect."""
         deaf = (begin for begin, end in self.spans("deaf") if end + SLACK_S > self.left)
         return min(deaf, default=self.left)
 
@@ -121,11 +126,14 @@ class Link:
 
 @dataclass(eq=False)
 class Message:
-    """sent: its first PUBLISH. routed: by then the broker has taken it, or never will.
+    """A published message or a will.
 
-    copies: how often the broker may have taken it.
-    has_id: its payload or its topic says which message it is.
-    has_correlation: so does its Correlation Data.
+    sent: the time of its first PUBLISH.
+    accepted: the time of its first successful PUBACK or PUBREC.
+    routed: the time by which the broker has routed the message, if it ever does.
+    copies: how often the broker may have routed it, because the publisher resent it.
+    has_id: whether its payload or its topic identifies the message.
+    has_correlation: whether its Correlation Data identifies the message.
     reason: the Reason Code of its last acknowledgement.
     """
 
@@ -179,7 +187,9 @@ class Arrival:
 
 @dataclass(eq=False)
 class Subscription:
-    """asked, granted: the times of SUBSCRIBE and SUBACK.
+    """One topic filter of a SUBSCRIBE.
+
+    asked, granted: the times of SUBSCRIBE and SUBACK.
 
     name: as the client wrote it. group: the same for a shared subscription, else "".
     changed: when the client next asked for anything about this filter.
@@ -241,15 +251,16 @@ class Event(NamedTuple):
 
 
 def key_of(publish):
-    """Return what a message is known by, "" = nothing."""
+    """Return the key that identifies a message, or "" if it has none."""
     return (publish.payload.partition(b" ")[0] or publish.topic.partition(b"/empty/")[2]).decode()
 
 
 class Evidence:
-    """links: client -> its links, in their order. So are all other lists.
+    """The facts of a run, indexed for the rules.
 
-    requests: client -> filter -> its subscriptions and unsubscriptions that were not refused.
-    refused: the subscriptions that were.
+    links: client -> its connections, in order.
+    requests: client -> filter -> its subscribe and unsubscribe requests that were not refused.
+    refused: the refused subscriptions.
     """
 
     def __init__(self, facts, reached):
@@ -290,7 +301,7 @@ class Evidence:
         return self._by_number[number]
 
     def grants(self, sentence):
-        """Count an exception of the manual, if there is one."""
+        """Return whether there is an exemption (``sentence`` is not None), and count its use."""
         if sentence is not None:
             self.reached[sentence.name] += 1
         return sentence is not None
@@ -544,7 +555,7 @@ class Evidence:
                 one.until = min(one.until, link.gone)
 
     def _index(self):
-        """A campaign has a thousand clients, or thousands of links and subscriptions of one."""
+        """Build indexes, because a campaign may have thousands of links and subscriptions."""
         self._link_spans = {
             client: Spans((link.opened, link.gone, link) for link in links)
             for client, links in self.links.items()
@@ -565,7 +576,7 @@ class Evidence:
     # --------------------------------------------------------------------------------- questions
 
     def met(self, message):
-        """Return the subscriptions that a message may have met."""
+        """Return the matching subscriptions that may have existed when a message was routed."""
         topic = message.topic
         return [
             one
@@ -593,7 +604,7 @@ class Evidence:
         return spans.during(begin, end) if spans else []
 
     def served(self, client, at):
-        """Return the first time by which a client certainly had all that it was owed at a time."""
+        """Return when a client had certainly received the backlog that it had at ``at``."""
         for link in () if self.time.is_slow else self.links[client]:
             if link.is_accepted and link.left > at:
                 if link not in self._served:
@@ -620,7 +631,7 @@ class Evidence:
         return at if at < inf else self.served(arrival.link.client, arrival.at)
 
     def answer_stored(self, arrival):
-        """The same, if the broker has certainly read this very answer."""
+        """Like ``settled``, but return inf unless this acknowledgement was certainly read."""
         link, by = arrival.link, self.time.by(arrival.completed)
         if self.time.is_slow:
             return self._committed_behind(link, arrival.completed)
@@ -638,7 +649,10 @@ class Evidence:
         return is_closed and not (is_kicked or link.has_token)
 
     def _committed_behind(self, link, at):
-        """A PINGRESP proves that a packet was read. Commits keep their order."""
+        """Return when the effect of a packet sent at ``at`` was certainly committed.
+
+        A PINGRESP proves that the packet was read, and any later commit then includes its effect.
+        """
         ping = bisect_right(link.pings, at)
         if ping >= len(link.pongs) or any(self.time.values("shards", at, at)):
             return inf

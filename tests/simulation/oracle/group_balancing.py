@@ -1,4 +1,8 @@
-"""Which member of a shared subscription gets a message (``shared_order``)."""
+"""Checks that a shared subscription gives each message to the right member.
+
+That is the member with the most send quota or, with ``shared_order: topic``, the member that has
+the topic in flight. Only cases in which each member's send quota is known are checked.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,7 @@ def _was_congested(evidence, link, arrival):
 
 
 def _most_in_flight(evidence, link, message, end):
-    """Count what a member may have had when a message was given out."""
+    """Return an upper bound of a member's in-flight messages when a message was assigned."""
     return sum(
         one.at < end
         and evidence.time.by(one.completed) > message.sent
@@ -81,7 +85,7 @@ def _most_in_flight(evidence, link, message, end):
 
 
 def _least_in_flight(arrival):
-    """Count what the chosen member certainly had then."""
+    """Return a lower bound of the chosen member's in-flight messages before an arrival."""
     arrivals = arrival.link.arrivals
     return sum(
         bool(one.packet.qos) and one.answered > arrival.at

@@ -1,4 +1,8 @@
-"""P5, P6: a delivery keeps its packet id until it is complete, and comes first on the next link."""
+"""Checks retransmissions and QoS handshakes (P5, P6).
+
+A delivery keeps its packet id until it is complete. After a reconnect, incomplete deliveries are
+resent first, in order and with DUP.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class _Session:
         self._fates = outcomes
         self._client = client
         self._open = {}
-        """Packet id -> its last arrival. Those that are complete go when the next link begins."""
+        """Packet id -> its last arrival. Completed deliveries are removed at a reconnect."""
         self._received = set()
         """The messages that the client has answered."""
         self._turns = {}
@@ -131,7 +135,7 @@ class _Session:
         return bool(self._ends(arrival, until) & reasons)
 
     def _is_over(self, arrival):
-        """The same at the end: what a member has left, another one has completed."""
+        """Whether a delivery may stay incomplete: it was dropped, or completed elsewhere."""
         message, ended = arrival.message, self._evidence.time.ended
         shared = self._evidence.shared(self._client, message)
         if not shared or arrival.packet.qos == 2:

@@ -1,4 +1,4 @@
-"""A limit refuses a client only if it is reached, and a backlog does not stay beyond one."""
+"""Checks that limits are enforced, and that Quota Exceeded is sent only when a limit is reached."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
 
 RETAINED_OVERHEAD_BYTES = 10
-"""More than the properties of a retained message take."""
+"""An upper bound of the size of a retained message's properties."""
 ENFORCED_S = 8.0
 """A broker without trouble brings a backlog within its limits in this time."""
 
@@ -79,7 +79,7 @@ def _held(evidence, outcomes, request):
 
 
 def _refused_will(evidence, link):
-    """The limits of delayed wills are drawn so that one will fits."""
+    """Check that a delayed will is refused only if another exists. One will always fits."""
     answers = (one for one in link.packets if type(one) is Got and type(one.packet) is Connack)
     at = next((one.at for one in answers if one.packet.reason == Reason.QUOTA_EXCEEDED), None)
     if at is None or evidence.time.restores_in(0, at):

@@ -1,4 +1,4 @@
-"""The answers that operators get, and what webhooks are sent (P17)."""
+"""Checks the admin API's responses, and that webhooks receive their messages (P17)."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _wrong_row(evidence, outcomes, answer, row):
 
 
 def _drained(evidence, answer):
-    """Progress: when everybody has everything, the history is empty."""
+    """Check that the history is empty once all subscribers have received their messages."""
     time, left = evidence.time, answer.result["messages"]
     if answer.at < time.ended - 1:
         return
@@ -115,7 +115,7 @@ def _posted(evidence, outcomes):
 
 
 def _due_at_endpoint(evidence, message):
-    """Return by when a webhook has certainly posted a message: soon after any that was accepted."""
+    """Return when a message must have been posted: soon after the next successful post."""
     changes = [one.at for one in evidence.of(Answering)]
     for post in evidence.posts:
         due = evidence.time.by(post.at)

@@ -1,4 +1,4 @@
-"""P6: messages first arrive in the order in which the broker took them."""
+"""Checks that messages first arrive in the order in which the broker accepted them (P6)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
 
 COMPARED = 9
-"""A message is compared with so many that came before it."""
+"""Each arrival is compared with this many earlier arrivals."""
 
 
 def findings(evidence, outcomes):
@@ -28,7 +28,7 @@ def findings(evidence, outcomes):
 
 
 def _first_arrivals(evidence, outcomes, client):
-    """Yield those with QoS 1 or 2 that have a certain place in the order."""
+    """Yield a client's first arrival of each QoS 1 or 2 message whose order is guaranteed."""
     seen = set()
     for arrival in (one for link in evidence.links[client] for one in link.arrivals):
         message = arrival.message
@@ -96,7 +96,7 @@ def _qos0_in_its_place(evidence, link, firsts):
 
 
 def _retained_in_their_place(evidence, link, firsts):
-    """They come after the backlog of their SUBSCRIBE, and before later messages."""
+    """Check that retained messages follow the backlog at SUBSCRIBE, and precede later messages."""
     if evidence.time.restores_in(evidence.links[link.client][0].opened, link.accepted):
         evidence.grants(manual.AGAIN_AFTER_RESTORE)
         return

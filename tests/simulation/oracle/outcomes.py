@@ -1,4 +1,7 @@
-"""Who is owed a message, and what else may have become of it."""
+"""Works out which subscriptions must receive a message, and which documented reasons excuse a loss.
+
+This module reports no violations itself. The oracle's rules consult ``DeliveryOutcomes``.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class Cause(NamedTuple):
 
 
 def _endings_by_restore(links, restored):
-    """A restore may end a session, also by an expiry that a later connection had put off."""
+    """Yield the ways in which a restore may end a session, including by an old expiry time."""
     back = min((one.accepted for one in links if one.opened > restored.at), default=inf)
     yield restored.at, back, Cause("restored", manual.UNCHECKED)
     for link in links:
@@ -74,7 +77,7 @@ class DeliveryOutcomes:
         skips = set(time.values("on_history_pruned")) == {"skip"}
         for option, begin, end in self.backlogs.dangers.get(client, ()):
             if not (skips and option in HISTORY_LIMITS):
-                # one that is online hears of it when it reads, or at its next CONNECT
+                # an online client learns of the reset at its next read or CONNECT
                 back = min((one.accepted for one in links if one.opened > begin), default=inf)
                 yield begin, max(end, back), Cause(option, manual.SESSION_RESET)
 
@@ -83,7 +86,7 @@ class DeliveryOutcomes:
         return set(self._endings[client].during(begin, end))
 
     def is_certain(self, subscription, message):
-        """Whether a message certainly met a subscription."""
+        """Whether a subscription certainly existed when a message was routed."""
         one = subscription
         return (
             one.granted < message.sent
@@ -118,7 +121,7 @@ class DeliveryOutcomes:
         ]
 
     def ends(self, message, subscription, until):
-        """Return the sentences by which a message may have ended without an acknowledgement."""
+        """Return the documented reasons for which a message may have been dropped by ``until``."""
         client, begin = subscription.client, message.sent
         links = self.evidence.links_in(client, begin, until)
         consumer = subscription.group or client
@@ -144,7 +147,9 @@ class DeliveryOutcomes:
         return found | {cause.sentence for cause in self.causes(client, subscription.asked, until)}
 
     def _may_be_forbidden(self, message, subscription, until):
-        """A member without read access ends no queued message that another member may read.
+        """Whether the ACL may have dropped a message.
+
+        A denied group member must not drop a queued message that another member may read.
 
         The exception is a QoS 2 message that may have been in flight to the member.
         """
@@ -195,7 +200,7 @@ class DeliveryOutcomes:
         )  # fmt: skip
 
     def _may_be_followed_by_older(self, message, group):
-        """With shards, what the members of one shard have left comes after newer messages."""
+        """Whether an older message may have been requeued after this one, from another shard."""
         evidence, members = self.evidence, self.members(group)
         return any(self.time.values("shards")) and any(
             other.topic == message.topic and other.sent < message.sent

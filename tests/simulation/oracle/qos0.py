@@ -1,4 +1,8 @@
-"""Queued QoS 0: at most once is no leave to drop what was never sent."""
+"""Checks that QoS 0 messages for offline or slow clients are delivered.
+
+"At most once" allows the loss of a message that was being sent, but not of one that was only
+queued.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from tests.simulation.oracle.timeline import GRACE_S
 
 ANSWERS = ("Puback", "Pubrec", "Pubcomp")
 MAY_DROP = ("shards", "bridges", *LIMITS)
-"""Under these options QoS 0 yields to other things."""
+"""With any of these options, the broker may drop queued QoS 0 messages."""
 
 
 def findings(evidence, outcomes):
@@ -63,7 +67,7 @@ def _stored(evidence, message):
 
 
 def _is_queued(evidence, outcomes, message, subscription, stored, until):
-    """Whether a message met an offline session, which nothing has taken it from."""
+    """Whether a message was queued for an offline session, with no valid reason to drop it."""
     client = subscription.client
     return (
         subscription.qos
@@ -76,7 +80,7 @@ def _is_queued(evidence, outcomes, message, subscription, stored, until):
 
 
 def _is_for_a_slow_reader(evidence, outcomes, message, subscription, until):
-    """Whether a message met a client that did not read, and has stayed."""
+    """Whether a message was for a client that had stopped reading, but stayed connected."""
     time, client = evidence.time, subscription.client
     links = evidence.links_in(client, message.sent, until)
     return (
@@ -93,9 +97,9 @@ def _is_for_a_slow_reader(evidence, outcomes, message, subscription, until):
 
 
 def _is_behind_window(evidence, outcomes, message, link):
-    """Whether a connection had so much before a message that it was not about to be sent.
+    """Whether so many messages preceded a message that a connection cannot have claimed it.
 
-    The broker claims one window, or as much as has ended on that connection.
+    The broker claims one window ahead, or as many messages as that connection has settled.
     """
     client = link.client
     ended = sum(type(x) is Sent and type(x.packet).__name__ in ANSWERS for x in link.packets)

@@ -1,4 +1,4 @@
-"""Session Present: a session resumes unless something had to end it, and then it does not."""
+"""Checks Session Present: a session resumes if, and only if, nothing has ended it."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _why_not_present(evidence, earlier, link):
 
 
 def _why_present(evidence, outcomes, earlier, link):
-    """Necessity: return the rule and the reason why a session should have resumed."""
+    """Return the broken rule and an explanation if a session was reset without a cause."""
     if link.clean_start or not earlier:
         return "", ""
     last, reason = earlier[-1], link.resume.partition(" ")[2]
@@ -80,7 +80,7 @@ def _why_present(evidence, outcomes, earlier, link):
 
 
 def _unconfirmed(evidence, earlier):
-    """Return the last links, if each had Session Present 0 and may not have read it; else None."""
+    """Return the latest links whose Session Present 0 may be unconfirmed, or None."""
     told = []
     for link in reversed(earlier):
         if link.is_present or has_read_connack(evidence, link):
@@ -138,7 +138,7 @@ def _counted_reports(evidence, told, until):
 
 
 def _one_owner(accepted):
-    """P7."""
+    """P7: a connection receives no messages after a takeover."""
     for older, newer in pairwise(accepted):
         if older.arrivals and older.arrivals[-1].at > newer.accepted + 1:
             text = f"{older} gets messages after {newer} has taken over"
@@ -146,7 +146,7 @@ def _one_owner(accepted):
 
 
 def _resets_in_events(evidence, outcomes):
-    """Necessity again, for a reset that its client has never heard of."""
+    """Check that each ``reset`` event for a limit was necessary, even if no CONNACK reported it."""
     for event in evidence.events:
         client, reason = event.fields.get("client_id"), event.fields.get("reason")
         if event.fields["event"] == "reset" and reason in LIMITS:

@@ -1,4 +1,4 @@
-"""Finds what lasts into a span of time, without a look at all that came before."""
+"""An index of time intervals, which finds overlapping intervals without a full scan."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import accumulate
 
 
 class Spans:
-    """spans: triples of a begin, an end, and what lasts so long."""
+    """Built from ``(begin, end, value)`` triples."""
 
     def __init__(self, spans):
         self._spans = sorted(spans, key=lambda span: span[0])
@@ -15,6 +15,6 @@ class Spans:
         self._latest_ends = list(accumulate((end for _, end, _ in self._spans), max))
 
     def during(self, begin, end):
-        """Return what meets the time from ``begin`` to ``end``, in the order of its begins."""
+        """Return the values whose intervals overlap ``begin`` to ``end``, earliest first."""
         first, last = bisect_left(self._latest_ends, begin), bisect_right(self._begins, end)
         return [what for _, until, what in self._spans[first:last] if until >= begin]

@@ -1,4 +1,4 @@
-"""Progress: a broker without trouble leaves no client waiting for long."""
+"""Checks that a broker without a fault answers each client within STALL_S."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import first_free
 
 STALL_S = 3.0
-"""A client that waits for answers gets the next one within this, also at a limit."""
+"""The longest wait for the next acknowledgement, even at a limit."""
 NATS_TIMEOUT_S = 5.0
-"""A request for a record is repeated after this time, in which the largest one would have come."""
+"""The time after which a broker repeats an unanswered request to NATS."""
 _OF_NATS = ("NATS", "is unplugged", "is paused")
 """Faults in which a request to NATS may be lost."""
 _REQUESTS = {"Connect", "Publish", "Pubrel", "Subscribe", "Unsubscribe"}

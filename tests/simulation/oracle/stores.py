@@ -1,4 +1,7 @@
-"""What a store holds while no broker runs (P5, P8), and all retained messages."""
+"""Checks stored sessions (P5, P8) and retained messages against what the broker acknowledged.
+
+The campaigns with real processes supply these facts, by reading the store between two runs.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,7 @@ def _wrong_record(evidence, outcomes, stored, inbound):
 
 
 def _possible(messages, at):
-    """Return the keys that may be retained of the messages of one topic. "" = none."""
+    """Return the keys of the messages that a topic may retain at ``at``. "" means no message."""
     messages = [one for one in messages if one.sent < at]
     newest = next((one for one in reversed(messages) if one.accepted < at), None)
     if newest is not None:
@@ -84,6 +87,6 @@ def _possible(messages, at):
 def _may_follow(message, newest):
     if message.sent >= newest.sent:
         return True
-    # of two that are sent again, the broker knows the one with QoS 2, and takes the other as new
+    # if both are resent, a QoS 2 message is deduplicated, but a QoS 1 message counts as new
     is_in_order = message.publisher == newest.publisher and (message.copies == 1 or newest.qos < 2)
     return message.routed > newest.sent and not is_in_order

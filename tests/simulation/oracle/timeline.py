@@ -1,4 +1,8 @@
-"""When the broker was in trouble, and which options it had."""
+"""Tells the oracle which options, ACLs and faults were in effect at each time.
+
+*Trouble* is any period in which the broker may be late: a fault, downtime or throttling. The
+oracle's deadlines run only outside such periods.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +14,9 @@ from tests.simulation.facts import Denied, Down, Ended, Restored, Sent, Trouble,
 from tests.simulation.oracle.spans import Spans
 
 GRACE_S = 2.0
-"""A broker without trouble handles a packet, and commits what follows from it, within this."""
+"""Without trouble, a broker handles a packet and commits its effects within this time."""
 QUIET_S = 2.0
-"""A prompt client that gets nothing for so long, from a broker without trouble, is owed nothing."""
+"""Without trouble, a prompt client that receives nothing for this long has no backlog."""
 BURST_S = 2.0
 """Under a rate limit, a client may publish so many seconds' worth at once."""
 SLOW = "the machine may be slow"
@@ -21,7 +25,7 @@ SLOW = "the machine may be slow"
 
 @cache
 def matches(topic_filter, topic):
-    """[MQTT-4.7.1], [MQTT-4.7.2-1]."""
+    """Whether a topic filter matches a topic [MQTT-4.7.1], [MQTT-4.7.2-1]."""
     wanted, levels = topic_filter.split("/"), topic.split("/")
     if topic.startswith("$") and wanted[0] in "+#":
         return False
@@ -34,7 +38,7 @@ def matches(topic_filter, topic):
 
 
 def first_free(busy, at, seconds):
-    """Return the end of the first such long time after ``at`` that meets no busy span."""
+    """Return the end of the first period of ``seconds`` after ``at`` that overlaps no busy span."""
     for begin, end in busy:
         if begin >= at + seconds or at == inf:
             break
@@ -43,7 +47,9 @@ def first_free(busy, at, seconds):
 
 
 class Timeline:
-    """troubles: the spans in which anything may be late, in their order.
+    """The starts, stops, restores and faults of a run.
+
+    troubles: the spans in which anything may be late, in their order.
 
     is_slow: see ``SLOW``.
     ended: the time of ``Ended``; inf = the facts end before.
@@ -97,14 +103,14 @@ class Timeline:
         return self._down_times[bisect_right(self._down_times, at, hi=len(self.downs))]
 
     def by(self, at, seconds=GRACE_S):
-        """Return when the broker has certainly done what it had to do at a time."""
+        """Return the deadline for work that was due at ``at``, allowing for trouble."""
         return first_free(self.troubles, at, seconds)
 
     def has_trouble(self, begin, end):
         return any(first < end and last > begin for first, last in self.troubles)
 
     def has_fault(self, begin, end):
-        """The same, without the times at which the broker was down."""
+        """Like ``has_trouble``, but ignore downtime and throttling."""
         return any(first < end and last > begin for first, last in self.faults)
 
     def crashes(self, begin, end):

@@ -1,4 +1,4 @@
-"""Wills (P9), and retained messages (P10)."""
+"""Checks that wills are published exactly when due (P9), and checks retained messages (P10)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def findings(evidence, outcomes):
 
 
 def _has_lost_its_session(link):
-    """Before MQTT 5, this is all that a client hears of a reset."""
+    """Whether an MQTT 3 client got Session Present 0, which is its only sign of a reset."""
     return link.version < 5 and link.is_accepted and not (link.is_present or link.clean_start)
 
 
@@ -90,7 +90,7 @@ def _is_in_time(time, link, following):
 
 
 def _published(evidence, outcomes, link, witness):
-    """The will of a link is published, or that of a later one whose CONNACK was lost."""
+    """Check that a due will is published in time, unless the manual allows it to be dropped."""
     time, will = evidence.time, link.will
     served = evidence.served(witness.client, will.routed)
     if link.has_said_goodbye or served == inf:
