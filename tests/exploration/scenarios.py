@@ -36,14 +36,14 @@ SCENARIOS: Final[dict[str, Scenario]] = {}
 def scenario(**facts: Any) -> Callable[[Callable[[World], None]], Scenario]:
     """Register a function that sets up a world as a scenario. ``facts`` are passed to ``World``."""
 
-    def decorate(furnish: Callable[[World], None]) -> Scenario:
+    def decorate(set_up: Callable[[World], None]) -> Scenario:
         def make(chooser: Chooser) -> World:
             world = World(chooser, **facts)
             with world.loop.running():
-                furnish(world)
+                set_up(world)
             return world
 
-        name = furnish.__name__
+        name = set_up.__name__
         SCENARIOS[name] = Scenario(name, make)
         return SCENARIOS[name]
 
@@ -60,7 +60,7 @@ def accepted(name: str) -> Step:
     return wait_step(f"{name} is accepted", condition)
 
 
-def over(name: str) -> Step:
+def link_ended(name: str) -> Step:
     """Wait until a link has ended."""
     return wait_step(f"{name} is over", lambda world: _link(world, name).gone)
 
@@ -70,7 +70,7 @@ def subscribed(name: str) -> Step:
     return wait_step(f"{name} has subscribed", lambda world: _link(world, name).answers > 0)
 
 
-def asked(name: str) -> Step:
+def script_done(name: str) -> Step:
     """Wait until a link has finished its script, or has ended."""
     return wait_step(
         f"{name} has said all",
@@ -89,10 +89,10 @@ def _link(world: World, name: str) -> Link:
 def takeover_while_messages_flow(world: World) -> None:
     """A takeover races with acknowledgements, running commits and a failing commit."""
     world.link("dev/1", subscribe((b"t", 1), (b"u", 2)), settled())
-    world.link("dev/2", asked("dev/1"), subscribe((b"t", 1), (b"u", 2)))
+    world.link("dev/2", script_done("dev/1"), subscribe((b"t", 1), (b"u", 2)))
     world.link(
         "pub/1",
-        asked("dev/1"),
+        script_done("dev/1"),
         *(publish(b"t", 1), publish(b"u", 2), publish(b"t", 2), publish(b"u", 1)),
         settled(),
         disconnect(),
@@ -125,7 +125,7 @@ def save_in_flight_at_a_clean_start(world: World) -> None:
 
 
 @scenario(faults=2)
-def subscribes_that_miss_each_other(world: World) -> None:
+def concurrent_subscription_changes(world: World) -> None:
     """Two SUBSCRIBEs of one session, and changes of one filter from two connections."""
     world.link(
         "dev/1",
@@ -156,7 +156,7 @@ def contexts_subscribe_beside_the_client(world: World) -> None:
 def wills_of_two_connections(world: World) -> None:
     """An older connection must neither delete nor publish a newer connection's will."""
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
-    world.link("dev/1", asked("watch/1"), will=b"will/1")
+    world.link("dev/1", script_done("watch/1"), will=b"will/1")
     world.link("dev/2", accepted("dev/1"), disconnect(), will=b"will/2")
     world.link("dev/3", accepted("dev/1"), drop(), will=b"will/3")
 
@@ -164,7 +164,7 @@ def wills_of_two_connections(world: World) -> None:
 @scenario(faults=1, checks_acl=True, slow=frozenset({"may_publish_will", "authenticate"}))
 def wills_that_wait_for_a_plugin(world: World) -> None:
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
-    world.link("dev/1", asked("watch/1"), will=b"will/1", droppable=True)
+    world.link("dev/1", script_done("watch/1"), will=b"will/1", droppable=True)
     world.link("dev/2", accepted("dev/1"), will=b"will/2", clean=True)
 
 
@@ -172,7 +172,7 @@ def wills_that_wait_for_a_plugin(world: World) -> None:
 def wills_after_a_crash(world: World) -> None:
     """A client reconnects while the broker recovers its will after a crash."""
     world.link("watch/1", subscribe((b"will/#", 1)), settled())
-    dev = world.link("dev/1", asked("watch/1"), will=b"will/dev", droppable=True)
+    dev = world.link("dev/1", script_done("watch/1"), will=b"will/dev", droppable=True)
     world.died(b"dev", b"will/dev")
     world.event("the time to come back is over", lambda _: True, lambda w: w.recover(dev))
 
@@ -193,7 +193,7 @@ def client_leaves_between_two_steps_of_connect(world: World) -> None:
     for number, clean in enumerate((False, True, False), 1):
         world.link(
             f"dev/{number}",
-            asked("watch/1"),
+            script_done("watch/1"),
             subscribe((b"t", 1)),
             drop(),
             will=b"will/dev",
@@ -205,23 +205,23 @@ def client_leaves_between_two_steps_of_connect(world: World) -> None:
 @scenario(faults=1)
 def client_leaves_during_its_first_connect(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 1)), will=b"w", pipelines=True, droppable=True)
-    world.link("dev/2", over("dev/1"), drop(), will=b"w", pipelines=True)
+    world.link("dev/2", link_ended("dev/1"), drop(), will=b"w", pipelines=True)
 
 
 @scenario(faults=2)
 def unsubscribe_whose_save_fails(world: World) -> None:
     """An UNSUBSCRIBE whose commit fails must not be acknowledged. The client retries it."""
     world.link("dev/1", subscribe((b"t", 1)), settled(), unsubscribe(b"t"), settled())
-    world.link("dev/2", over("dev/1"), unsubscribe(b"t"), settled())
+    world.link("dev/2", link_ended("dev/1"), unsubscribe(b"t"), settled())
     world.link("pub/1", accepted("dev/1"), publish(b"t", 1), publish(b"t", 2))
 
 
 @scenario(faults=3)
 def takeover_after_a_failed_save(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 2)), settled())
-    world.link("pub/1", asked("dev/1"), publish(b"t", 2), publish(b"t", 1), publish(b"t", 2))
+    world.link("pub/1", script_done("dev/1"), publish(b"t", 2), publish(b"t", 1), publish(b"t", 2))
     world.link("dev/2", wait_step("delivered", lambda w: bool(_link(w, "dev/1").received)), drop())
-    world.link("dev/3", over("dev/1"))
+    world.link("dev/3", link_ended("dev/1"))
 
 
 @scenario(faults=1)
@@ -233,7 +233,7 @@ def kicked_while_busy(world: World) -> None:
     world.event("dev/1 is kicked", lambda _: dev.accepted, lambda w: w.kick(dev))
     for n in range(2):
         world.event(f"checkpoint {n}", lambda _: True, lambda w: w.core._checkpoint())
-    world.link("dev/2", over("dev/1"))
+    world.link("dev/2", link_ended("dev/1"))
 
 
 @scenario(settings=Settings(session_expiry_interval_s=1), faults=1)
@@ -244,7 +244,7 @@ def expiry_beside_a_connect(world: World) -> None:
     world.event("a second passes", lambda _: True, lambda w: w.loop.pass_time(1.5))
     for n in range(2):
         world.event(f"expiry {n}", lambda _: True, lambda w: w.spawn(w.expire()))
-    world.link("dev/3", over("dev/1"), subscribe((b"u", 1)))
+    world.link("dev/3", link_ended("dev/1"), subscribe((b"u", 1)))
 
 
 @scenario(faults=1)
@@ -252,14 +252,16 @@ def history_is_lost_under_a_session(world: World) -> None:
     """410 at CONNECT and after it, with subscription changes in flight."""
     world.forgets = True
     world.link("dev/1", subscribe((b"t", 1), (b"u", 1)), settled(), drop())
-    world.link("pub/1", over("dev/1"), publish(b"t", 1), publish(b"u", 1), settled())
+    world.link("pub/1", link_ended("dev/1"), publish(b"t", 1), publish(b"u", 1), settled())
     world.event(
         "history is pruned",
-        lambda w: asked("pub/1").ready(_link(w, "pub/1")),
+        lambda w: script_done("pub/1").ready(_link(w, "pub/1")),
         lambda w: w.spawn(w.prune()),
     )
-    world.link("dev/2", asked("pub/1"), unsubscribe(b"t"), subscribe((b"v", 1)), pipelines=True)
-    world.link("dev/3", asked("pub/1"), droppable=True)
+    world.link(
+        "dev/2", script_done("pub/1"), unsubscribe(b"t"), subscribe((b"v", 1)), pipelines=True
+    )
+    world.link("dev/3", script_done("pub/1"), droppable=True)
 
 
 @scenario(slow=frozenset({"authenticate"}), settings=Settings(takeover_timeout_s=1.0))
@@ -275,7 +277,7 @@ def the_store_hangs(world: World) -> None:
 def qos2_both_ways_across_connections(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 2)), publish(b"t", 2), publish(b"t", 2), droppable=True)
     world.link("dev/2", accepted("dev/1"), publish(b"t", 2), droppable=True)
-    world.link("dev/3", over("dev/1"), publish(b"t", 1))
+    world.link("dev/3", link_ended("dev/1"), publish(b"t", 1))
 
 
 @scenario(faults=1)
@@ -284,7 +286,7 @@ def somebody_else_s_client_id(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 1)), will=b"t", user=b"owner")
     world.link("dev/2", user=b"stranger", will=b"t")
     world.link("dev/3", user=b"stranger", clean=True)
-    world.link("dev/4", over("dev/2"), over("dev/3"), user=b"owner")
+    world.link("dev/4", link_ended("dev/2"), link_ended("dev/3"), user=b"owner")
 
 
 @scenario(faults=1)
@@ -311,7 +313,12 @@ def retained_messages_of_a_new_subscription(world: World) -> None:
         "old/1", *(publish(t, n % 3, retain=True) for n, t in enumerate(topics, 1)), settled()
     )
     world.link(
-        "dev/1", asked("old/1"), subscribe((b"r/+", 2)), settled(), droppable=True, claims_max=2
+        "dev/1",
+        script_done("old/1"),
+        subscribe((b"r/+", 2)),
+        settled(),
+        droppable=True,
+        claims_max=2,
     )
     world.link(
         "pub/1",
@@ -323,7 +330,12 @@ def retained_messages_of_a_new_subscription(world: World) -> None:
     delivered = wait_step("delivered", lambda w: bool(_link(w, "dev/1").received))
     world.link("dev/2", delivered, droppable=True, claims_max=2)
     world.link(
-        "dev/3", over("dev/1"), subscribe((b"r/#", 1)), settled(), droppable=True, claims_max=2
+        "dev/3",
+        link_ended("dev/1"),
+        subscribe((b"r/#", 1)),
+        settled(),
+        droppable=True,
+        claims_max=2,
     )
 
 
@@ -331,10 +343,10 @@ def retained_messages_of_a_new_subscription(world: World) -> None:
 def a_retained_message_behind_a_backlog(world: World) -> None:
     """A client that was offline subscribes again, and is cut off."""
     world.link("dev/1", subscribe((b"t", 1)), settled(), drop())
-    world.link("pub/1", over("dev/1"), *(publish(b"t", 1, retain=True) for _ in range(3)))
-    world.link("dev/2", asked("pub/1"), subscribe((b"t", 2)), settled(), droppable=True)
+    world.link("pub/1", link_ended("dev/1"), *(publish(b"t", 1, retain=True) for _ in range(3)))
+    world.link("dev/2", script_done("pub/1"), subscribe((b"t", 2)), settled(), droppable=True)
     world.link("pub/2", accepted("dev/2"), publish(b"t", 1), publish(b"t", 1, retain=True))
-    world.link("dev/3", over("dev/2"), droppable=True)
+    world.link("dev/3", link_ended("dev/2"), droppable=True)
 
 
 # ------------------------------------------------------------------------------- MQTT 5
@@ -344,7 +356,7 @@ def a_retained_message_behind_a_backlog(world: World) -> None:
 def wills_with_a_delay_that_wait_for_a_plugin(world: World) -> None:
     delayed: dict[str, Any] = {"version": 5, "will_delay_s": 2}
     world.link("dev/1", drop(), will=b"will/1", **delayed)
-    world.link("dev/2", over("dev/1"), drop(), will=b"will/2", **delayed)
+    world.link("dev/2", link_ended("dev/1"), drop(), will=b"will/2", **delayed)
     _time_passes(world, 2.5)
 
 
@@ -355,11 +367,11 @@ def qos_0_for_an_offline_client(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 1)), droppable=True, claims_max=1)
     world.link(
         "pub/1",
-        *(accepted("other/1"), asked("dev/1")),
+        *(accepted("other/1"), script_done("dev/1")),
         *(publish(b"t", qos) for qos in (0, 1, 0, 1, 0, 1)),
     )
     world.link("pub/2", accepted("dev/2"), *(publish(b"t", qos) for qos in (0, 1, 0)))
-    world.link("dev/2", over("dev/1"), droppable=True, claims_max=1)
+    world.link("dev/2", link_ended("dev/1"), droppable=True, claims_max=1)
     world.link("dev/3", accepted("dev/2"), settled(), claims_max=1)
 
 
@@ -369,7 +381,7 @@ def messages_that_expire(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True, version=5)
     world.link(
         "pub/1",
-        asked("dev/1"),
+        script_done("dev/1"),
         *(publish(b"t", 1 + n % 2, expires_s=1 + n) for n in range(4)),
         publish(b"t", 1),
         version=5,
@@ -416,10 +428,10 @@ def members_that_unsubscribe(world: World) -> None:
 
 
 @scenario(faults=1)
-def the_last_one_here_unsubscribes(world: World) -> None:
+def the_last_online_member_unsubscribes(world: World) -> None:
     """The last online member unsubscribes with messages in flight. Another member is offline."""
     world.link("two/1", subscribe((JOBS, 1)), settled(), disconnect())
-    world.link("one/1", over("two/1"), subscribe((JOBS, 2)), settled(), unsubscribe(JOBS))
+    world.link("one/1", link_ended("two/1"), subscribe((JOBS, 2)), settled(), unsubscribe(JOBS))
     world.link("pub/1", subscribed("one/1"), *_four(2), publish(b"t", 1))
 
 
@@ -430,17 +442,17 @@ def transient_members_beside_a_durable_one(world: World) -> None:
     world.link("two/1", subscribe((JOBS, 1)), settled(), clean=True, droppable=True)
     world.link("pub/1", subscribed("one/1"), *_four(2), *_four(1))
     world.link("dev/1", subscribed("two/1"), subscribe((JOBS, 2)), settled(), droppable=True)
-    world.link("dev/2", over("dev/1"), unsubscribe(JOBS), settled())
+    world.link("dev/2", link_ended("dev/1"), unsubscribe(JOBS), settled())
 
 
 @scenario(faults=1)
-def two_who_make_one_group(world: World) -> None:
+def two_clients_create_one_group(world: World) -> None:
     """Two clients create a group at the same time, and one of them then makes a clean start."""
     world.link("one/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("two/1", subscribe((JOBS, 1)), settled(), droppable=True)
     world.link("pub/1", accepted("one/1"), *_four(1), *_four(2))
     world.link("one/2", accepted("one/1"), subscribe((JOBS, 2)), settled(), clean=True)
-    world.link("two/2", over("two/1"), unsubscribe(JOBS), subscribe((JOBS, 2)))
+    world.link("two/2", link_ended("two/1"), unsubscribe(JOBS), subscribe((JOBS, 2)))
 
 
 @scenario(checks_acl=True, slow=frozenset({"may_receive"}), faults=1)
@@ -448,7 +460,7 @@ def a_group_that_asks_topic_plugins(world: World) -> None:
     world.link("one/1", subscribe((JOBS, 2)), settled(), droppable=True)
     world.link("two/1", subscribe((JOBS, 1)), settled(), droppable=True)
     world.link("pub/1", subscribed("one/1"), *_four(2), publish(b"t", 1), publish(b"t", 0))
-    world.link("one/2", over("one/1"))
+    world.link("one/2", link_ended("one/1"))
 
 
 @scenario(faults=1)
@@ -497,7 +509,7 @@ def history_is_lost_under_a_fenced_session(world: World) -> None:
     delivered = wait_step("delivered", lambda w: bool(_link(w, "dev/1").received))
     world.link("dev/1", subscribe((b"t", 1)), settled(), delivered, drop())
     world.link("pub/1", subscribed("dev/1"), publish(b"t", 1), publish(b"t", 1))
-    world.link("dev/2", over("dev/1"))
+    world.link("dev/2", link_ended("dev/1"))
     dev = _link(world, "dev/2")
     world.event("history is pruned", lambda _: dev.arrived > 0, lambda w: w.spawn(w.prune()))
     world.event("another node takes dev", lambda _: dev.arrived > 0, lambda w: w.intrude(b"dev"))
@@ -516,8 +528,8 @@ def claims_are_reaped(world: World) -> None:
 @scenario(checks_acl=True, slow=frozenset({"may_receive", "may_publish"}), faults=1)
 def slow_topic_plugins(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 1)), settled(), droppable=True)
-    world.link("pub/1", asked("dev/1"), publish(b"t", 1), publish(b"t", 2), publish(b"t", 0))
-    world.link("dev/2", over("dev/1"), unsubscribe(b"u"), publish(b"t", 1))
+    world.link("pub/1", script_done("dev/1"), publish(b"t", 1), publish(b"t", 2), publish(b"t", 0))
+    world.link("dev/2", link_ended("dev/1"), unsubscribe(b"u"), publish(b"t", 1))
 
 
 @scenario(checks_acl=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
@@ -528,9 +540,11 @@ def slow_topic_plugins_before_each_delivery(world: World) -> None:
     while the plugin checks it again.
     """
     world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True)
-    world.link("pub/1", asked("dev/1"), *[publish(b"t", 2) for _ in range(3)], publish(b"t", 1))
-    world.link("dev/2", over("dev/1"), settled(), droppable=True)
-    world.link("dev/3", over("dev/2"))
+    world.link(
+        "pub/1", script_done("dev/1"), *[publish(b"t", 2) for _ in range(3)], publish(b"t", 1)
+    )
+    world.link("dev/2", link_ended("dev/1"), settled(), droppable=True)
+    world.link("dev/3", link_ended("dev/2"))
 
 
 @scenario(faults=1)
@@ -546,13 +560,13 @@ def the_broker_stops(world: World) -> None:
 def cluster(*names: str, faults: int = 0) -> Callable[[Callable[[Cluster], None]], Scenario]:
     """Make a scenario of a function that says what happens to nodes."""
 
-    def decorate(furnish: Callable[[Cluster], None]) -> Scenario:
+    def decorate(set_up: Callable[[Cluster], None]) -> Scenario:
         def make(chooser: Chooser) -> Cluster:
             found = Cluster(chooser, *names, faults=faults)
-            furnish(found)
+            set_up(found)
             return found
 
-        name = furnish.__name__
+        name = set_up.__name__
         SCENARIOS[name] = Scenario(name, make)
         return SCENARIOS[name]
 
@@ -560,7 +574,7 @@ def cluster(*names: str, faults: int = 0) -> Callable[[Callable[[Cluster], None]
 
 
 @cluster("one", "two", faults=2)
-def an_owner_that_nobody_hears_any_more(nodes: Cluster) -> None:
+def an_owner_whose_heartbeats_are_lost(nodes: Cluster) -> None:
     """The owner's heartbeats are lost, and it keeps writing while another node takes over."""
     one = nodes.nodes[0]
     nodes.event("one is not heard any more", lambda: True, lambda: setattr(one, "is_heard", False))
@@ -602,7 +616,7 @@ def order_across_qos(world: World) -> None:
     world.link("dev/1", subscribe((b"t", 2)), settled(), droppable=True, claims_max=2)
     messages = (publish(b"t", qos) for qos in (1, 0, 2, 1, 0, 1, 0))
     world.link("pub/1", subscribed("dev/1"), *messages, clean=True)
-    world.link("dev/2", over("dev/1"), droppable=True, claims_max=2)
+    world.link("dev/2", link_ended("dev/1"), droppable=True, claims_max=2)
 
 
 @scenario(settings=Settings(max_inflight=1, max_queued_bytes=400))
@@ -610,8 +624,8 @@ def queued_qos_0_overtakes_and_the_connection_ends(world: World) -> None:
     """The cursor moves back over a QoS 0 message that was sent, which must not be sent again."""
     world.link("dev/1", subscribe((b"t", 1), (b"u", 0)), settled(), drop())
     backlog = (publish(b"t", qos) for qos in (1, 1, 0, 1, 1, 1))
-    world.link("pub/1", over("dev/1"), *backlog, settled())
-    world.link("dev/2", asked("pub/1"), publish(b"u", 0), disconnect(), claims_max=3)
+    world.link("pub/1", link_ended("dev/1"), *backlog, settled())
+    world.link("dev/2", script_done("pub/1"), publish(b"u", 0), disconnect(), claims_max=3)
 
 
 @scenario(settings=Settings(max_inflight=1))
@@ -619,8 +633,8 @@ def a_retained_message_in_the_middle_of_a_backlog(world: World) -> None:
     """One read has entries from before and from after the SUBSCRIBE."""
     world.link("dev/1", subscribe((b"t", 1)), settled(), drop())
     backlog = (publish(b"t", 1, retain=True) for _ in range(5))
-    world.link("pub/1", over("dev/1"), *backlog, settled())
-    world.link("dev/2", asked("pub/1"), subscribe((b"t", 1)), publish(b"t", 1), claims_max=4)
+    world.link("pub/1", link_ended("dev/1"), *backlog, settled())
+    world.link("dev/2", script_done("pub/1"), subscribe((b"t", 1)), publish(b"t", 1), claims_max=4)
 
 
 @scenario(checks_acl=True, slow=frozenset({"may_receive", "may_subscribe"}), faults=1)
@@ -628,7 +642,7 @@ def outages_of_the_access_server(world: World) -> None:
     """Two subscriptions are denied and allowed again at any moments, beside a takeover."""
     world.link("dev/1", subscribe((b"t", 2), (b"u", 2)), settled(), claims_max=3)
     world.link("pub/1", subscribed("dev/1"), *(publish(t, 2) for t in (b"t", b"u") * 3))
-    world.link("dev/2", asked("pub/1"), subscribe((b"t", 2)), droppable=True)
+    world.link("dev/2", script_done("pub/1"), subscribe((b"t", 2)), droppable=True)
     world.outage(b"t")
     world.outage(b"u")
 
@@ -638,5 +652,5 @@ def an_outage_under_a_group(world: World) -> None:
     world.link("a/1", subscribe((b"$share/g/t", 2)), settled(), droppable=True)
     world.link("b/1", subscribe((b"$share/g/t", 2)), settled())
     world.link("pub/1", subscribed("a/1"), *(publish(b"t", qos) for qos in (2, 1, 2, 1)))
-    world.link("a/2", asked("pub/1"))
+    world.link("a/2", script_done("pub/1"))
     world.outage(b"t")

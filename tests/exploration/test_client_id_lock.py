@@ -73,7 +73,7 @@ def test_a_thousand_connects_together_end_with_one_owner(clean: bool) -> None:
     assert not world.ledger.violations
 
 
-def test_a_client_id_in_a_tight_loop_waits_in_its_own_line() -> None:
+def test_a_client_id_in_a_reconnect_loop_is_throttled_without_delaying_others() -> None:
     settings = Settings(max_connects_per_second=10.0, takeover_timeout_s=5.0)
     world = World(Usual(), settings=settings)
     with world.loop.running():
@@ -98,7 +98,7 @@ def test_a_client_id_in_a_tight_loop_waits_in_its_own_line() -> None:
         assert world.loop.pending_tasks() == []
 
 
-def test_four_who_fight_for_one_id_are_not_slowed() -> None:
+def test_a_hundred_takeovers_per_second_are_not_throttled_by_default() -> None:
     """Four clients that take over from each other make about 100 CONNECTs per second."""
     world = World(Usual())
     with world.loop.running():
@@ -111,7 +111,7 @@ def test_four_who_fight_for_one_id_are_not_slowed() -> None:
         assert world.core.metrics.connects_delayed == 0
 
 
-def test_the_allowance_is_forgotten_when_it_is_full_again() -> None:
+def test_the_rate_limit_forgets_a_client_whose_bucket_has_refilled() -> None:
     allowance = RateLimit(100.0)
     for n in range(10_000):
         assert allowance.take(b"%d" % n, n / 1000) == 0
@@ -120,7 +120,7 @@ def test_the_allowance_is_forgotten_when_it_is_full_again() -> None:
     assert len(allowance) == 1
 
 
-def test_the_allowance_is_a_bucket_of_two_seconds() -> None:
+def test_the_rate_limit_allows_a_burst_of_two_seconds() -> None:
     allowance = RateLimit(100.0)
     assert [allowance.take(b"dev", 5.0) for _ in range(200)] == [0.0] * 200
     assert allowance.take(b"dev", 5.0) == pytest.approx(0.01)
@@ -145,7 +145,7 @@ def test_a_pause_of_the_process_does_not_count_against_a_connect(pause_s: float)
     assert refused_at == pytest.approx({"before": pause_s + 10 - TICK_S, "after": pause_s + 10})
 
 
-def test_a_connect_is_answered_when_the_store_hangs() -> None:
+def test_a_connect_is_refused_after_a_timeout_when_the_store_hangs() -> None:
     """Each of 50 CONNECTs is refused after the timeout, and their tasks do not pile up."""
     world = World(Usual(), settings=Settings(takeover_timeout_s=2.0))
     with world.loop.running():

@@ -63,14 +63,14 @@ def _three_actors(chooser: Chooser, done: list[str]) -> None:
         left[option.actor] -= 1
 
 
-def test_one_delay_makes_an_actor_as_late_as_can_be() -> None:
+def test_one_delay_postpones_an_actor_until_all_others_have_finished() -> None:
     assert _orders(_three_actors, 0) == {"aabbcc"}
     once = _orders(_three_actors, 1)
     assert {"bbccaa", "abbcca", "ccaabb"} <= once
     assert len(_orders(_three_actors, 2)) > len(once)
 
 
-def test_usual_takes_what_comes_first() -> None:
+def test_the_default_chooser_takes_the_first_option() -> None:
     done: list[str] = []
     _three_actors(Usual(), done)
     assert "".join(done) == "aabbcc"

@@ -42,18 +42,18 @@ def rows(world: World, old: Link) -> Rows:
     return Rows(memory.record_of(b"dev"), wills, history)
 
 
-def connected(link: Link) -> Session:
+def session_of(link: Link) -> Session:
     assert link.session is not None
     return link.session
 
 
 def record(link: Link) -> Record:
-    found = connected(link).record
+    found = session_of(link).record
     assert found is not None
     return found
 
 
-def says(link: Link, *packets: bytes) -> None:
+def send_packets(link: Link, *packets: bytes) -> None:
     assert link.connection is not None
     link.connection.data_received(b"".join(packets))
 
@@ -63,15 +63,15 @@ def acknowledge(world: World, old: Link) -> None:
     del world
     for packet in old.received:
         if packet.qos == 1:
-            says(old, encode(Puback(packet.packet_id)))
+            send_packets(old, encode(Puback(packet.packet_id)))
         else:
-            says(old, encode(Pubrec(packet.packet_id)), encode(Pubcomp(packet.packet_id)))
+            send_packets(old, encode(Pubrec(packet.packet_id)), encode(Pubcomp(packet.packet_id)))
 
 
 def change_subscriptions(world: World, old: Link) -> None:
     del world
-    says(old, encode(Subscribe(90, (SubscribeFilter(b"late", 2),))))
-    says(old, encode(Unsubscribe(91, (b"t",))))
+    send_packets(old, encode(Subscribe(90, (SubscribeFilter(b"late", 2),))))
+    send_packets(old, encode(Unsubscribe(91, (b"t",))))
 
 
 def change_at_the_plugin(world: World, old: Link) -> None:
@@ -106,8 +106,8 @@ def save(world: World, old: Link) -> None:
 def offer(world: World, old: Link) -> None:
     """Route a message, and offer it to the old session even if that session has ended."""
     world.core.router.publish(b"t", b"late", 1)
-    if connected(old).has_ended:
-        connected(old).subscriber.offer(Entry(world.core.committer.last, b"t", b"late", 1), 1)
+    if session_of(old).has_ended:
+        session_of(old).subscriber.offer(Entry(world.core.committer.last, b"t", b"late", 1), 1)
 
 
 LATE: Final[dict[str, Callable[[World, Link], None]]] = {
@@ -121,7 +121,7 @@ LATE: Final[dict[str, Callable[[World, Link], None]]] = {
 }
 
 
-def furnish(kind: str) -> tuple[World, Link]:
+def set_up_old_connection(kind: str) -> tuple[World, Link]:
     """Create a world and a connection with subscriptions, unacknowledged deliveries and a will.
 
     If ``kind`` requires it, the connection also has a SUBSCRIBE that waits for a topic plugin.
@@ -138,17 +138,17 @@ def furnish(kind: str) -> tuple[World, Link]:
         disconnect(),
     )
     with world.loop.running():
-        rest(world, until=lambda: len(old.received) == 2)
+        run_until_idle(world, until=lambda: len(old.received) == 2)
         old.out.clear()  # its acknowledgements are late
         if plugin:
             world.slow = frozenset({"may_subscribe"})
             change_subscriptions(world, old)
-        rest(world)
+        run_until_idle(world)
     assert old.accepted
     return world, old
 
 
-def rest(world: World, until: Callable[[], bool] = lambda: False) -> None:
+def run_until_idle(world: World, until: Callable[[], bool] = lambda: False) -> None:
     """Run until ``until`` is true, or only plugin answers for the old connection are left."""
     while not until():
         options = [o for o in world.options() if not o.rank and not _is_held(o.actor)]
@@ -167,21 +167,21 @@ def _is_held(actor: str) -> bool:
 @pytest.mark.case("HK-18")
 @pytest.mark.parametrize("kind", LATE)
 def test_a_late_write_of_a_connection_that_was_taken_over_changes_nothing(kind: str) -> None:
-    world, old = furnish(kind)
+    world, old = set_up_old_connection(kind)
     with world.loop.running():
         new = world.link("dev/2", will=b"w", claims_max=8)
-        rest(world, until=lambda: new.accepted)
+        run_until_idle(world, until=lambda: new.accepted)
         new.reading = False  # the new connection's acknowledgements do not reach the broker
-        rest(world)
+        run_until_idle(world)
         before = rows(world, old)
         assert before.record is not None
-        assert before.record.consumer.incarnation == connected(new).incarnation
+        assert before.record.consumer.incarnation == session_of(new).incarnation
         LATE[kind](world, old)
-        rest(world)
+        run_until_idle(world)
         after = rows(world, old)
         if kind == "dispatch":
             assert after.history[-1].payload == b"late"
-            assert connected(old).has_ended
+            assert session_of(old).has_ended
             assert after.record is not None
             claimed = sorted(d.offset for c in after.record.claims for d in c.deliveries)
             assert claimed == [1, 2, 3], "the new session claims it, once"
@@ -196,21 +196,21 @@ def test_a_late_write_of_a_connection_that_was_taken_over_changes_nothing(kind: 
 @pytest.mark.case("HK-18")
 @pytest.mark.parametrize("kind", LATE)
 @pytest.mark.promise("P3")
-def test_a_late_write_past_the_registry_is_refused_by_the_store(kind: str) -> None:
-    world, old = furnish(kind)
+def test_the_store_refuses_a_late_write_after_another_node_took_over(kind: str) -> None:
+    world, old = set_up_old_connection(kind)
     world.outsiders = True
     with world.loop.running():
         world.intrude(b"dev")
-        rest(world)
+        run_until_idle(world)
         before = rows(world, old)
         assert before.record is not None
         assert before.record.consumer.incarnation.startswith(b"intruder")
         LATE[kind](world, old)
-        rest(world)
+        run_until_idle(world)
         after = rows(world, old)
         assert after.record == before.record
         assert after.wills == before.wills
         if kind != "save":  # with nothing to save, nothing is refused
             assert world.core.metrics.fenced > 0
-            assert connected(old).has_ended, "it is closed, so that its client comes back"
+            assert session_of(old).has_ended, "it is closed, so that its client comes back"
     assert not world.ledger.violations

@@ -28,7 +28,7 @@ def test_constant_that_is_drawn_exists(constant):
 
 
 @pytest.mark.parametrize("sentence", manual.SENTENCES, ids=lambda sentence: sentence.name)
-def test_sentence_that_the_judge_cites_is_in_its_source(sentence):
+def test_sentence_that_the_oracle_cites_is_in_its_source(sentence):
     path = sentence.source if "/" in sentence.source else f"broker_ext/docs/{sentence.source}.md"
     text = (Path(broker_ext.__file__).parents[1] / path).read_text()
     assert sentence.text in " ".join(text.split())

@@ -279,14 +279,14 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("steps", ALLOWED)
-def test_what_the_manual_allows_is_no_finding(steps):
+def test_the_oracle_accepts_behaviour_that_the_manual_allows(steps):
     assert rules_broken_by(steps, {}) == set()
 
 
 @pytest.mark.parametrize(
     ("rule", "steps"), [(rule, steps) for rule, scenarios in BROKEN.items() for steps in scenarios]
 )
-def test_a_broken_promise_is_found(rule, steps):
+def test_the_oracle_reports_a_broken_promise(rule, steps):
     assert rule in rules_broken_by(steps, {})
 
 
@@ -294,7 +294,7 @@ def test_a_broken_promise_is_found(rule, steps):
     ("theirs", "rules"),
     [("deliver a; deliver b", set()), ("deliver b; deliver a", {"out-of-order"})],
 )
-def test_all_shards_have_one_order(theirs, rules):
+def test_the_oracle_requires_the_same_message_order_on_all_shards(theirs, rules):
     concurrent = "send a unanswered; connect pub; send b unanswered"
     steps = f"connect far absent; far: subscribe t/#; {concurrent}; {theirs}"
     assert rules_broken_by(f"{steps}; sub: deliver a; deliver b", {"shards": 2}) == rules
@@ -319,7 +319,7 @@ EXPIRES = "connect sub brief; leave; wait 3"
         (f"{EXPIRES}; connect sub clean absent 410=expired", ["false-reason"]),
     ],
 )
-def test_the_reason_of_a_connack_is_true_and_not_left_out(steps, rules):
+def test_the_oracle_reports_a_false_or_missing_connack_reason(steps, rules):
     scenario = Scenario({})
     scenario.play("connect sub absent; subscribe t/#; " + steps)
     evidence = Evidence(scenario.facts, Counter())

@@ -18,7 +18,7 @@ def test_a_seed_replays_exactly_whatever_ran_before(simulate):
 
 
 @pytest.mark.parametrize("words", ["9-3", "1-5 --having reciepts", "--plan README.md"])
-def test_bad_input_neither_passes_nor_looks_like_a_failed_world(simulate, words):
+def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
     code, printed = simulate(*words.split())
     assert code == 2
     assert words.split()[-1] in printed

@@ -11,7 +11,7 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import BURST_S
 
 
-def findings(evidence, _fates):
+def findings(evidence, _outcomes):
     for expired in evidence.of(TokenExpired):
         link = evidence.link(expired.link)
         evidence.reached["token expired"] += link.accepted < expired.at < link.left

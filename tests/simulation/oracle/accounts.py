@@ -61,7 +61,7 @@ class _Counters:
 
     def __init__(self, evidence, outcomes, receipts, answer):
         self._evidence = evidence
-        self._fates = outcomes
+        self._outcomes = outcomes
         self._time = evidence.time
         self._receipts = receipts
         self._answer = answer
@@ -79,7 +79,7 @@ class _Counters:
             most.update(self._most(message))
             if self._receipts and message.sent > started:
                 least.update(self._least(message))
-        removed = {one for takers in self._fates.takers.values() for one in takers}
+        removed = {one for takers in self._outcomes.takers.values() for one in takers}
         most[SESSIONS] += sum(one.removed < answer.at for one in removed)  # see LOWER_BOUNDS
         arrivals = (
             one for links in evidence.links.values() for link in links for one in link.arrivals
@@ -95,7 +95,7 @@ class _Counters:
     def _may_have_lost_events(self, subscription):
         if subscription.name == "$events/#":
             return self._receipts is None
-        client, outcomes = subscription.client, self._fates
+        client, outcomes = subscription.client, self._outcomes
         has_attempts = self._time.lowest("max_delivery_attempts") < inf
         return (
             has_attempts
@@ -104,7 +104,7 @@ class _Counters:
         )
 
     def _least(self, message):
-        outcomes = self._fates
+        outcomes = self._outcomes
         certain = {
             one.client
             for one in outcomes.takers[message]
@@ -122,7 +122,7 @@ class _Counters:
 
     def _most(self, message):
         """Yield a counter's name once for each time that it may have counted the message."""
-        outcomes, until = self._fates, self._answer.at
+        outcomes, until = self._outcomes, self._answer.at
         receipts = (self._receipts or {}).get(message, [])
         yield from (COUNTERS.get(one.fields.get("reason")) for one in receipts)
         yield from (SESSIONS for one in receipts if self._was_in_deleted_backlog(message, one))
@@ -148,7 +148,7 @@ class _Counters:
 
     def _was_in_deleted_backlog(self, message, receipt):
         """Whether a superseded message may have been counted with the end of its session."""
-        outcomes, name = self._fates, receipt.fields["client_id"]
+        outcomes, name = self._outcomes, receipt.fields["client_id"]
         may_be = receipt.fields.get("reason") == "superseded" and any(
             outcomes.causes(client, message.sent, receipt.at)
             for client in outcomes.members(name) or {name} & self._evidence.links.keys()
@@ -164,14 +164,14 @@ class _Counters:
             return False
         until = self._evidence.settled(arrivals[0]) if arrivals[0].packet.qos else arrivals[0].at
         return until < self._answer.since and (
-            not arrivals[0].packet.qos or (not self._fates.causes(client, message.sent, until)
-            and not self._fates.backlogs.necessary(client, message.sent, until)
+            not arrivals[0].packet.qos or (not self._outcomes.causes(client, message.sent, until)
+            and not self._outcomes.backlogs.necessary(client, message.sent, until)
             and arrivals[0].link.left > until)
         )  # fmt: skip
 
     def _reasons(self, message, subscriptions):
         until = self._answer.at
-        ends = (end for one in subscriptions for end in self._fates.ends(message, one, until))
+        ends = (end for one in subscriptions for end in self._outcomes.ends(message, one, until))
         found = {COUNTERS[end.name] for end in ends}
         if not message.qos and any(self._time.lowest(option) < inf for option in LIMITS):
             found |= {"retention"}  # QoS 0 yields first

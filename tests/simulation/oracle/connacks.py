@@ -126,7 +126,7 @@ def _pruned_while_offline(evidence, outcomes, last, link):
     return None
 
 
-def _untold_reset(evidence, _fates, last, link):
+def _untold_reset(evidence, _outcomes, last, link):
     """A client of MQTT 5 learns why a session that was certainly stored is gone."""
     if link.version < 5 or link.resume:
         return ""

@@ -14,7 +14,7 @@ PAGE = 1000
 """The most dead letters that the operator asks for."""
 
 
-def findings(evidence, _fates):
+def findings(evidence, _outcomes):
     for answer in evidence.answers:
         if answer.name == "outbox_dead_letters" and answer.status == 200:
             letters = answer.result["dead_letters"]

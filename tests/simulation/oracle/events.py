@@ -109,7 +109,7 @@ class _Receipts:
 
     def __init__(self, evidence, outcomes, subscription, events, gaps):
         self._evidence = evidence
-        self._fates = outcomes
+        self._outcomes = outcomes
         self._time = evidence.time
         self._watcher = subscription
         self._gaps = gaps
@@ -132,7 +132,7 @@ class _Receipts:
                     yield Finding(rule, f"{message} {text}", at, client, message)
 
     def _of_message(self, message, receipts):
-        takers = self._fates.takers[message]
+        takers = self._outcomes.takers[message]
         groups = {one.group for one in takers if one.group}
         for receipt in receipts:
             if problem := self._untrue(message, receipt):
@@ -151,7 +151,7 @@ class _Receipts:
 
     def _may_lack(self, message, takers):
         consumers = {one.group or one.client for one in takers} | {one.client for one in takers}
-        consumers |= {name for one in takers for name in self._fates.members(one.group)}
+        consumers |= {name for one in takers for name in self._outcomes.members(one.group)}
         if None in self._gaps or consumers & self._gaps:
             return manual.GAP
         for one in takers:
@@ -167,7 +167,9 @@ class _Receipts:
         if not receipts:
             yield "no-receipt", "has no receipt", self._time.ended, ""
             return
-        certain = [one for one in self._fates.owed(message) if self._fates.is_certain(one, message)]
+        certain = [
+            one for one in self._outcomes.owed(message) if self._outcomes.is_certain(one, message)
+        ]
         clients = {one.client for one in certain if not one.group}
         for client in sorted(clients - counts.keys()):
             yield "no-receipt", f"has no receipt for {client}", self._time.ended, client
@@ -188,7 +190,7 @@ class _Receipts:
 
     def _untrue(self, message, receipt):
         """Return what is wrong with a receipt, "" = nothing."""
-        fields, outcomes = receipt.fields, self._fates
+        fields, outcomes = receipt.fields, self._outcomes
         client, reason = fields["client_id"], fields.get("reason")
         if client is None:
             certain = [one for one in outcomes.owed(message) if outcomes.is_certain(one, message)]
@@ -236,7 +238,7 @@ class _Receipts:
 
     def _has_no_successor(self, message, consumer):
         """Whether no newer message can have superseded this message in an in-memory queue."""
-        evidence, members = self._evidence, self._fates.members(consumer)
+        evidence, members = self._evidence, self._outcomes.members(consumer)
         links = (link for name in members or {consumer} for link in evidence.links.get(name, ()))
         if any(link.expiry_s for link in links) or any(self._time.values("shards")):
             return False

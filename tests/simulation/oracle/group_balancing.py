@@ -14,7 +14,7 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
 
 
-def findings(evidence, _fates):
+def findings(evidence, _outcomes):
     time = evidence.time
     if time.is_slow or time.restores or any(time.values("shards") + time.values("access")):
         return

@@ -27,7 +27,7 @@ class _Session:
 
     def __init__(self, evidence, outcomes, client):
         self._evidence = evidence
-        self._fates = outcomes
+        self._outcomes = outcomes
         self._client = client
         self._open = {}
         """Packet id -> its last arrival. Completed deliveries are removed at a reconnect."""
@@ -112,7 +112,7 @@ class _Session:
             end
             for one in self._evidence.subscriptions_of(self._client, 0, arrival.at)
             if one.takes(arrival.message)
-            for end in self._fates.ends(arrival.message, one, until)
+            for end in self._outcomes.ends(arrival.message, one, until)
         }
 
     def _may_be_gone(self, arrival, until):
@@ -145,7 +145,7 @@ class _Session:
             one.link.client in members and (one.completed < inf or not one.packet.qos)
             for one in message.arrivals
         ) or any(
-            self._fates.ends(message, one, ended) - {manual.UNCHECKED}
+            self._outcomes.ends(message, one, ended) - {manual.UNCHECKED}
             for member in members
             for one in self._evidence.shared(member, message)
         )

@@ -16,7 +16,7 @@ _REQUESTS = {"Connect", "Publish", "Pubrel", "Subscribe", "Unsubscribe"}
 _ANSWERS = {"Connack", "Puback", "Pubrec", "Pubcomp", "Suback", "Unsuback"}
 
 
-def findings(evidence, _fates):
+def findings(evidence, _outcomes):
     time = evidence.time
     ends = (one for one in evidence.of(Trouble) if not one.begins)
     losses = (one.at for one in ends if any(word in one.what for word in _OF_NATS))
