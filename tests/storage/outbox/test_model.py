@@ -102,7 +102,7 @@ class Walk:
             *[self.claim] * 3,
             *[self.wait] * 3,
             *[self.sweep] * 3,
-            *[self.reissue] * 2,
+            *[self.reissue] * 3,
             self.advance,
             self.poison,
             self.reopen,
@@ -202,7 +202,7 @@ class Walk:
         ops: list[Op] = [
             *[Reap(self.now_ms, limit, all_leases=pick([False, False, True]))] * 2,
             ExpireWaiting(self.now_ms, limit),
-            Purge(done_ms, dead_ms, limit, queue, audit_ms),
+            *[Purge(done_ms, dead_ms, limit, queue, audit_ms)] * 2,
             Trim(pick([0, 1, 3]), pick([0, 20, 999]), pick([1, 5]), pick([20, 999]), limit),
         ]
         self.add(pick(ops))
@@ -327,7 +327,7 @@ def test_backends_do_what_the_model_does(*, singly: bool, long: bool) -> None:
     seed = random.SystemRandom().randrange(1 << 32) if long else 0
     print(f"seed {seed}")  # noqa: T201 - shown when it fails, and put there to replay it
     seen: Counter[tuple[str, str]] = Counter()
-    for number in range(100 if long else 20):
+    for number in range(100 if long else 60):
         if not long and not EXPECTED - set(seen):
             break
         walk = Walk(singly=singly)
