@@ -610,18 +610,29 @@ async def _state(database: Database) -> tuple[tuple[int, ...], list[Snapshot], l
 
 async def _queue(database, snapshot):
     """Return each subscription's first read through the index, and the consumer's backlog."""
-    found = []
-    for sub in _needing(snapshot):
+    found = [await _first_read(database, snapshot.consumer, sub) for sub in _needing(snapshot)]
+    return found, await database.store.backlog(snapshot.consumer.client_id, NOW_MS)
+
+
+async def _first_read(database, consumer, sub):
+    """Skip the QoS 0 entries that the consumer does not need, because the index may lack them."""
+    after = _start(sub, consumer.cursor)
+    is_session = not consumer.client_id.startswith(b"\0")
+    while True:
         chunk = await database.store.read(
-            _start(sub, snapshot.consumer.cursor),
+            after,
             matching(sub.filter),
             filters=[sub.filter],
             entries_max=1,
             bytes_max=1,
             subscribed=True,
         )
-        found.append((chunk.entries, chunk.loss))
-    return found, await database.store.backlog(snapshot.consumer.client_id, NOW_MS)
+        if chunk.loss or not chunk.entries:
+            return chunk.entries, chunk.loss
+        ((entry, _),) = chunk.entries
+        if entry.qos or (is_session and entry.offset > consumer.qos0_after):
+            return chunk.entries, None
+        after = entry.offset
 
 
 def _ends(log: LogState) -> tuple[int, int, int]:
