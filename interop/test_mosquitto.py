@@ -1,4 +1,7 @@
-"""The bridge recipes of the manual, as printed, with a real Mosquitto."""
+"""The bridge recipes of the manual, as printed, with a real Mosquitto.
+
+The marker ``campaign`` keeps these slow tests out of a plain ``pytest`` run.
+"""
 
 from __future__ import annotations
 

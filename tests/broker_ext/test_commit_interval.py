@@ -1,6 +1,8 @@
 """Which clients wait for the commit interval.
 
 The interval is an hour here, so a client that is wrongly made to wait fails its test.
+
+The broker may keep a batch open for this interval, so that more messages share one commit.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Many CONNECTs with one client id: their order, rate limit and timeout.
 
 The tests run the real broker on the exploration's event loop, with simulated time.
+
+``World(Usual())`` is a broker with a simulated store and network, whose events run in the default
+order. ``world.link("dev/7")`` is connection 7 of the client "dev", and ``link.refused`` is the
+return code of its refusal. ``world.ledger`` checks the promises of DESIGN.md.
 """
 
 from __future__ import annotations
@@ -28,11 +32,11 @@ def run(world: World, *, seconds: float | None = None) -> None:
     while True:
         if loop.ready:
             loop.run_next()
-        elif store.may_tell:
+        elif store.may_tell:  # the broker has not yet received a commit's result
             store.tell()
         elif store.may_commit:
             store.commit()
-        elif store.asked:
+        elif store.asked:  # a read is waiting
             store.answer()
         elif (due_s := loop.next_timer_s) is not None and due_s <= until:
             loop.fire_timer()
@@ -157,7 +161,7 @@ def test_a_connect_is_refused_after_a_timeout_when_the_store_hangs() -> None:
                     world.loop.run_next()
                 else:
                     world.loop.fire_timer()
-            assert link.refused == 3
+            assert link.refused == 3  # Server unavailable
             link.lose()
         assert world.loop.time() == pytest.approx(100.0)
         assert len(asyncio.all_tasks(world.loop)) == 1, "the first one, which the store has"

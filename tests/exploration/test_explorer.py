@@ -1,4 +1,10 @@
-"""The explorer is deterministic, replays a failure, and reaches the expected orders of events."""
+"""The explorer is deterministic, replays a failure, and reaches the expected orders of events.
+
+The explorer runs a scenario on a simulated broker many times. Whenever several events are possible,
+a chooser picks the next: ``Usual`` takes the first, ``Wandering`` picks at random, and ``Delays``
+postpones an actor, such as a client or the store. A schedule records these choices. A mutation is a
+deliberate bug in the broker.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 Each test pauses the old connection before a write, takes its client id over, lets the write
 continue, and compares the stored rows. The new owner is either a newer connection or another node.
 Another node bypasses this broker's registry, so only the store's incarnation check protects it.
+
+``World(Usual())`` is a broker with a simulated store and network. A ``Link`` named "dev/1" is
+connection 1 of the client "dev". ``world.intrude`` plays the other node, and ``world.ledger``
+checks the promises of DESIGN.md.
 """
 
 from __future__ import annotations

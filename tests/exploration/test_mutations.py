@@ -1,4 +1,8 @@
-"""The exploration catches each deliberate fault, and names the broken promise."""
+"""The exploration catches each deliberate fault, and names the broken promise.
+
+A mutation patches a bug into the broker. ``explore`` then runs a scenario under the given number of
+event orders, and returns the first violation. This shows that the exploration's checks can fail.
+"""
 
 from __future__ import annotations
 

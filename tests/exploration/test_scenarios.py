@@ -1,4 +1,8 @@
-"""Runs each scenario under many orders of events, and checks the promises of DESIGN.md."""
+"""Runs each scenario under many orders of events, and checks the promises of DESIGN.md.
+
+A scenario scripts a few clients of a real broker with a simulated store, network and clock. A
+schedule is one order of their events. The fixture ``schedules`` says how many orders to try.
+"""
 
 from __future__ import annotations
 

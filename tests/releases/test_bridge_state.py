@@ -1,4 +1,7 @@
-"""An upgraded gateway of 0.4.0 forwards its pending retained changes. See ``bridged.py``."""
+"""An upgraded gateway of 0.4.0 forwards its pending retained changes. See ``bridged.py``.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
+"""
 
 import pytest
 

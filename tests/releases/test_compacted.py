@@ -1,4 +1,7 @@
-"""Upgrades of compacted stores that a killed 0.2.0 left behind. ``compacted.py`` wrote them."""
+"""Upgrades of compacted stores that a killed 0.2.0 left behind. ``compacted.py`` wrote them.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
+"""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""An upgrade raises the defaults of newly introduced limits, so that they delete no stored data."""
+"""An upgrade raises the defaults of newly introduced limits, so that they delete no stored data.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
+"""
 
 from contextlib import asynccontextmanager, closing
 from dataclasses import fields

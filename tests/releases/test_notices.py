@@ -1,4 +1,7 @@
-"""A store of 0.4.0 with each kind of pending notice. ``notices.py`` has filled it."""
+"""A store of 0.4.0 with each kind of pending notice. ``notices.py`` has filled it.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
+"""
 
 from storage.api import SESSION_DELETED
 from tests.releases.notices import KEPT, REPORTS, acknowledge_a_message, report_of

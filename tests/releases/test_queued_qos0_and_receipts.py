@@ -1,4 +1,7 @@
-"""Stores of 0.4.0 with queued QoS 0 and unpublished receipts. ``announced.py`` has filled them."""
+"""Stores of 0.4.0 with queued QoS 0 and unpublished receipts. ``announced.py`` has filled them.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
+"""
 
 import json
 

@@ -1,4 +1,7 @@
-"""Shards of each release, run from its own commit, are upgraded in place and from their backup."""
+"""Shards of each release, run from its own commit, are upgraded in place and from their backup.
+
+``homed`` returns a client id that belongs to a given shard.
+"""
 
 import os
 import shutil

@@ -2,6 +2,8 @@
 
 ``record.py`` made the fixtures, which are named FORMAT-DATABASE-ENCRYPTION. Each includes a dump by
 its own release, and ``must_be_whole`` compares the upgraded store with that dump.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
 """
 
 import asyncio

@@ -1,6 +1,8 @@
 """Events and receipts that an earlier release had not yet published survive the upgrade.
 
 ``reported.py`` wrote the stores of 0.3.0, and ``dropped.py`` those of 0.4.0.
+
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
 """
 
 import json

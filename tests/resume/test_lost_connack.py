@@ -1,4 +1,9 @@
-"""A reset is reported until the client has read a CONNACK, and repeating it loses nothing."""
+"""A reset is reported until the client has read a CONNACK, and repeating it loses nothing.
+
+The session's record keeps a notice of the reset, which each CONNACK repeats. MQTT does not
+acknowledge CONNACK, so the broker infers from later packets, such as a PUBACK, that the client has
+read it.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ async def test_packets_that_need_no_connack_do_not_end_the_reset_notice(broker):
 async def test_staying_connected_long_enough_ends_the_reset_notice(
     broker, keep_alive, after_s, is_read
 ):
+    """The time is twice the Keep Alive, but at least 30 s. Without a Keep Alive, it is 120 s."""
     client = await broker.connect(b"c", keep_alive=keep_alive)
     await client.subscribe((b"cmd", 0))
     broker.clock.advance(ms=after_s * 1000)

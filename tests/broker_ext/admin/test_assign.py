@@ -1,4 +1,7 @@
-"""The `assign` command, which changes the user who owns a session."""
+"""The `assign` command, which changes the user who owns a session.
+
+`controlled` serves the control socket, through which commands reach the admin API.
+"""
 
 import pytest
 

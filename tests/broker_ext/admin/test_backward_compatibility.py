@@ -1,4 +1,7 @@
-"""Scripts written against the first release keep working."""
+"""Scripts written against the first release keep working.
+
+``controlled`` serves the control socket, through which commands reach the admin API.
+"""
 
 import json
 

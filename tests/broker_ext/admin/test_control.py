@@ -1,6 +1,8 @@
 """The control socket: request validation, the socket file, and some basic operations.
 
 `echo`, `maybe` and `fails` are test operations from control_socket.py.
+
+`controlled` serves the control socket, through which commands reach the admin API.
 """
 
 from __future__ import annotations

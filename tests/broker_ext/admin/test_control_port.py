@@ -1,4 +1,7 @@
-"""The loopback port that replaces the control socket on Windows, tested on any system."""
+"""The loopback port that replaces the control socket on Windows, tested on any system.
+
+``controlled`` serves the control socket, through which commands reach the admin API.
+"""
 
 import socket
 

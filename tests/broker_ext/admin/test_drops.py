@@ -1,4 +1,7 @@
-"""Drops are counted in one place, and the manual explains each reason and event."""
+"""Drops are counted in one place, and the manual explains each reason and event.
+
+A drop is a message that the broker discards. ``Metrics.drop`` counts each drop under its reason.
+"""
 
 import re
 from pathlib import Path

@@ -1,6 +1,9 @@
 """What operators see of followers, and of the history that `retain_for` keeps for them.
 
 A follower is a client that reads the history from a position that the client itself keeps.
+
+`ask` subscribes a follower, `after` a position or from the `last` n messages. `place` returns a
+delivery's position. `verdict` returns a SUBACK's Reason String and User Properties.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""Operators are warned before a loss, and can still see it afterwards."""
+"""Operators are warned before a loss, and can still see it afterwards.
+
+A loss is the stored description of a backlog that was deleted, for example by a limit or an expiry.
+A consumer is "at risk" if such a deletion is near. ``controlled`` serves the control socket,
+through which commands reach the admin API.
+"""
 
 import asyncio
 import socket

@@ -1,4 +1,7 @@
-"""Real responses against the OpenAPI document."""
+"""Real responses against the OpenAPI document.
+
+``controlled`` serves the control socket, through which commands reach the admin API.
+"""
 
 import jsonschema
 import pytest

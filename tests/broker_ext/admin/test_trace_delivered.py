@@ -1,4 +1,8 @@
-"""`trace` reports a past message as delivered, unless it may have been dropped for that client."""
+"""`trace` reports a past message as delivered, unless it may have been dropped for that client.
+
+The admin operation `trace` tells what became of a message for each subscriber. The store keeps no
+settled deliveries, so `trace` infers a delivery from the subscriber's position.
+"""
 
 from broker_ext.access.acl import read_acl
 from broker_ext.wire import Properties

@@ -1,4 +1,7 @@
-"""How a bridge connects: addresses, TLS, WebSocket and credentials."""
+"""How a bridge connects: addresses, TLS, WebSocket and credentials.
+
+``gateway`` runs a broker (``edge``) with one bridge.
+"""
 
 import ssl
 from types import SimpleNamespace

@@ -1,4 +1,7 @@
-"""A gateway whose disk is nearly full still sends its backlog, and loses nothing inbound."""
+"""A gateway whose disk is nearly full still sends its backlog, and loses nothing inbound.
+
+``gateway`` runs a broker (``edge``) with one bridge.
+"""
 
 import shutil
 from types import SimpleNamespace

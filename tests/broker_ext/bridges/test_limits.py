@@ -1,4 +1,7 @@
-"""A bridge respects the remote broker's limits, and handles its timeouts and rejections."""
+"""A bridge respects the remote broker's limits, and handles its timeouts and rejections.
+
+``gateway`` runs a broker (``edge``) with one bridge.
+"""
 
 import asyncio
 from itertools import pairwise

@@ -1,4 +1,7 @@
-"""What an operator sees of a bridge."""
+"""What an operator sees of a bridge.
+
+``gateway`` runs a broker (``edge``) with one bridge.
+"""
 
 import asyncio
 import re

@@ -2,6 +2,8 @@
 
 Such a session may hold QoS 2 packet ids that the gateway does not know, so the bridge first
 releases every packet id with a PUBREL. Most tests play the remote broker packet by packet.
+
+``gateway`` runs a broker (``edge``) with one bridge.
 """
 
 import asyncio

@@ -3,6 +3,9 @@
 The bridge puts a suspected message on trial: it resends the message alone, and uses other messages
 as controls. `hub.decide` gives the fake remote broker's reaction to each PUBLISH: 0 accepts,
 another reason code refuses, "drop" disconnects, and "keep" withholds the answer.
+
+`gateway` runs a broker (`edge`) with one bridge. `in_time` advances the clock until a condition
+holds.
 """
 
 from collections import Counter

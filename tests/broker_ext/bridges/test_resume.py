@@ -1,4 +1,7 @@
-"""Commits, retransmissions and the check of each resume, against a scripted remote broker."""
+"""Commits, retransmissions and the check of each resume, against a scripted remote broker.
+
+``gateway`` runs a broker (``edge``) with one bridge.
+"""
 
 import pytest
 

@@ -6,6 +6,8 @@ values. If both sides write a topic at once, the bridge resolves the conflict by
 topic with a temporary subscription.
 
 The fixture `broker` is a real hub, and `remote` is a fake hub that the test drives.
+
+`in_time` advances the clock until a condition holds.
 """
 
 from contextlib import asynccontextmanager
@@ -196,6 +198,7 @@ async def test_a_repeated_payload_is_delivered_while_its_topic_is_read(broker, s
 
 
 async def test_a_message_ahead_of_a_download_is_delivered_on_a_changed_topic(broker):
+    """A message that arrives before the download's SUBACK is not mistaken for an outdated copy."""
     async with deployment(broker) as both:
         await both.settle()
         up = bridge(both.edge)
@@ -223,6 +226,8 @@ async def test_a_busy_link_soon_corrects_the_losing_value(broker, monkeypatch, v
         await retain(broker, a=b"newer")
         for _ in range(3):
             await both.settle()
+        # While the link is busy, the bridge cannot tell "newer" from a message that the hub
+        # queued during the outage. So the gateway keeps its value until the link is quiet.
         assert both.values()[0].get(b"a", b"") == ours, "the message may be from the backlog"
         monkeypatch.setattr("broker_ext.bridges.syncing.QUIET_MESSAGES_MAX", 20)
         await in_time(both.edge, lambda: both.values() == 2 * [{b"a": b"newer"}], broker)
@@ -339,9 +344,11 @@ async def test_a_late_downloaded_copy_is_not_delivered_as_a_new_message(broker):
         async with both.outage():
             await broker.core.forget(b"edge")
             await retain(broker, a=b"")
-        for _ in range(14):
+        for _ in range(14):  # 70 s, which is longer than the bridge waits for a backlog
             await both.settle()
-        for received in (1, 2):  # the first message looks like the copy, and the second cannot
+        # The bridge expects one copy of its value "x", and skips the first "x" as that copy.
+        # So the count stays at 1, and only the second "x" is a new message.
+        for received in (1, 2):
             await retain(broker, 2, a=b"x")
             await both.settle()
             assert bridge(both.edge).metrics.received == received

@@ -1,4 +1,7 @@
-"""The demo's verdict detects lost, duplicate and reordered messages in made-up streams."""
+"""The demo's verdict detects lost, duplicate and reordered messages in made-up streams.
+
+The ``demo`` command kills a broker under traffic, and compares what was sent with what arrived.
+"""
 
 from __future__ import annotations
 

@@ -35,6 +35,7 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
         device.wait_until_closed()
     gone = run("forget", "b", "--json", *data)
     assert (gone.code, json.loads(gone.out)) == (0, {"forgotten": 1}), gone
+    # Like `forget`, `assign` exits with 1 if the stopped store has no such session.
     assigned = run("assign", "nobody", "--to", "ann", "--json", *data)
     assert (assigned.code, json.loads(assigned.out)) == (1, {"assigned": 0}), assigned
     with serving(*serve) as broker:
@@ -46,6 +47,7 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
         assert watcher.session_present
         assert watcher.texts(1) == ["of b"], "its session had ended"
         broker.signal(signal.SIGTERM)
+    # The records of a and b hold only the notice of their reset, and do not count as sessions.
     gone = run("forget", "--user", "", "--older-than", "0d", *data)
     assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "a and b sent nothing since"
 

@@ -1,4 +1,7 @@
-"""The keys of `rekey --json`, with and without a running broker."""
+"""The keys of `rekey --json`, with and without a running broker.
+
+`rekey` re-encrypts a store with the current encryption key.
+"""
 
 import json
 

@@ -1,4 +1,8 @@
-"""How nodes on real NATS servers handle damaged files, a lost or purged stream, and a full disk."""
+"""How nodes on real NATS servers handle damaged files, a lost or purged stream, and a full disk.
+
+A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory. ``equal`` waits
+for the standbys, and compares their rows with the owner's.
+"""
 
 from __future__ import annotations
 

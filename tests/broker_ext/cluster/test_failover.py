@@ -2,6 +2,8 @@
 
 The hosts may differ in options, files and stores. The first host, ``a``, is normally the first
 owner.
+
+``answering`` runs the HTTP endpoint of a webhook.
 """
 
 import asyncio

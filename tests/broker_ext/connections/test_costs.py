@@ -1,4 +1,8 @@
-"""What connections cost, counted in executed lines of Python."""
+"""What connections cost, counted in executed lines of Python.
+
+The fixture ``no_listeners`` removes the test plugin's event handlers, which would force packets
+onto the slow path.
+"""
 
 import asyncio
 

@@ -1,4 +1,7 @@
-"""``keep: latest`` in in-memory queues: a slow subscriber skips values, but always gets one."""
+"""``keep: latest`` in in-memory queues: a slow subscriber skips values, but always gets one.
+
+Under this rule, a newer message replaces the queued message of the same topic.
+"""
 
 import pytest
 

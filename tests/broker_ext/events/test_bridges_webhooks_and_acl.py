@@ -1,4 +1,10 @@
-"""Events and receipts with bridges, webhooks and the ACL."""
+"""Events and receipts with bridges, webhooks and the ACL.
+
+``edge`` is a broker with a bridge to the fake broker ``remote``. ``listen`` subscribes a backend to
+events. ``send`` publishes one command for each given id. ``heard`` returns the backend's new
+events. ``receipts`` returns new receipts as (subscriber, command id, outcome). ``answering`` runs
+the HTTP endpoint of a webhook. ``done`` waits until the sink has delivered a number of messages.
+"""
 
 import json
 

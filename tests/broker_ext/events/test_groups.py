@@ -1,4 +1,9 @@
-"""Each message ("job") of a shared subscription has one receipt, whichever member received it."""
+"""Each message ("job") of a shared subscription has one receipt, whichever member received it.
+
+``in_flight`` in a receipt means that a member may have received the dropped job. ``send`` publishes
+one command for each given id. ``heard`` returns the backend's new events. ``receipts`` returns new
+receipts as (subscriber, command id, outcome).
+"""
 
 import pytest
 

@@ -1,4 +1,11 @@
-"""``keep: latest`` after a restart, when only the store knows what is superseded."""
+"""``keep: latest`` after a restart, when only the store knows what is superseded.
+
+A command is superseded by a newer command on its topic, and must then never be sent. The store
+operation ``EndStale`` reports a superseded message, but leaves it in the history. ``listen``
+subscribes a backend to events. ``send`` publishes one command for each given id. ``receipts``
+returns new receipts as (subscriber, command id, outcome). ``compact`` advances the clock by some
+seconds, and runs compaction and limits.
+"""
 
 from broker_ext.config.filters import FilterRule
 from storage.api import EndStale

@@ -1,4 +1,10 @@
-"""Pending events and receipts survive ``forget``, a migration, an upgrade and a repair."""
+"""Pending events and receipts survive ``forget``, a migration, an upgrade and a repair.
+
+A receipt tells a backend whether a command was delivered or dropped. If receipts may be missing,
+the backend gets a ``gap`` event instead. ``listen`` subscribes a backend to events. ``send``
+publishes one command for each given id. ``heard`` returns the backend's new events. ``receipts``
+returns new receipts as (subscriber, command id, outcome).
+"""
 
 import asyncio
 import json
@@ -39,6 +45,7 @@ async def test_unpublished_events_and_receipts_survive_a_migration(tmp_path, kin
         await device.cut()
         await send(broker, b"cmd/dev", b"queued")
     await command("forget", "dev", "--data", old)
+    # The backend's session, and the empty record with the notice for "dev".
     assert '"sessions": 2' in json.dumps(
         json.loads(await command("check", "--json", "--data", old))
     )
@@ -48,6 +55,7 @@ async def test_unpublished_events_and_receipts_survive_a_migration(tmp_path, kin
         await broker.restart()
         events = await heard(broker, "reset", "dropped", "gap")
         ends = [event.get("id", event["event"]) for event in events]
+        # A migration starts a new generation, as a restore does, and that causes the gap.
         assert ends == ["gap", "reset", b"sent", b"queued"]
         await assert_nothing_is_left(broker)
 
@@ -58,13 +66,18 @@ async def test_unpublished_events_and_receipts_survive_a_migration(tmp_path, kin
 async def test_receipts_that_an_older_owner_may_not_have_published_become_one_gap(
     files, topic, expected
 ):
+    """In a rolling upgrade, a cluster's owner deletes a session, and then fails.
+
+    That owner runs an earlier release. Its successor cannot tell which of the session's receipts
+    were published, and so publishes one ``gap`` event.
+    """
     async with running(files, **OPTIONS) as broker:
         await listen(broker)
         await broker.offline_session(b"dev", topic)
         await send(broker, topic, b"queued")
         record = (await broker.store.snapshot(b"dev")).consumer
         last_batch = Batch([], [Discard(record.id, record.incarnation)], broker.clock.now_ms())
-        last_batch.older_format = 16
+        last_batch.older_format = 16  # the store format of release 0.5.0
         applied = asyncio.get_running_loop().create_future()
         broker.store.submit(last_batch, applied.set_result)
         await applied

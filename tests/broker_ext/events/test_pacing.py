@@ -2,6 +2,11 @@
 
 Otherwise the receipts of one large backlog would exceed the backend's own limits. Receipts that the
 broker cannot keep are replaced by a ``gap`` event.
+
+The broker fills at most half of a reader's ``max_held_messages`` with such receipts. ``listen``
+subscribes a backend to events. ``send`` publishes one command for each given id. ``heard`` returns
+the backend's new events. ``receipts`` returns new receipts as (subscriber, command id, outcome).
+``compact`` advances the clock by some seconds, and runs compaction and limits.
 """
 
 import json

@@ -1,7 +1,12 @@
 """A message gets one receipt per subscriber: ``delivered``, or ``dropped`` with a reason.
 
-A command is a message under cmd/#, which its Correlation Data identifies. ``backend.py`` has the
-helpers that send commands and read receipts.
+A command is a message under cmd/#, which its Correlation Data identifies. ``in_flight`` in a
+receipt means that the subscriber may have received the dropped command.
+
+``listen`` subscribes a backend to events. ``send`` publishes one command for each given id.
+``heard`` returns the backend's new events. ``receipts`` returns new receipts as (subscriber,
+command id, outcome). ``compact`` advances the clock by some seconds, and runs compaction and
+limits.
 """
 
 import asyncio

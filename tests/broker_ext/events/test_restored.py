@@ -1,4 +1,10 @@
-"""Receipts after a restore."""
+"""Receipts after a restore.
+
+A message that is queued in a backup may have been delivered after the backup was made. If the
+message is dropped later, its receipt says ``in_flight``: the device may have received it.
+``listen`` subscribes a backend to events. ``send`` publishes one command for each given id.
+``heard`` returns the backend's new events.
+"""
 
 import pytest
 

@@ -1,4 +1,9 @@
-"""Events of connections and sessions are durable messages."""
+"""Events of connections and sessions are durable messages.
+
+The broker publishes these events as JSON on ``$events/KIND/CLIENT_ID``. ``listen`` subscribes a
+backend to events. ``send`` publishes one command for each given id. ``heard`` returns the backend's
+new events. ``receipts`` returns new receipts as (subscriber, command id, outcome).
+"""
 
 import asyncio
 from urllib.parse import unquote_to_bytes

@@ -1,4 +1,8 @@
-"""Subscriptions change while a lagging session reads the history."""
+"""Subscriptions change while a lagging session reads the history.
+
+The restart empties the cache of recent messages, so the session must read from the store.
+``hang_read`` blocks that read until the test releases the returned gate.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""A reader resumes only over filters that ``history_filters`` have covered all the time."""
+"""A reader resumes only over filters that ``history_filters`` have covered all the time.
+
+The option lists filters whose messages are stored even without a subscriber. A follower has no
+stored session, so messages of other topics may be missing when the follower returns. ``ask``
+subscribes a follower, ``after`` a position or from the ``last`` n messages. ``place`` returns a
+delivery's position. ``verdict`` returns a SUBACK's Reason String and User Properties.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""``plugin.history``: a program reads stored messages, and resumes from a saved position."""
+"""``plugin.history``: a program reads stored messages, and resumes from a saved position.
+
+Such a reader has no stored session. The option ``history_filters`` stores messages for the reader,
+and ``retain_for`` says for how long. ``progress()`` returns the position to save. The future
+``verified`` completes when all messages from before the subscription have been read without a gap.
+"""
 
 from __future__ import annotations
 

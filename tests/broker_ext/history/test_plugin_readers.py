@@ -1,4 +1,10 @@
-"""What ``history.subscribe`` offers besides stored messages: QoS 0, times and verification."""
+"""What ``history.subscribe`` offers besides stored messages: QoS 0, times and verification.
+
+With ``history.subscribe``, a program reads the history from a saved position. ``history_filters``
+stores the messages although no session needs them. The future ``verified`` completes once the
+history up to the head is known to have no gap. If another task iterates over the subscription, the
+future waits for that task's reads. Otherwise, awaiting the future checks the history itself.
+"""
 
 import asyncio
 
@@ -48,7 +54,7 @@ async def test_waiting_qos0_is_limited():
 async def test_verified_needs_no_iteration_and_consumes_nothing(taken):
     async with running(**KEPT) as broker, asyncio.timeout(REPLY_TIMEOUT_S):
         start = broker.core.history.position
-        await publish(broker, 1200)
+        await publish(broker, 1200)  # more than one read returns
         async with broker.core.history.subscribe(["a"], resume=start) as messages:
             for _ in range(taken):
                 await anext(messages)
@@ -63,11 +69,11 @@ async def test_verified_waits_for_a_task_that_iterates():
 
     async with running(**KEPT) as broker:
         start = broker.core.history.position
-        await publish(broker, 1200)
+        await publish(broker, 1200)  # more than one read returns
         async with broker.core.history.subscribe(["a"], resume=start) as messages:
             consuming = asyncio.create_task(consume())
             await messages.verified
-            assert messages.progress().offset > 1000
+            assert messages.progress().offset > 1000  # the last read may still be buffered
         await consuming
 
 

@@ -1,6 +1,10 @@
 """The resume check as a pure function: does a stored session resume, or is it reset?
 
 The cases follow "When a client returns" in DESIGN.md.
+
+A ``Snapshot`` is the stored session, and its ``loss`` names a deleted message that the session
+needed. The verdict REBIND is an unchecked resume in a new generation, and SKIP is a resume after a
+gap.
 """
 
 from __future__ import annotations

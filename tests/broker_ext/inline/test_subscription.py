@@ -1,4 +1,8 @@
-"""An inline subscription is a persistent session, and tells its program of every loss."""
+"""An inline subscription is a persistent session, and tells its program of every loss.
+
+The program that embeds the broker creates the subscription with ``plugin.subscribe``, and receives
+and acknowledges messages without a socket.
+"""
 
 import asyncio
 import json

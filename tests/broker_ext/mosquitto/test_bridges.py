@@ -1,4 +1,7 @@
-"""The import converts Mosquitto's bridges to the option `bridges`, and keeps their queues."""
+"""The import converts Mosquitto's bridges to the option `bridges`, and keeps their queues.
+
+`gateway` runs a broker (`edge`) with one bridge.
+"""
 
 import asyncio
 import io

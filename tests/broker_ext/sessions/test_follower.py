@@ -2,6 +2,9 @@
 
 The User Properties of the SUBSCRIBE give the start: ``after`` a position, or the ``last`` n
 messages. Each delivery carries its position.
+
+``place`` returns a delivery's position. ``verdict`` returns a SUBACK's Reason String and User
+Properties.
 """
 
 from __future__ import annotations

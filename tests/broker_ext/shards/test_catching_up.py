@@ -1,4 +1,8 @@
-"""A running shard that has lagged does not overrun its clean subscribers."""
+"""A running shard that has lagged does not overrun its clean subscribers.
+
+Such a shard could read the shared log much faster than the messages were published. Clean sessions
+have only a limited queue in memory, so they would lose messages.
+"""
 
 import asyncio
 

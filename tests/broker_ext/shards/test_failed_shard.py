@@ -2,6 +2,10 @@
 
 A shard that does not read pins the shared log: its unread records cannot be trimmed. Giving up the
 shard releases these records, and its sessions are reset when it returns.
+
+``answering`` runs the HTTP endpoint of a webhook. The fixture ``disk`` sets the free disk space of
+shard 1. ``trimmed`` waits until a record has been deleted from the shared log. ``resume_of``
+returns the notice in a client's CONNACK.
 """
 
 import asyncio

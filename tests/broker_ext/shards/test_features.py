@@ -1,4 +1,7 @@
-"""Bridges, webhooks, receipts and limits, with clients on other shards."""
+"""Bridges, webhooks, receipts and limits, with clients on other shards.
+
+``answering`` runs the HTTP endpoint of a webhook.
+"""
 
 import json
 

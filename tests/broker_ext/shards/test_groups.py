@@ -2,6 +2,8 @@
 
 Each message is assigned to one shard, which stores a private copy under ``$shard/``. A shard that
 cannot deliver its messages hands them back through the shared log.
+
+With the fixture ``patient``, no shard ever considers another shard down.
 """
 
 import asyncio

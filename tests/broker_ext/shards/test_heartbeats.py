@@ -1,4 +1,8 @@
-"""What a shard concludes from the heartbeats of another one."""
+"""What a shard concludes from the heartbeats of another one.
+
+Heartbeats carry a shard's position in the shared log. A shard pins the log while records cannot be
+trimmed because that shard has not stored them.
+"""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,7 @@
-"""Inline subscriptions live on shard 0."""
+"""Inline subscriptions live on shard 0.
+
+An inline subscription (``plugin.subscribe``) is a persistent session of the embedding program.
+"""
 
 import pytest
 

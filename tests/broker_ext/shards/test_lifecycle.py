@@ -1,4 +1,8 @@
-"""A shard and its log: trimming, a full log, a foreign one, restores, and a second process."""
+"""A shard and its log: trimming, a full log, a foreign one, restores, and a second process.
+
+``trimmed`` waits until a record has been deleted from the shared log. ``resume_of`` returns the
+notice in a client's CONNACK.
+"""
 
 import asyncio
 import shutil

@@ -1,4 +1,7 @@
-"""The shared log recovers when its disk fills up while a shard is down. See ``full_log.py``."""
+"""The shared log recovers when its disk fills up while a shard is down. See ``full_log.py``.
+
+``trimmed`` waits until a record has been deleted from the shared log.
+"""
 
 import shutil
 import subprocess

@@ -1,4 +1,8 @@
-"""`backup`, `restore`, `check`, `migrate`, `upgrade` and `import-mosquitto` on shards."""
+"""`backup`, `restore`, `check`, `migrate`, `upgrade` and `import-mosquitto` on shards.
+
+`alone` runs a broker without shards on one store. `must_resume` checks that the devices of
+`write_fleet` receive their backlogs.
+"""
 
 import errno
 import json

@@ -1,4 +1,8 @@
-"""Maintenance of running shards: backups, scrubbing the log, new disks, and shared disk limits."""
+"""Maintenance of running shards: backups, scrubbing the log, new disks, and shared disk limits.
+
+The fixture ``disk`` sets the free disk space of shard 1. ``trimmed`` waits until a record has been
+deleted from the shared log.
+"""
 
 import asyncio
 import shutil

@@ -1,4 +1,8 @@
-"""How the owners of shards are balanced over the hosts of a cluster."""
+"""How the owners of shards are balanced over the hosts of a cluster.
+
+With several hosts, each shard is a cluster of its own: one host runs the shard's owner, and the
+other hosts run standbys. A move hands one shard's sessions to another host.
+"""
 
 from collections import Counter
 from itertools import product

@@ -1,4 +1,7 @@
-"""Each command gets exactly one receipt through random crashes, restarts and a full disk."""
+"""Each command gets exactly one receipt through random crashes, restarts and a full disk.
+
+The fixture ``disk`` sets the free disk space of shard 1.
+"""
 
 import asyncio
 import json

@@ -1,5 +1,7 @@
-"""The listening sockets that the supervisor binds for its shards. Acceptors stand in for the
-shards.
+"""The listening sockets that the supervisor binds for shards, which ``Acceptor`` objects play.
+
+Each shard has its own socket on the common port, and the kernel spreads connections over these
+sockets. A shard also inherits the other shards' sockets, so it can accept clients that wait there.
 """
 
 import asyncio
@@ -32,7 +34,7 @@ class Host:
         (share,) = inherited.of_shard(index)[self.address]
         for one in (share.own, *share.others):
             self.held.enter_context(one)
-        return [self.held.enter_context(share.open())]
+        return [self.held.enter_context(share.open())]  # a duplicate of the shard's own socket
 
     def connect(self):
         self.held.enter_context(socket.create_connection(self.address))

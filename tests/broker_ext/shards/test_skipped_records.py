@@ -1,5 +1,9 @@
 """Losses and gap events are recorded when a given-up or restored shard skips part of the shared
 log.
+
+The fixture ``disk`` sets the free disk space of shard 1. With the fixture ``patient``, no shard
+ever considers another shard down. ``trimmed`` waits until a record has been deleted from the shared
+log.
 """
 
 import json

@@ -1,4 +1,10 @@
-"""Checks the stores that `split` creates. ``test_split_served.py`` runs shards on such stores."""
+"""Checks the stores that `split` creates. ``test_split_served.py`` runs shards on such stores.
+
+``split`` distributes the sessions of a stopped broker over a new number of shards. ``alone`` runs a
+broker without shards on one store. ``homed`` returns a client id that belongs to a given shard.
+``must_resume`` checks that the devices of ``write_fleet`` receive their backlogs.
+``RecordedDeployment`` unpacks a store that an earlier release wrote.
+"""
 
 import shutil
 from dataclasses import replace

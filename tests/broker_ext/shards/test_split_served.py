@@ -1,4 +1,8 @@
-"""Stores of release 0.2.0 are split, and their devices return to `serve --shards`."""
+"""Stores of release 0.2.0 are split, and their devices return to `serve --shards`.
+
+`homed` returns a client id that belongs to a given shard. `RecordedDeployment` unpacks a store that
+an earlier release wrote.
+"""
 
 import asyncio
 import os

@@ -1,6 +1,9 @@
 """Shards still serve their sessions when a disk is nearly full or the shared log is stuck.
 
 A "full shard" has a nearly full disk. A "stuck log" accepts no records.
+
+The fixture ``disk`` sets the free disk space of shard 1. ``trimmed`` waits until a record has been
+deleted from the shared log. ``resume_of`` returns the notice in a client's CONNACK.
 """
 
 import shutil

@@ -1,4 +1,7 @@
-"""`serve --shards` with its real processes."""
+"""`serve --shards` with its real processes.
+
+The supervisor is the parent process, which binds the ports, and starts and restarts the shards.
+"""
 
 import json
 import os

@@ -2,6 +2,8 @@
 
 `remote.decide` gives the fake remote broker's reaction to each PUBLISH: a reason code, "drop" to
 disconnect, or "keep" to withhold the acknowledgement.
+
+`done` waits until the sink has delivered a number of messages. `drained` waits for pending commits.
 """
 
 from __future__ import annotations

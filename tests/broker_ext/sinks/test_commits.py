@@ -1,4 +1,8 @@
-"""A webhook delivery needs few commits, which matters on a slow disk."""
+"""A webhook delivery needs few commits, which matters on a slow disk.
+
+``answering`` runs the HTTP endpoint of a webhook. ``done`` waits until the sink has delivered a
+number of messages. ``drained`` waits for pending commits.
+"""
 
 from __future__ import annotations
 

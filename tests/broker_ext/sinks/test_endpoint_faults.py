@@ -1,4 +1,8 @@
-"""Webhooks whose endpoint, credentials or proxy are at fault, not their messages."""
+"""Webhooks whose endpoint, credentials or proxy are at fault, not their messages.
+
+``answering`` runs the HTTP endpoint of a webhook. ``done`` waits until the sink has delivered a
+number of messages. ``after_pauses`` advances the clock until a condition holds.
+"""
 
 import asyncio
 import base64

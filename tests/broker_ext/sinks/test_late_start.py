@@ -1,4 +1,9 @@
-"""A new sink with `start: earliest` does not harm sessions that have the same filter."""
+"""A new sink with `start: earliest` does not harm sessions that have the same filter.
+
+Such a sink starts at the beginning of the history, where compaction may have deleted superseded
+messages. These deletions must not count as a loss for the sessions. `answering` runs the HTTP
+endpoint of a webhook. `done` waits until the sink has delivered a number of messages.
+"""
 
 from broker_ext.config.filters import FilterRule
 from tests.broker_ext.sinks.receiver import answering

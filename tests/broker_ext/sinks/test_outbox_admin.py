@@ -1,4 +1,8 @@
-"""The admin operations of the outbox: listing, showing, reissuing and purging messages."""
+"""The admin operations of the outbox: listing, showing, reissuing and purging messages.
+
+``answering`` runs the HTTP endpoint of a webhook. ``done`` waits until the sink has delivered a
+number of messages. ``drained`` waits for pending commits.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Outbox messages that expire, are superseded, or are retried after a restore."""
+"""Outbox messages that expire, are superseded, or are retried after a restore.
+
+An outbox message is superseded by a newer message with the same ``supersede_key``. ``answering``
+runs the HTTP endpoint of a webhook. ``done`` waits until the sink has delivered a number of
+messages.
+"""
 
 import asyncio
 import json
@@ -51,7 +56,8 @@ async def test_reissue_of_all_skips_outdated_letters_and_naming_one_warns(tmp_pa
         await attempt(broker, Failure.NONE)
         assert (await broker.core.committer.apply(Purge(now_ms + 1, 0, 10))).messages == 1
         broker.clock.advance(ms=2000)
-        valid = await dead_letter(broker, supersede_key=b"back")  # also stores the new time
+        # This commit also stores the advanced clock, so the commands below see the expiry.
+        valid = await dead_letter(broker, supersede_key=b"back")
 
     async def outbox(*words):
         arguments = [*map(str, words), "--data", str(tmp_path / "sqlite")]
@@ -62,7 +68,7 @@ async def test_reissue_of_all_skips_outdated_letters_and_naming_one_warns(tmp_pa
     answer = json.loads(await outbox("reissue", "--all", "app", "--json"))
     assert [one["message_id"] for one in answer["reissued"]] == [valid]
     assert [one["message_id"] for one in answer["skipped"]] == [expired, superseded]
-    assert "failed attempt 20" in await outbox("show", expired)
+    assert "failed attempt 20" in await outbox("show", expired)  # "20" begins the attempt's date
     for number, why in ((expired, "expired"), (superseded, "superseded")):
         assert f"{number} is skipped: it is {why}" in await outbox("reissue", "--all", "app")
         assert f"warning: message {number} is {why}" in await outbox("reissue", number)
@@ -104,6 +110,7 @@ async def test_a_retry_that_expires_makes_room_for_the_next_message():
 
 
 async def test_a_retry_time_in_the_past_falls_back_to_the_schedule():
+    """The first delay of the schedule is 5 s, which jitter can shorten to 4.5 s."""
     async with running() as broker:
         number = await enqueue(broker)
         await attempt(broker, Failure.THROTTLED, retry_at_ms=broker.clock.wall_ms() - 1000)

@@ -1,4 +1,8 @@
-"""A webhook sends QoS 0 messages only with `qos0: true`, and otherwise logs that it skips them."""
+"""A webhook sends QoS 0 messages only with `qos0: true`, and otherwise logs that it skips them.
+
+`answering` runs the HTTP endpoint of a webhook. `done` waits until the sink has delivered a number
+of messages.
+"""
 
 from storage.api.errors import StoreUnavailable
 from tests.broker_ext.sinks.receiver import answering

@@ -2,6 +2,8 @@
 
 Repeated 5xx responses pause a webhook. The cause may be an outage or only some bad messages, so
 during the pause the sink "searches" its queue for a message that the endpoint accepts.
+
+``answering`` runs the HTTP endpoint of a webhook. ``drained`` waits for pending commits.
 """
 
 from contextlib import asynccontextmanager

@@ -2,6 +2,10 @@
 
 The sink "feeds" messages from the history into the outbox, at most `outstanding` at a time. Its
 workers then claim, send and settle them. A "released" message has used no attempt.
+
+`answering` runs the HTTP endpoint of a webhook. `done` waits until the sink has delivered a number
+of messages. `drained` waits for pending commits. `after_pauses` advances the clock until a
+condition holds.
 """
 
 from __future__ import annotations

@@ -86,6 +86,7 @@ def test_a_connect_too_large_is_refused_at_its_fixed_header(limits: tuple[int, i
 
 
 def test_a_packet_size_limit_of_128_is_refused_as_too_small() -> None:
+    """Packets with a one-byte Remaining Length skip the size check, and have up to 129 bytes."""
     with pytest.raises(ValueError, match="packet_bytes_max"):
         Decoder(packet_bytes_max=128)
 

@@ -1,4 +1,9 @@
-"""The barrier of the committer: what it waits for, and when it fails."""
+"""The barrier of the committer: what it waits for, and when it fails.
+
+``await committer.barrier()`` returns when all earlier writes are committed. A participant is an
+object that joins a batch, and submits its operations when the batch closes. A ``Saver`` submits one
+operation to each batch that it joins. ``Poison`` is an invalid operation, which stands for a bug.
+"""
 
 import asyncio
 

@@ -1,6 +1,9 @@
 """The committer: batching, the order of callbacks, retries, back pressure and closing.
 
 A participant joins a batch, and is asked for its operations (``collect``) when the batch closes.
+
+A ``Saver`` submits one operation to each batch that it joins. ``Poison`` is an invalid operation,
+which stands for a bug.
 """
 
 from __future__ import annotations

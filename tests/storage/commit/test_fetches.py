@@ -1,4 +1,7 @@
-"""Identical fetches share one read."""
+"""Identical fetches share one read.
+
+A fetch reads messages from the history by offset, for example to resend them after a reconnect.
+"""
 
 import asyncio
 

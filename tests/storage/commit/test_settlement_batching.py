@@ -1,4 +1,8 @@
-"""With many active clients, settlements wait briefly to share a commit with the next message."""
+"""With many active clients, settlements wait briefly to share a commit with the next message.
+
+A settlement is the write that follows a subscriber's acknowledgement. No client waits for it. A
+``Saver`` submits one operation to each batch that it joins.
+"""
 
 import asyncio
 

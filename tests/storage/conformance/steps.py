@@ -7,10 +7,12 @@ from tests.storage.harness import NOW_MS, A, Database, message
 
 
 def latest(topic, payload=b"x"):
+    """Return a message that the next message on its topic supersedes (``keep: latest``)."""
     return message(topic, payload)._replace(flags=LATEST)
 
 
 async def compact(db, now_ms=NOW_MS, *, cleans=True):
+    """Compact fully, and return the numbers of expired and superseded messages deleted."""
     op = Prune(0, NOW_MS + 1 if cleans else 0, 100, now_ms=now_ms)
     outcomes = [await db.do(op)]
     while outcomes[-1].more:

@@ -1,4 +1,9 @@
-"""Listing the consumers that have a backlog, and erasing messages in the middle of the history."""
+"""Listing the consumers that have a backlog, and erasing messages in the middle of the history.
+
+A backlog owner is a consumer whose subscriptions keep messages in the history. ``Erase`` deletes
+messages by offset, even if a consumer needs them. With ``is_marked``, that consumer's snapshot then
+shows a ``Loss``: the topic and offset of the missed message.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Batches are atomic, are applied in order, and become visible only after their commit."""
+"""Batches are atomic, are applied in order, and become visible only after their commit.
+
+``db.write`` commits one batch, and returns an outcome for each operation. A refusal such as
+``Fenced`` is an outcome, whereas an exception fails the whole batch. ``A`` and ``B`` are
+incarnations.
+"""
 
 from __future__ import annotations
 

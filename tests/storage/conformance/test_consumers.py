@@ -1,4 +1,10 @@
-"""Consumer records: creation, ownership, takeover, deletion and expiry."""
+"""Consumer records: creation, ownership, takeover, deletion and expiry.
+
+``Acquire`` takes a record at CONNECT, ``Detach`` marks it as offline, and ``Discard`` deletes it.
+``Bind`` moves its position to the current generation. ``A``, ``B`` and ``C`` are the incarnations
+of successive connections. ``login`` is an unverified user name, and an ``UNCLAIMED`` record belongs
+to no user yet. ``counts`` returns the number of QoS 1 and 2 subscribers of each filter.
+"""
 
 from __future__ import annotations
 

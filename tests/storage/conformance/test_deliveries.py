@@ -1,4 +1,10 @@
-"""``Advance`` atomically changes a consumer's cursor, claims, retained copies and packet ids."""
+"""``Advance`` atomically changes a consumer's cursor, claims, retained copies and packet ids.
+
+A ``Claim`` has a number and deliveries, written as ``Delivery(offset, packet id, QoS)``.
+``settled`` deletes claims by number. A retained copy is a retained message in flight to one
+consumer: ``held`` adds copies, and ``unheld`` deletes them. ``received`` and ``released`` do the
+same for inbound QoS 2 packet ids. ``A`` is the consumer's incarnation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Fencing: an operation changes nothing unless it presents the record's current incarnation."""
+"""Fencing: an operation changes nothing unless it presents the record's current incarnation.
+
+``A``, ``B`` and ``C`` are incarnations. ``someone`` creates a record under ``A`` with every kind of
+state, and returns its id. ``Advance`` saves progress, ``Bind`` moves a position to the current
+generation, ``Detach`` marks a record as offline, and ``Discard`` deletes it. The marker ``case``
+only labels a test with the id of a known failure case.
+"""
 
 from __future__ import annotations
 

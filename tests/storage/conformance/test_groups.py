@@ -1,4 +1,9 @@
-"""The records of shared subscriptions. A group is a consumer, and each claim names a member."""
+"""The records of shared subscriptions. A group is a consumer, and each claim names a member.
+
+The last argument of a ``Claim`` is the id of the member's record. ``UNRECORDED`` stands for a
+member without a record, and 0 for no member. The group has the incarnation ``A``, and its members
+have ``B``.
+"""
 
 from __future__ import annotations
 

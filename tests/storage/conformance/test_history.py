@@ -1,4 +1,10 @@
-"""Appending messages to the history, reading them by position and fetching them by offset."""
+"""Appending messages to the history, reading them by position and fetching them by offset.
+
+A read takes an ``accept`` function, which returns the QoS for a topic, or 0 to skip the topic.
+``matching`` builds that function from filters. The result's ``through`` is the offset up to which
+the store has searched. ``db.append`` commits one batch, and ``db.append_each`` one batch for each
+message.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The floor stands right below the oldest entry, in whatever order the others were deleted."""
+"""The floor stands right below the oldest entry, in whatever order the others were deleted.
+
+Each ``db.append`` writes one block. ``Erase`` deletes the given offsets. ``db.prune`` deletes all
+messages up to ``through``, or the unneeded messages from before ``before_ms``. ``db.move`` sets a
+cursor.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Clients choose these names. They can have up to 65,535 bytes of any Unicode, and may differ in a
 single byte.
+
+``A`` and ``B`` are incarnations. ``counts`` returns the number of subscribers of each filter.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ ALIKE: dict[str, tuple[bytes, ...]] = {
     "controls": (b"a\x01b", b"a\x02b", b"a\x7fb", "a\u0085b".encode()),
     "last byte of the longest": (LONG, LONG[:-1] + b"m", LONG[:-1]),
     "first byte of the longest": (LONG, b"m" + LONG[1:]),
+    # A name of up to 400 bytes is its own database key. LMDB limits keys to 511 bytes.
     "around 400": tuple(b"n" * n for n in (399, 400, 401, 402, 432, 433)),
     "around 511": tuple(b"n" * n for n in (510, 511, 512, 513)),
     "beyond 511": tuple(b"n" * 600 + end for end in (b"", b"a", b"b", b"aa", b"\xc3\xa9")),

@@ -1,4 +1,11 @@
-"""The store operations of the outbox, a durable queue with leases, retries and dead letters."""
+"""The store operations of the outbox, a durable queue with leases, retries and dead letters.
+
+A worker claims a message for a limited time, the lease, and then settles or releases the message.
+``Reap`` ends leases that have run out. ``Purge`` deletes finished messages by age, and ``Trim``
+deletes dead letters above a limit. A ``key`` prevents duplicates, whereas a ``supersede_key``
+replaces the older message. ``outbox.some(n)`` enqueues n messages in the queue ``HOOK``, and
+``outbox.dead`` creates a dead letter.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 "Own messages" are those that a client published to its own No Local subscription. A message with
 the LATEST flag (``keep_latest``) is superseded by a newer message on its topic.
+
+``latest`` creates such a message. ``compact`` returns how many expired and superseded messages it
+has deleted; with ``cleans=False``, it only indexes. ``offsets`` lists what is left in the history.
+A backlog is (messages, bytes, QoS 0 messages, QoS 0 bytes, oldest offset).
 """
 
 import random

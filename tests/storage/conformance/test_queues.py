@@ -1,4 +1,9 @@
-"""``Producer`` and ``Worker``, the asynchronous interface of an outbox queue."""
+"""``Producer`` and ``Worker``, the asynchronous interface of an outbox queue.
+
+A worker claims messages for a limited time, the lease, and reports each message as done or failed.
+``Handles`` creates producers and workers without a broker. Its ``reap`` requeues messages whose
+lease has run out.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A reopened store has the same contents and identity, and all its sessions are offline."""
+"""A reopened store has the same contents and identity, and all its sessions are offline.
+
+The identity is the database id and the generation. ``minted`` is the reason why an opening started
+a new generation, or "". ``someone`` creates the consumer "dev" with every kind of state.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Storing retained messages by topic, wills by incarnation, and states by key."""
+"""Storing retained messages by topic, wills by incarnation, and states by key.
+
+A state is a small typed value that a part of the broker keeps in the store. ``A`` and ``B`` are the
+incarnations of two connections.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 ``before_ms`` deletes only messages that no consumer needs. ``through`` and ``older_than_ms`` force
 the deletion, as a limit does. For each topic, a watermark records the last deleted offset. Beyond
 ``marks_max``, the lowest watermarks are folded into one offset for all topics, the coarse floor.
+
+A ``Loss`` has the topic and offset of a deleted message that the consumer needed. ``db.prune``
+returns ``Pruned(floor, changed blocks, whether work is left)``, and ``db.move`` sets a consumer's
+cursor.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A consumer's stored subscriptions, and the count of subscribers for each filter."""
+"""A consumer's stored subscriptions, and the count of subscribers for each filter.
+
+A ``Subscription`` has a filter, a QoS, and the offset after which it applies. ``RetainedDue``
+records which retained messages a new subscription has yet to receive. ``A`` and ``B`` are
+incarnations.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A data directory that is restored whole gets a new generation, and no other directory does."""
+"""A data directory that is restored whole gets a new generation, and no other directory does.
+
+In such a restore, all files are equally old, so their contents cannot reveal the restore. The store
+therefore keeps a marker file, whose name records the boot count, the head and inode details.
+"""
 
 import os
 import shutil

@@ -1,5 +1,8 @@
 """Check, backup, migration, repair and rekey of an encrypted directory, with its keys and
-without."""
+without.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 from __future__ import annotations
 

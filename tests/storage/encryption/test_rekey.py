@@ -1,4 +1,7 @@
-"""Key rotation re-encrypts a store while it is in use, so that the old key is no longer needed."""
+"""Key rotation re-encrypts a store while it is in use, so that the old key is no longer needed.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 from __future__ import annotations
 

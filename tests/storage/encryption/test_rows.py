@@ -1,4 +1,7 @@
-"""Encrypted rows cannot be read without the key, and moved, changed or forged rows are rejected."""
+"""Encrypted rows cannot be read without the key, and moved, changed or forged rows are rejected.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 from __future__ import annotations
 

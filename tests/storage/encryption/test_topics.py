@@ -1,4 +1,7 @@
-"""With ``seal_topics`` no topic or filter can be read in the files."""
+"""With ``seal_topics`` no topic or filter can be read in the files.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 import pytest
 

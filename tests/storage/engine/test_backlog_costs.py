@@ -1,6 +1,8 @@
 """Reading, counting and compacting a backlog does no work for unrelated messages or sessions.
 
 The tests count database calls and decoded blocks instead of measuring time.
+
+The fixture ``calls`` counts database calls by method and key space.
 """
 
 import asyncio

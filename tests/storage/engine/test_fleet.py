@@ -1,6 +1,8 @@
 """The journal, compaction and the filter index stay correct and cheap with many devices.
 
 Costs are measured in database calls and stored bytes.
+
+The fixture ``calls`` counts database calls by method and key space.
 """
 
 import random

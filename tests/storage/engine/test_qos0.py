@@ -1,4 +1,8 @@
-"""The store operations for queued QoS 0 messages."""
+"""The store operations for queued QoS 0 messages.
+
+``MoveCursors`` saves the cursors of many sessions at once. ``DropQos0`` deletes the oldest queued
+QoS 0 messages.
+"""
 
 import pytest
 

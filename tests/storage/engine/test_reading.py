@@ -1,6 +1,10 @@
 """The cost of a read, and that damage is reported only to readers that may miss a message.
 
 The "tail" is the newest blocks, which are not yet in the filter index.
+
+``two_topics`` stores two indexed blocks (offsets 1-3 and 4-6) with the topics a, b, a, and an
+unindexed block (7) with the topic c. ``damaged`` returns the first damaged offset that a read
+meets, or 0.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 These tests also check the limits of a scan, and that many returning devices (a "fleet") do not
 delay other readers.
+
+``two_topics`` stores two indexed blocks (offsets 1-3 and 4-6) with the topics a, b, a, and an
+unindexed block (7) with the topic c. ``damaged`` returns the first damaged offset that a read
+meets, or 0.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Reports of superseded messages that stay in the history."""
+"""Reports of superseded messages that stay in the history.
+
+Under ``keep: latest``, a newer message supersedes the older message of its topic. ``retain_for``
+may keep the older message stored, but the report that produces its receipt must not wait that long.
+"""
 
 from storage.api import LATEST, Entry, Prune, Subscribe, Subscription
 from storage.api.reports import REPORTING, REPORTS

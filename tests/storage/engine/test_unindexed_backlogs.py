@@ -1,4 +1,8 @@
-"""A fleet that returns before its backlogs are indexed decodes their blocks once for all."""
+"""A fleet that returns before its backlogs are indexed decodes their blocks once for all.
+
+The filter index lists the stored messages of each filter. New blocks enter the index later, so
+until then a reader has to search the blocks themselves.
+"""
 
 from storage.engine.reads.block_ranges import SHARED_BLOCKS_MAX
 from storage.rows import blocks

@@ -1,4 +1,7 @@
-"""Nodes whose stores are encrypted: what the log shows, and what a node without the key does."""
+"""Nodes whose stores are encrypted: what the log shows, and what a node without the key does.
+
+A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory.
+"""
 
 from __future__ import annotations
 

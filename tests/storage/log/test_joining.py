@@ -1,4 +1,9 @@
-"""How a store becomes a replica, and how a replica becomes a store again."""
+"""How a store becomes a replica, and how a replica becomes a store again.
+
+A replica is the store of a cluster node, which changes only by applying the cluster's log. A
+``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory. ``equal`` waits
+for the standbys, and compares their rows with the owner's.
+"""
 
 from __future__ import annotations
 

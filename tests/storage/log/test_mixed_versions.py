@@ -1,6 +1,8 @@
 """In a rolling upgrade, a standby applies the records of an owner with an older store format.
 
 Each test writes old-format records to the log, lets a current node take over, and checks its store.
+
+A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory.
 """
 
 import msgspec

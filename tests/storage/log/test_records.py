@@ -18,6 +18,7 @@ from storage.api import Batch, outbox
 from storage.log.records import KINDS, NUMBERED, digest, pack, read_head, unpack
 
 MARK = b"m" * 8
+"""Identifies the node that wrote a record."""
 
 
 @cache

@@ -1,4 +1,8 @@
-"""Replication, failover and fencing between cluster nodes that share an in-memory log."""
+"""Replication, failover and fencing between cluster nodes that share an in-memory log.
+
+A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory. ``equal`` waits
+for the standbys, and compares their rows with the owner's.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Versions of records and heartbeats. RECORD_1 and HEARTBEAT_1 were encoded by version 0.1.0."""
+"""Versions of records and heartbeats. RECORD_1 and HEARTBEAT_1 were encoded by version 0.1.0.
+
+A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory.
+"""
 
 import lz4.block
 import msgspec

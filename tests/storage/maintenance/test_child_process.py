@@ -1,4 +1,7 @@
-"""A damaged file can crash its reader, so commands read in a child process and report the crash."""
+"""A damaged file can crash its reader, so commands read in a child process and report the crash.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A restore, a migration or a repair that dies at any step never leaves an empty history."""
+"""A restore, a migration or a repair that dies at any step never leaves an empty history.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 from __future__ import annotations
 

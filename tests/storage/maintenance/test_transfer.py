@@ -1,4 +1,7 @@
-"""Backup, restore and migration of a closed store: what they preserve, and what they refuse."""
+"""Backup, restore and migration of a closed store: what they preserve, and what they refuse.
+
+``populate`` fills a store with every kind of data, and returns its dump.
+"""
 
 from __future__ import annotations
 
