@@ -100,10 +100,10 @@ def leave(world: World, old: Link) -> None:
 
 
 def save(world: World, old: Link) -> None:
-    """Ask the old session's record for its pending operations, as a closing batch does."""
+    """Make the old session's record submit a change: the packet id of an inbound QoS 2 message."""
     del world
     late = record(old)
-    late._is_checkpoint = True
+    late.receive_inbound(99)
     late.collect()
 
 
@@ -214,7 +214,6 @@ def test_the_store_refuses_a_late_write_after_another_node_took_over(kind: str) 
         after = rows(world, old)
         assert after.record == before.record
         assert after.wills == before.wills
-        if kind != "save":  # with nothing to save, nothing is refused
-            assert world.core.metrics.fenced > 0
-            assert session_of(old).has_ended, "it is closed, so that its client comes back"
+        assert world.core.metrics.fenced > 0
+        assert session_of(old).has_ended, "it is closed, so that its client comes back"
     assert not world.ledger.violations
