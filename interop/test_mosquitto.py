@@ -1,6 +1,6 @@
 """The bridge recipes of the manual, as printed, with a real Mosquitto.
 
-The marker ``campaign`` keeps these slow tests out of a plain ``pytest`` run.
+The marker ``campaign`` keeps a slow test out of a plain ``pytest`` run.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ def test_a_thousand_connects_together_end_with_one_owner(clean: bool) -> None:
         last = links[-1]
         assert last.accepted
         assert world.core.registry.owners == {b"dev": last.session}
-        assert sum(link.accepted for link in links) == 1000, "each had its turn"
+        assert sum(link.accepted for link in links) == 1000, "every CONNECT was accepted in turn"
         assert all(link.closing for link in links[:-1])
         assert len(world.store.memory.wills) == 1
         assert (world.store.memory.record_of(b"dev") is None) == clean
@@ -86,18 +86,18 @@ def test_a_client_id_in_a_reconnect_loop_is_throttled_without_delaying_others() 
             arrive(link)
         run(world, seconds=0.0)
         burst = int(10.0 * BURST_S)
-        assert sum(link.accepted for link in flapping) == burst, "its burst, at once"
+        assert sum(link.accepted for link in flapping) == burst, "the burst is not delayed"
         other = world.link("other/1")
         arrive(other)
         run(world, seconds=2 * COUNTED_S)
-        assert other.accepted, "nobody else waits for that line"
+        assert other.accepted, "another client id is not throttled"
         run(world, seconds=1.0)
         assert abs(sum(link.accepted for link in flapping) - burst - 10) <= 1
         run(world)
         refused = [link for link in flapping if link.refused is not None]
-        assert {link.refused for link in refused} == {3}, "who waited too long is told so"
+        assert {link.refused for link in refused} == {3}, "a timeout gives Server unavailable"
         assert len(refused) + sum(link.accepted for link in flapping) == 100
-        assert world.loop.time() < settings.takeover_timeout_s + 0.2, "and the last task soon ends"
+        assert world.loop.time() < settings.takeover_timeout_s + 0.2, "no task runs much longer"
         assert world.core.metrics.connects_delayed > 0
         assert world.loop.pending_tasks() == []
 
@@ -164,12 +164,12 @@ def test_a_connect_is_refused_after_a_timeout_when_the_store_hangs() -> None:
             assert link.refused == 3  # Server unavailable
             link.lose()
         assert world.loop.time() == pytest.approx(100.0)
-        assert len(asyncio.all_tasks(world.loop)) == 1, "the first one, which the store has"
+        assert len(asyncio.all_tasks(world.loop)) == 1, "only the first CONNECT awaits the store"
         assert len(world.core.registry._locks) == 1
         run(world)
         assert world.loop.pending_tasks() == []
         assert not world.store.memory.wills
-        assert world.store.memory.record_of(b"dev") is None, "nobody was told of it"
+        assert world.store.memory.record_of(b"dev") is None, "a refused CONNECT leaves no session"
         after = world.link("dev/after")
         arrive(after)
         run(world)

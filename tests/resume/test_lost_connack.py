@@ -42,7 +42,7 @@ async def broker(request):
             yield broker
 
 
-def report(connack):
+def notice(connack):
     return dict(connack.properties.all(Property.USER_PROPERTY)).get(b"resume")
 
 
@@ -72,7 +72,7 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
         await restart()
         client = await broker.connect(b"c", version=version)
         assert not client.connack.session_present
-        assert version == 4 or report(client.connack) == b"410 deleted"
+        assert version == 4 or notice(client.connack) == b"410 deleted"
         await client.publishes(2, ack=False)
     client = await broker.connect(b"c", version=version)
     assert not client.connack.session_present
@@ -81,13 +81,13 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
     await broker.restart()
     client = await broker.connect(b"c", version=version)
     assert client.connack.session_present
-    assert version == 4 or report(client.connack) is None
+    assert version == 4 or notice(client.connack) is None
 
 
 async def test_packets_that_need_no_connack_do_not_end_the_reset_notice(broker):
     for _ in range(REPORTS_MAX):
         client = await broker.connect(b"c", version=5)
-        assert (client.connack.session_present, report(client.connack)) == (False, b"410 deleted")
+        assert (client.connack.session_present, notice(client.connack)) == (False, b"410 deleted")
         await client.subscribe(b"cmd")
         await client.deliver(b"state", b"online")
         client.send(Puback(7), Pubrel(8))  # packet ids of the deleted session
@@ -168,7 +168,7 @@ async def test_dup_distinguishes_a_qos2_retransmission_from_a_reused_packet_id(
 
 
 @pytest.mark.promise("P5")
-async def test_packet_ids_that_the_client_discarded_end_with_the_report(broker):
+async def test_inbound_qos2_packet_ids_are_forgotten_once_the_client_has_read_the_reset(broker):
     client, reader = await unfinished_qos2(broker)
     await client.subscribe(b"cmd")
     await publish(broker, b"1")
@@ -187,18 +187,18 @@ async def let_notices_expire(broker):
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-async def test_a_report_that_outlives_its_record_is_repeated(broker, crashes):
+async def test_a_notice_that_outlives_its_record_is_repeated(broker, crashes):
     await let_notices_expire(broker)
     if crashes:
         await broker.crash_and_restart()
     assert await broker.store.inner.snapshot(b"c") is None
     for _ in range(2):
         client = await broker.connect(b"c", version=5)
-        assert (client.connack.session_present, report(client.connack)) == (False, b"410 expired")
+        assert (client.connack.session_present, notice(client.connack)) == (False, b"410 expired")
         await client.cut()
 
 
-async def test_a_kill_right_after_the_expiry_of_a_notice_does_not_end_the_report(broker):
+async def test_a_kill_right_after_the_expiry_of_a_notice_does_not_hide_the_reset(broker):
     broker.clock.advance(ms=366 * 86_400_000)
     await broker.core._expire()
     broker.core.committer.close()
@@ -206,7 +206,7 @@ async def test_a_kill_right_after_the_expiry_of_a_notice_does_not_end_the_report
     assert [await is_present(broker) for _ in range(2)] == [False, False]
 
 
-async def test_a_connect_during_the_expiry_of_its_notice_does_not_end_the_report(broker):
+async def test_a_connect_during_the_expiry_of_its_notice_does_not_hide_the_reset(broker):
     broker.clock.advance(ms=366 * 86_400_000)
     gate = broker.store.hang_submit()
     expiring = asyncio.create_task(broker.core._expire())
@@ -217,7 +217,7 @@ async def test_a_connect_during_the_expiry_of_its_notice_does_not_end_the_report
     assert [await first, await is_present(broker)] == [False, False]
 
 
-async def test_a_lost_connack_and_a_long_sleep_do_not_end_the_report(broker):
+async def test_a_lost_connack_and_a_long_sleep_do_not_hide_the_reset(broker):
     await (await broker.connect(b"c", version=5, expiry=60)).cut()
     broker.clock.advance(ms=60_000)
     await broker.core._expire()
@@ -237,8 +237,8 @@ async def test_only_the_newest_expired_notices_are_stored_until_their_clients_re
         assert await broker.core.forget(name)
         await let_notices_expire(broker)
         await broker.restart()
-    reports = [report((await broker.connect(name, version=5)).connack) for name in names]
-    assert reports == [None, None, b"410 expired", b"410 expired"]
+    notices = [notice((await broker.connect(name, version=5)).connack) for name in names]
+    assert notices == [None, None, b"410 expired", b"410 expired"]
     await broker.restart()
     assert broker.core.opened.states == others
 
@@ -251,7 +251,7 @@ async def test_a_session_that_expires_with_an_unread_reset_leaves_a_notice(broke
     await broker.restart()
     client = await broker.connect(b"c", version=5)
     assert not client.connack.session_present
-    assert report(client.connack).startswith(b"410 ")
+    assert notice(client.connack).startswith(b"410 ")
 
 
 @pytest.mark.parametrize("way", ["command", "copied back"])
@@ -274,7 +274,7 @@ async def test_a_session_missing_from_a_backup_is_reported_absent_until_a_connac
         for start in (broker.start, broker.crash_and_restart):
             await start()
             client = await broker.subscriber(b"c", b"cmd", version=5)
-            assert (client.connack.session_present, report(client.connack)) == (False, None)
+            assert (client.connack.session_present, notice(client.connack)) == (False, None)
         assert not (await session(broker.core, client_id="c"))["now"]["session_present"]
         await publish(broker, b"m")
         assert await client.payloads(1) == [b"m"]
@@ -296,11 +296,11 @@ async def test_an_unchecked_resume_ends_with_an_acknowledgement_in_a_long_backlo
         broker.backend.restore()
         await broker.start()
         client = await broker.connect(b"c", version=5, properties=one_at_a_time)
-        assert report(client.connack) == b"409 generation-changed"
+        assert notice(client.connack) == b"409 generation-changed"
         await client.publishes(1)
         await client.publishes(1, ack=False)
         await client.disconnect()
         await broker.crash_and_restart()
         client = await broker.connect(b"c", version=5)
-        assert (client.connack.session_present, report(client.connack)) == (True, None)
+        assert (client.connack.session_present, notice(client.connack)) == (True, None)
         assert await client.payloads(19) == payloads[1:]

@@ -197,7 +197,7 @@ async def test_a_repeated_payload_is_delivered_while_its_topic_is_read(broker, s
         assert up.metrics.received == 2
 
 
-async def test_a_message_ahead_of_a_download_is_delivered_on_a_changed_topic(broker):
+async def test_a_live_message_on_a_locally_changed_topic_arrives_while_a_download_starts(broker):
     """A message that arrives before the download's SUBACK is not mistaken for an outdated copy."""
     async with deployment(broker) as both:
         await both.settle()
@@ -228,7 +228,7 @@ async def test_a_busy_link_soon_corrects_the_losing_value(broker, monkeypatch, v
             await both.settle()
         # While the link is busy, the bridge cannot tell "newer" from a message that the hub
         # queued during the outage. So the gateway keeps its value until the link is quiet.
-        assert both.values()[0].get(b"a", b"") == ours, "the message may be from the backlog"
+        assert both.values()[0].get(b"a", b"") == ours
         monkeypatch.setattr("broker_ext.bridges.syncing.QUIET_MESSAGES_MAX", 20)
         await in_time(both.edge, lambda: both.values() == 2 * [{b"a": b"newer"}], broker)
         assert (await both.edge.history())[3:] == [b"newer", b"newer"]

@@ -41,15 +41,15 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
     with serving(*serve) as broker:
         port = broker.address[1]
         assert Device(port, "b").connect().session_present is False, (
-            "at once, before wills are recovered"
+            "the session is gone, although its will has not been published yet"
         )
         watcher = Device(port, "watcher").connect()
         assert watcher.session_present
-        assert watcher.texts(1) == ["of b"], "its session had ended"
+        assert watcher.texts(1) == ["of b"], "the will of a deleted session is still published"
         broker.signal(signal.SIGTERM)
     # The records of a and b hold only the notice of their reset, and do not count as sessions.
     gone = run("forget", "--user", "", "--older-than", "0d", *data)
-    assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "a and b sent nothing since"
+    assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "the sessions of c and watcher"
 
 
 @pytest.mark.parametrize("arguments", [[], ["a", "--user", "ann"], ["a", "--older-than", "3d"]])

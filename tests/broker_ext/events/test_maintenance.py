@@ -63,7 +63,7 @@ async def test_unpublished_events_and_receipts_survive_a_migration(tmp_path, kin
 @pytest.mark.parametrize(
     ("topic", "expected"), [(b"cmd/dev", [(None, "gap", "upgrade")]), (b"no/receipts", [])]
 )
-async def test_receipts_that_an_older_owner_may_not_have_published_become_one_gap(
+async def test_a_backlog_deleted_by_an_earlier_release_gets_a_gap_event_instead_of_receipts(
     files, topic, expected
 ):
     """In a rolling upgrade, a cluster's owner deletes a session, and then fails.

@@ -51,7 +51,7 @@ async def test_waiting_qos0_is_limited():
 
 
 @pytest.mark.parametrize("taken", [0, 1])
-async def test_verified_needs_no_iteration_and_consumes_nothing(taken):
+async def test_verified_checks_the_history_without_consuming_if_no_other_task_iterates(taken):
     async with running(**KEPT) as broker, asyncio.timeout(REPLY_TIMEOUT_S):
         start = broker.core.history.position
         await publish(broker, 1200)  # more than one read returns

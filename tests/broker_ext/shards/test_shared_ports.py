@@ -22,10 +22,10 @@ CLIENTS = 40
 
 
 class Host:
-    def __init__(self, held):
-        self.held = held
+    def __init__(self, exit_stack):
+        self.exit_stack = exit_stack
         self.address = BindAddress(HOST, free_port())
-        self.ports = SharedPorts.bind([self.address], 2, held)
+        self.ports = SharedPorts.bind([self.address], 2, exit_stack)
 
     def sockets_of(self, index):
         """Return a shard's sockets, duplicated as if a child process had inherited them."""
@@ -33,24 +33,26 @@ class Host:
         inherited = SharedPorts({self.address: [list(map(os.dup, group))]})
         (share,) = inherited.of_shard(index)[self.address]
         for one in (share.own, *share.others):
-            self.held.enter_context(one)
-        return [self.held.enter_context(share.open())]  # a duplicate of the shard's own socket
+            self.exit_stack.enter_context(one)
+        return [
+            self.exit_stack.enter_context(share.open())
+        ]  # a duplicate of the shard's own socket
 
     def connect(self):
-        self.held.enter_context(socket.create_connection(self.address))
+        self.exit_stack.enter_context(socket.create_connection(self.address))
 
 
 @pytest.fixture
 def host():
-    with ExitStack() as held:
-        yield Host(held)
+    with ExitStack() as exit_stack:
+        yield Host(exit_stack)
 
 
 async def test_a_shard_accepts_the_connections_of_a_hung_shard(host):
     taken = []
 
     async def take(client):
-        taken.append(host.held.enter_context(client))
+        taken.append(host.exit_stack.enter_context(client))
 
     host.sockets_of(1)[0].listen(CLIENTS)  # and never accepts
     acceptor = Acceptor(host.sockets_of(0), take)

@@ -187,7 +187,7 @@ async def test_an_exception_rolls_back_the_whole_batch(db: Database) -> None:
     # Without the bad operation, the same batch succeeds.
     outcomes = await db.write(*everything, entries=[message(b"new")._replace(offset=3)])
     assert not [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-    assert [entry.offset for entry in await db.history()] == [2], "nobody needs the new one"
+    assert [entry.offset for entry in await db.history()] == [2], "no consumer needs offset 3"
     assert (await db.store.log()).head == 3
     assert entries[1] in await db.history()
 

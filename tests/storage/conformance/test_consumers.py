@@ -132,7 +132,7 @@ async def test_a_clean_acquire_starts_with_nothing(db: Database) -> None:
     acquired = await db.do(Acquire(b"dev", B, b"", NOW_MS + 1, clean=True))
     assert isinstance(acquired, Acquired)
     assert not acquired.existed
-    assert sorted(acquired.dropped) == [b"a/#", b"b"], "that of QoS 0 did not count"
+    assert sorted(acquired.dropped) == [b"a/#", b"b"], "the QoS 0 filter is not listed"
     assert acquired.snapshot is not None
     assert acquired.snapshot == await db.snapshot()
     consumer = acquired.snapshot.consumer
@@ -278,7 +278,7 @@ async def test_discard_deletes_the_consumer_and_nothing_of_others(db: Database) 
     assert await db.snapshot(b"kept") == before
     opened = await db.reopen()
     assert counts(opened) == {b"a/#": 1, b"b": 1}
-    assert set(await db.wills(opened)) == {A}, "a will is not the consumer's"
+    assert set(await db.wills(opened)) == {A}, "the will outlives the record"
     assert kept_now.client_id == b"kept"
     assert len(await db.history()) == 1
 
@@ -360,7 +360,7 @@ async def test_expiry_deletes_a_consumer_with_all_its_state(db: Database) -> Non
     await fill(db, consumer)
     await db.do(Detach(consumer.id, A, NOW_MS))
     assert await expired(db, NOW_MS + 60_000) == {b"dev"}
-    assert await expired(db, NOW_MS + 660_000) == set(), "its notice goes, too"
+    assert await expired(db, NOW_MS + 660_000) == set(), "only the notice expires now"
     assert await db.dump() == empty
     assert await db.do(Advance(consumer.id, A, received=[1])) == Fenced(consumer.id)
     acquired = await db.do(Acquire(b"dev", B, b"other", NOW_MS))

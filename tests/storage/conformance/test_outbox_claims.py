@@ -496,5 +496,5 @@ async def test_retries_back_off_and_end_in_a_dead_letter(
     gaps = [later - earlier for earlier, later in itertools.pairwise(at_ms)]
     assert len(gaps) == len(RETRY_DELAYS_MS)
     for gap_ms, delay_ms in zip(gaps, RETRY_DELAYS_MS, strict=True):
-        assert 0.9 * delay_ms <= gap_ms <= 1.1 * delay_ms + 5000, "it is looked every 5 s"
+        assert 0.9 * delay_ms <= gap_ms <= 1.1 * delay_ms + 5000, "the test polls every 5 s"
     assert (await outbox.show(1)).state is State.DEAD

@@ -115,7 +115,7 @@ async def test_a_backup_that_was_put_back_is_another_generation(db: Database) ->
     assert (stored.generation, stored.cursor) == (first.generation, 2)
     await db.reopen()
     log = await db.store.log()
-    assert log.generation == opened.log.generation, "once is enough"
+    assert log.generation == opened.log.generation, "the generation changes only once"
     assert db.opened.minted == ""
     assert (await db.snapshot()).consumer.generation == first.generation
 

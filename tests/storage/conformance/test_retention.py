@@ -579,7 +579,7 @@ async def test_watermarks_beyond_the_maximum_fold_into_the_coarse_floor(db: Data
     assert await loss(db, b"nothing") is None
     await db.prune(marks_max=3)  # t/1, t/2 and t/3 are forgotten
     late = await db.subscriber(b"late", b"never/published", b"t/1")
-    assert await loss(db, b"nothing") is None, "a subscriber has its account"
+    assert await loss(db, b"nothing") is None, "the filter state still knows of no loss"
     chunk = await db.read(0, matching(b"never/published"))
     assert chunk.loss == Loss(b"", 3), "the store cannot tell any more, so it says lost"
     assert await loss(db, b"late") is None
