@@ -1,4 +1,7 @@
-"""An import path of earlier releases. New code imports the public names from ``broker_ext``."""
+"""An import path of earlier releases. New code imports the public names from ``broker_ext``.
+
+``Ousted`` and ``CopyUnfit`` are the earlier names of ``LeadershipLost`` and ``ReplicaMismatch``.
+"""
 
 from storage.api.errors import (
     ClaimNotHeld,

@@ -1,6 +1,9 @@
 """The metrics of one broker in the format of Prometheus.
 
 The values are read at each scrape, so they cost nothing otherwise.
+
+*Urgent* sessions are those most at risk of losing messages. In metric names, a *feed* is the
+subscription of a follower.
 """
 
 from __future__ import annotations
@@ -162,7 +165,8 @@ async def exposition(
     """Return the text of all metrics, and its content type.
 
     accept: The Accept header of the request.
-    urgent: The backlogs of the most urgent sessions, in that order.
+    urgent: The backlogs of the most urgent sessions, most urgent first.
+    validities: Returns when the certificates and CRLs of the listeners expire; by default, none.
     """
     families = [*_counters(broker), *_tls(validities, broker.clock.wall_ms())]
     if broker.is_loaded:

@@ -26,11 +26,13 @@ class WebSocketClient(asyncio.Protocol):
     def __init__(self, address: RemoteAddress, connection: BridgeConnection) -> None:
         self._connection = connection
         self._socket: asyncio.Transport
+        # splits incoming frames, so that the start of a large packet is seen before its end
         self._fragmenter = Fragmenter()
         self._protocol = ClientProtocol(
             parse_uri(f"{address}{address.resource}"),
             subprotocols=SUBPROTOCOLS[:1],
-            # above max_packet_bytes, so that the reader can pass over a larger packet
+            # Accept any MQTT packet, so that the bridge can skip a packet above max_packet_bytes
+            # instead of losing the connection.
             max_size=PACKET_BYTES_MAX + SPARE_BYTES,
             logger=frames_log,
         )

@@ -1,8 +1,9 @@
 """Publishes the commands of a journal with QoS 2, and stores their receipts and replies.
 
-A crash of the backend or the broker must neither repeat nor lose a command. So each step is
-committed to the journal before the next packet is sent: the packet id before the PUBLISH, the
-PUBREC before the PUBREL, and a receipt before its PUBACK.
+A *command* is a message from a backend to a device, and the *journal* is the SQLite file in which
+the backend keeps its commands. A crash of the backend or the broker must neither repeat nor lose a
+command. So each step is committed to the journal before the next packet is sent: the packet id
+before the PUBLISH, the PUBREC before the PUBREL, and a receipt before its PUBACK.
 """
 
 from __future__ import annotations

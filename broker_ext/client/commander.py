@@ -1,6 +1,7 @@
 """A backend that sends commands to devices, and learns what became of each.
 
-Callers only use the journal and wait for futures. A background thread talks to the broker.
+Callers only use the *journal*, the SQLite file that stores the commands, and wait for futures. A
+background thread talks to the broker.
 """
 
 # ruff: noqa: A002 - `id` is the name of the field

@@ -1,6 +1,7 @@
 """The background thread that a commander has in each process.
 
-The thread that holds the journal's connection lock talks to the broker. The threads of all other
+Several processes may share a *journal*, the SQLite file that stores a ``Commander``'s commands. The
+thread that holds the journal's connection lock talks to the broker. The threads of all other
 processes keep trying to take that lock. Processes communicate only through the journal, which each
 thread polls, so there is no wake-up that a crash could lose.
 """

@@ -1,4 +1,7 @@
-"""The owner's end of the tunnels: hands the clients of standbys to the listeners."""
+"""The owner's end of the tunnels: hands the clients of standbys to the listeners.
+
+A *tunnel* is one connection that carries the bytes of all clients that have connected to a standby.
+"""
 
 from __future__ import annotations
 

@@ -109,6 +109,7 @@ class SinkSettings(ABC):
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
+        # the sink's name is also the name of its outbox queue, whose length is limited
         if not _NAME.fullmatch(self.name) or len(self.name) > QUEUE_BYTES_MAX:
             raise self.bad("the name may contain only letters, digits, '.', '_' and '-'")
         if not self.filters:
@@ -177,7 +178,7 @@ class WebhookSettings(SinkSettings):
     proxy_auth_file: str = ""
 
     def __post_init__(self) -> None:
-        # no zero-argument super(): a slotted dataclass is made twice
+        # super() without arguments fails here, because ``slots=True`` replaces the class
         SinkSettings.__post_init__(self)
         url = self._checked("url", self.url, "put an Authorization header in header_files")
         if self.tls is not None and url.scheme == "http":

@@ -19,14 +19,27 @@ class ClientAcl(Protocol):
 
 
 class PluginHooks(Protocol):
-    """Asks and informs amqtt's plugins, for one connection."""
+    """Asks and informs amqtt's plugins, for one connection.
+
+    The ``may_*`` methods return None if a plugin cannot decide, because its access server has
+    failed. None is not a permission.
+    """
 
     slow: bool
     """Some plugin has to be awaited, or sees every packet: all packets go through the inbox."""
 
-    async def authenticate(self, connect: Connect) -> bytes | None: ...
-    def remembers(self, connect: Connect) -> bool: ...
-    def exchange(self, method: bytes, client_id: bytes) -> Exchange | None: ...
+    async def authenticate(self, connect: Connect) -> bytes | None:
+        """Return the user name, which is empty for an anonymous client, or None to refuse."""
+        ...
+
+    def remembers(self, connect: Connect) -> bool:
+        """Whether a certificate, a token or an already verified password identifies the client."""
+        ...
+
+    def exchange(self, method: bytes, client_id: bytes) -> Exchange | None:
+        """Begin an MQTT 5 enhanced authentication, or return None if no plugin has the method."""
+        ...
+
     def accepted(self, connect: Connect, user: bytes) -> None: ...
 
     async def may_publish(self, topic: bytes) -> bool | None: ...

@@ -30,7 +30,8 @@ class Inbox:
     task: handles the packets.
     packets: the waiting packets, of which the first is being handled.
     arrivals_ms: the broker time at which each packet was read.
-    bytes: the size of all packets that were added.
+    bytes: the size of all packets that were added. It never falls, so a full inbox stays full until
+        all its packets are handled.
     disconnect: the client's DISCONNECT, if that is among the packets.
     turn: is set when the store has room for the packets. None until the inbox waits for the store.
     """
@@ -73,7 +74,10 @@ class Inbox:
                 self._qos2[packet.packet_id] = self._qos2.get(packet.packet_id, 0) + 1
 
     def replace_placeholder(self, packet: Packet) -> None:
-        """Replace the first packet with the PUBLISH that was loaded from a temporary file."""
+        """Replace the first packet with the PUBLISH that was loaded from a temporary file.
+
+        Until now, a placeholder has kept the place of that large PUBLISH (``connections.upload``).
+        """
         self.packets[0] = packet
         self.bytes += _size(packet)
         if type(packet) is Publish and packet.qos == 1:
@@ -110,6 +114,7 @@ def storable_bytes(packets: list[Packet], stores_qos0: Callable[[Publish], bool]
 
 def _size(packet: Packet) -> int:
     """Return about how much memory a packet takes."""
+    # a SUBSCRIBE or UNSUBSCRIBE with so many filters that only the first are decoded yet
     if type(packet) is LongRequest:
         return _size(packet.head) + len(packet.rest)
     size = ITEM_BYTES
@@ -121,5 +126,6 @@ def _size(packet: Packet) -> int:
         size += sum(ITEM_BYTES + len(one) for one in packet.filters)
     properties: Properties | None = getattr(packet, "properties", None)
     if properties is not None:
+        # ``onward`` is the encoded copy of the properties that are forwarded to subscribers
         size += ITEM_BYTES * len(properties.pairs) + len(properties.onward or b"")
     return size

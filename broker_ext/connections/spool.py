@@ -1,8 +1,9 @@
 """The limits on what all clients have sent and the broker has not handled yet (P12).
 
-Incomplete packets and inboxes share a *pool* of memory. If the broker stopped reading when the pool
-is full, a few slow links would delay all other clients. So an incomplete packet then leaves the
-pool, and continues in a temporary file (``connections.upload``).
+Incomplete packets and *inboxes*, the connections' queues of unhandled packets, share a *pool* of
+memory. If the broker stopped reading when the pool is full, a few slow links would delay all other
+clients. So an incomplete packet then leaves the pool, and continues in a temporary file
+(``connections.upload``).
 
 A second part of memory, the *reserve*, keeps medium packets off the disk. The reserve also takes
 the packets that cannot get a file, so uploads still complete while the disk is full. An upload

@@ -1,10 +1,12 @@
 """A large incoming packet that continues outside the memory pool (``connections.spool``).
 
 The packet consists of the bytes in its file, followed by the bytes in memory. If a write fails, the
-rest of the packet therefore continues in the reserve, and nothing is lost.
+rest of the packet therefore continues in the *reserve*, a second budget of memory, and nothing is
+lost.
 
 When a PUBLISH in a file is complete, a *placeholder* with its flags and packet id takes its place
-in the inbox. The connection keeps reading, so pings are answered while the file waits to be loaded.
+in the *inbox*, the connection's queue of unhandled packets. The connection keeps reading, so pings
+are answered while the file waits to be loaded.
 """
 
 from __future__ import annotations

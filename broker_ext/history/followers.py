@@ -1,7 +1,9 @@
 """Maintains the records of consumers that the broker runs itself.
 
 Sinks, bridges, groups and ``history_filters`` have records like sessions, under reserved client
-ids. At start, these helpers find such records and bring them in line with the configuration.
+ids. The record of ``history_filters`` makes the broker store messages for followers, which have no
+records themselves. At start, these helpers find such records and bring them in line with the
+configuration.
 """
 
 from __future__ import annotations

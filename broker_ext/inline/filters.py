@@ -3,7 +3,7 @@
 An UNSUBSCRIBE drops the backlog of its filter, and a new filter gets only later messages. So
 replacing ``sensors/+/temperature`` with ``sensors/#`` in one step would lose readings that both
 filters want. A removed filter that overlaps a wanted filter therefore stays until its backlog has
-been sent. Meanwhile the peer drops the messages that match no wanted filter.
+been sent. Meanwhile ``inline.peer`` drops the messages that match no wanted filter.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Connects an inline subscription to its session, in place of a network connection.
 
-The peer is congested except while the program waits for a message. So messages stay in the
-session's own queues, where the limits and the expiry apply, and a message counts as sent only when
-the program has asked for it.
+The session sees this *peer* as a connection that is congested, and so accepts no message, except
+while the program waits for a message. So messages stay in the session's own queues, where the
+limits and the expiry apply, and a message counts as sent only when the program has asked for it.
 """
 
 from __future__ import annotations

@@ -336,14 +336,16 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 log.warning("%s", doubt)
         self._plugins, access = self._load()
         self._undo.callback(access.close)
-        access.start(partial(self._recheck, access))  # a standby has the keys when it takes over
+        # Load the keys that verify tokens now, so that a standby has them when it takes over.
+        access.start(partial(self._recheck, access))
         for warning in self._config_warnings(access):
             log.warning("%s", warning)
         self._senders = self._load_senders(clock)
         self._diallers = diallers_of(self.config.bridges)
         if self.config.cluster is not None:
             self._check_cluster()
-            own_process()  # a standby has to stop gracefully, too
+            # install the signal handlers now, because a standby has to stop gracefully, too
+            own_process()
         others = (one for one in self._plugins.all if isinstance(one, BasePlugin))
         loggers = (one.context.logger for one in others)
         self._undo.enter_context(limited_logs(loggers, owns_process=owns_process()))
@@ -430,12 +432,14 @@ class DurableSessionPlugin(BasePlugin[Any]):
             return None
         from broker_ext.shards.shard import Shard  # noqa: PLC0415 - it needs the extra `cluster`
 
-        # a cluster's own log has every commit, and `fsync` has synced it
+        # The shard needs no extra sync if each commit is already safe: in the cluster's log, or on
+        # disk with `durability: fsync`.
         is_synced = self.config.cluster is not None or self.config.durability == "fsync"
         return Shard(
             self.config,
             keys=lambda: disk.keyring,
             sync=None if is_synced else disk.sync,
+            # called if the shard cannot continue
             give_way=restart_process,
             is_rekeying=lambda: bool(self._rekeying and self._rekeying.progress.state == "running"),
         )
@@ -447,10 +451,12 @@ class DurableSessionPlugin(BasePlugin[Any]):
         broker.bridges.prepared = self._diallers
         broker.losses.on_reset = plugins.tell_reset
         broker.router.checks_acl = plugins.filter_topics
+        # lets a group ask whether the ACL would allow an offline member to read a topic
         broker.groups.reading_logins = access.reading_logins
         if plugins.filter_topics:
             broker.wills.permits = partial(permits_will, plugins, access.logins)
         context = self._context = Context(self._amqtt_broker, broker, plugins)
+        # once a queue of amqtt's SessionDBPlugin is imported, delete it from that database
         context.on_queue_taken = lambda client_id: self._tasks.spawn(
             clear_queue(plugins, broker.committer, client_id)
         )
@@ -525,6 +531,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return failures
 
     def _recheck(self, access: AccessControl) -> None:
+        """Disconnect the clients whose user, certificate or token key is no longer valid."""
         if self.broker is not None:
             recheck(self.broker.connection_set, access.keeps)
 
@@ -599,4 +606,5 @@ def _check_data(data: Path) -> None:
         raise ValueError(f"data is {data}, but this user cannot write to {existing}")
 
 
+# Make amqtt parse this plugin's options with our parser, whose errors name the invalid option.
 read_by("broker_ext.DurableSessionPlugin", Settings, read_settings)

@@ -86,7 +86,10 @@ class _StreamTransport:
             self.connection.resume_writing()
 
     def begin_message(self, size: int) -> None:
-        """Take the next ``size`` bytes without congestion, so that they leave in one write."""
+        """Buffer the next ``size`` bytes without pausing the connection, and write them at once.
+
+        On a WebSocket, each write is one message, so this keeps an MQTT packet in one message.
+        """
         if self._may_be_websocket and size <= MESSAGE_BYTES_MAX:
             self._message_bytes_left = size
 
@@ -131,6 +134,7 @@ async def _messages(reader: WebSocketsReader) -> AsyncGenerator[bytes]:
     If the client disconnects within a packet, that reader fills the packet by repeating the last
     WebSocket message, and the broker would store a payload that nobody has sent.
     """
+    # raise if this version of amqtt lacks the private attributes that are used below
     check("WebSocketsReader", reader)
     data = reader._stream.read()
     while True:

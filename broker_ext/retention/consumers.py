@@ -35,7 +35,10 @@ class Sessions(Protocol):
         ...
 
     def paused(self) -> list[int]:
-        """Return the consumer ids of the online sessions with a subscription that is denied."""
+        """Return the consumer ids of the online sessions with a subscription that the ACL denies.
+
+        Such a subscription builds up a backlog even while the session's cursor is live.
+        """
         ...
 
     def is_connecting(self, client_id: bytes) -> bool:
@@ -56,8 +59,10 @@ class Consumers:
     """All consumers of a broker. Its coroutines raise StoreError.
 
     others: returns the records of the groups, sinks and connected bridges.
-    lend_record: opens a bridge's record by client id, for a skip. Yields None for other consumers.
-    reports: publishes the receipts of dropped backlogs, which keep their messages until then.
+    lend_record: opens a bridge's record by client id, so that a limit can move its cursor past its
+        oldest messages (``skipping``). Yields None for other consumers.
+    reports: publishes the receipts for the backlogs of deleted sessions. Those messages occupy the
+        history until their receipts are published.
     publishers: statistics about the clients that publish most.
     """
 
@@ -108,7 +113,7 @@ class Consumers:
     def behind(
         self, subscriptions: Iterable[Subscription], option: str
     ) -> tuple[tuple[bytes, int, int], ...]:
-        """Return the heaviest publishers of a backlog that has exceeded a limit on its size."""
+        """Return the clients that probably caused an oversized backlog, by publishing the most."""
         if option == "max_age":
             return ()
         filters = [one.filter for one in subscriptions if one.qos and not is_shared(one.filter)]

@@ -64,6 +64,7 @@ class Retention:
         )
         self.session_limits = SessionLimits(consumers, self.compaction, settings, losses, metrics)
         self.urgency = UrgentSessions(consumers, self.compaction, settings)
+        # keeps a burst of receipts from pushing their own subscribers over a limit
         self.report_pace = ReportPace(consumers, self.compaction, settings)
         consumers.reports.quota = self.report_pace.quota
         self._tasks = Tasks()
@@ -89,6 +90,7 @@ class Retention:
         self.compaction.give_up()
 
     def _note_drops(self, outcome: Pruned) -> None:
+        """Record the backlogs that a limit has cut, and the stale messages that were deleted."""
         for lost in outcome.lost:
             self._losses.forced(lost)
         reasons = DropReason.EXPIRED, DropReason.SUPERSEDED
@@ -97,6 +99,10 @@ class Retention:
                 self._consumers.reports.outcomes.deleted_stale(offset, reason)
 
     def _note_lagging(self) -> None:
+        """Tell compaction which sessions are catching up.
+
+        Compaction may then postpone rewriting blocks that these sessions will soon free entirely.
+        """
         self._recount_s = self._committer.clock.monotonic() + RECOUNT_S
         self.compaction.note_lagging(self._consumers.sessions.lagging().values())
 
@@ -110,6 +116,7 @@ class Retention:
                 self._note_lagging()
                 state = await self.compaction.run()
         finally:
+            # publishers must not keep waiting for a compaction that cannot run
             if state is None:
                 self.compaction.give_up()
         return state
@@ -125,6 +132,7 @@ class Retention:
     async def _enforce_session_limits(self) -> None:
         state = self.compaction.state
         if state is not None and self.session_limits.is_due(state):
+            # the option that made the store delete needed messages, which the resets will name
             forced_by, self.history_limit.forced_by = self.history_limit.forced_by, ""
             otherwise = "max_age" if self._has_max_age else "history-pruned"
             await self.session_limits.enforce(state, forced_by or otherwise)

@@ -64,7 +64,7 @@ class Subscriber:
     cursor: the session's position in the history.
     retained: the retained messages that new subscriptions are still to get.
     member: the session's part in shared subscriptions, or None if it has never joined a group.
-    followers: the subscriptions that read from a position of the client's own.
+    followers: the subscriptions that read from a position that the client stores itself.
     subscriptions: all subscriptions by filter, as they are stored.
     downgraded: the filters that were subscribed again with QoS 0, and still follow the history.
     saving: the filters that are being saved with QoS >= 1 while the session also has subscriptions

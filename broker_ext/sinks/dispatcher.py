@@ -1,9 +1,11 @@
 """Sends the outbox messages of one sink: claims them, passes them to the sender, and settles them.
 
+*Claiming* reserves (*leases*) a message for the *sender*, which talks to the destination.
 *Settling* stores the result, and counts an attempt. *Releasing* returns a message to its queue
 without counting an attempt. A message is released if the destination certainly did not accept it:
 the destination is unreachable or refuses the sink as a whole, or a pause or shutdown begins before
-the message's turn. A message that may have arrived is released only by a search (``sinks.search``).
+the message's turn. A message that may have arrived is released only while a failing webhook is
+probed with other messages (``sinks.search``).
 
 To save commits, a claim shares the commit that enqueues the message. A settlement shares the commit
 of the sink's next message, or is submitted after SETTLE_S.

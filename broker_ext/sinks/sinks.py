@@ -1,5 +1,8 @@
 """Runs all sinks of a broker, and maintains the outbox: ends leases, and deletes old messages.
 
+A *lease* reserves an outbox message for one worker. When the lease ends, the message returns to its
+queue. A sink's *sender* is the ``Destination`` that talks to the webhook or remote broker.
+
 If a sink is removed from the configuration, the broker keeps its position and its backlog for a
 week, in case the removal was a mistake. The sink's outbox messages stay until they are purged.
 """
@@ -28,7 +31,7 @@ AUDIT_KEPT_MS: Final = 365 * 86_400_000
 STEP_MAX: Final = 100
 """How many messages one commit changes or deletes, so that other commits do not wait long."""
 ALL_QUEUES: Final = 4
-"""All queues together keep this many times as many dead letters as one queue."""
+"""The factor between one queue's limits for dead letters and the limits of all queues together."""
 
 
 def reload_senders(senders: Mapping[str, Destination]) -> dict[str, str]:
@@ -115,7 +118,8 @@ class Sinks:
                 await self._expire()
         if self.committer.is_nearly_full:
             await self._purge_delivered(queues)
-        sinks = {sink.name.encode() for sink in self.sinks}  # their leases do not end
+        # A sink's leases last until the broker stops, so only other queues have leases to end.
+        sinks = {sink.name.encode() for sink in self.sinks}
         is_leased = any(one.claimed for one in queues.values() if one.queue not in sinks)
         if is_leased and self.committer.failing_since is None:
             await self._reap()

@@ -70,10 +70,10 @@ def valid_filter(filter: bytes) -> bool:  # noqa: A002 - the specification's nou
 class TopicNames:
     """A broker's cache of validated topic names.
 
-    Equal topics come back as the same object, whose hash is already computed, so every look-up
-    by topic behind the codec is cheaper; and a known topic is not checked again.
-    The cache is cleared at NAMES_MAX names or NAMES_BYTES_MAX bytes (P12): forgetting
-    everything needs no bookkeeping for each message, and costs one check for each topic in use.
+    Equal topics come back as the same object, whose hash is already computed, so every later
+    look-up by topic, as in the router, is cheaper; and a known topic is not checked again. The
+    cache is cleared at NAMES_MAX names or NAMES_BYTES_MAX bytes (P12): forgetting everything needs
+    no bookkeeping for each message, and costs one check for each topic in use.
     """
 
     __slots__ = ("_bytes", "_bytes_max", "_names_max", "known")

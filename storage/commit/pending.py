@@ -35,7 +35,8 @@ class PendingBatch:
     barriers: the futures that fail if the store cannot write.
     participants: the consumers that add their operations when the batch is closed.
     appended_bytes: about how much the batch adds to the store.
-    confirms_ownership: the batch is committed even if it is empty.
+    confirms_ownership: commit the batch even if it is empty, to prove that this node is still the
+        cluster's owner.
     """
 
     __slots__ = (
@@ -63,7 +64,10 @@ class PendingBatch:
 
     @property
     def is_one_message_write(self) -> bool:
-        """Whether the batch only appends to the history, or only stores one retained message."""
+        """Whether the batch only appends to the history, or only stores one retained message.
+
+        Such a batch is retried after any error, because a PUBACK must not follow a failed write.
+        """
         return not self.ops or (not self.entries and [type(op) for op in self.ops] == [Retain])
 
     def collect(self) -> None:

@@ -1,9 +1,9 @@
 """Decides when QoS 0 is no longer stored, because the disk stays slower than the publishers.
 
-A full backlog of writes pauses publishers. For a burst that is right, because nothing is lost. But
-a stream that is faster than the disk would reach its online subscribers later and later. So when
-the backlog is nearly full and also old, the broker begins to *shed* such QoS 0 messages: it
-delivers them without storing them.
+The *backlog* here is the writes that wait for a commit. A full backlog pauses publishers. For a
+burst that is right, because nothing is lost. But a stream that is faster than the disk would reach
+its online subscribers later and later. So when the backlog is nearly full and also old, the broker
+begins to *shed* such QoS 0 messages: it delivers them without storing them.
 
 While the broker sheds, it keeps the backlog short, so that QoS 1 and 2 do not wait for long
 commits. A disk that commits quickly again causes no shedding, whatever the load.

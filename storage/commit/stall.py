@@ -1,8 +1,9 @@
-"""Tells a store that is stalled from a store that is only busy.
+"""Distinguishes a stalled store from a store that is only busy.
 
-A busy store slows down all publishers whose messages it stores, including those with QoS 0. But
-QoS 0 must reach online subscribers even if the disk hangs (P11). So when no waiting publisher has
-had a turn for STALL_S, QoS 0 is no longer stored, and its publishers continue.
+A busy store slows down all publishers whose messages it stores, including those with QoS 0. Each
+publisher waits for its *turn*, the permission to add messages to a batch. But QoS 0 must reach
+online subscribers even if the disk hangs (P11). So when no waiting publisher has had a turn for
+STALL_S, QoS 0 is no longer stored, and its publishers continue.
 """
 
 from __future__ import annotations

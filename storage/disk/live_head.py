@@ -1,8 +1,10 @@
 """The last acknowledged offset of a store with durability "os", kept off the disk.
 
-After an unclean stop such a store is complete if only the process died, and may have lost its end
-if the disk lost power. Nothing on that disk tells the two apart. So every commit writes the head to
-shared memory, which outlives the process but not the machine.
+Such a store acknowledges commits without waiting for the disk. After an unclean stop, the store is
+complete if only the process died, and may have lost its end if the disk lost power. Nothing on that
+disk tells the two apart. So every commit writes the head to shared memory, which outlives the
+process but not the machine. If the next start finds that head both there and in the database,
+nothing was lost.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ To commit, LMDB writes the changed pages, syncs, and then writes the meta page t
 A crash therefore leaves a complete commit. Durability "os" does not sync the meta page
 (``metasync=False``): a crash of the machine may lose the last commits, but cannot corrupt the file.
 
-A commit writes every page from a tree's root down to each change. META changes with every commit,
-so it has its own tree instead of the shared tree, which may be deep (storage.disk.trees).
+A commit writes every page from a tree's root down to each change. The key space META, with the
+store's counters, changes with every commit. So META has its own tree, outside the possibly deep
+tree that most key spaces share (storage.disk.trees).
 
 The memory map has a fixed size. When the map is full, the store doubles it and applies the batch
 again. Reads hold a lock, because the map must not move during a read. At the maximum size the store

@@ -1,12 +1,18 @@
 """Notices a data directory that was restored whole, with cp, tar or rsync.
 
-Such a restore puts back a database and a sidecar that agree (``storage.disk.identity``). So each
-opening and each close also leaves a *marker*, an empty file with all its facts in its name:
+A replaced database normally disagrees with its *sidecar*, the file that repeats its identity
+(``storage.disk.identity``). But such a restore puts back both files. So each opening and each close
+also leaves a *marker*, an empty file with all its facts in its name:
 
     history.sqlite.marker-BOOT-HEAD-INODE-INODE_GENERATION
 
+BOOT counts the openings of the database, and HEAD is its newest offset. The last two numbers
+identify the database file: a file system changes the *inode generation* when it reuses an inode
+number. Two findings reveal a restore:
+
 - A copy over the directory leaves the newer marker in place, because the backup has no file of
-  that name. The marker is then ahead of the database.
+  that name. The marker is then ahead of the database: for example, the marker has boot 6, and the
+  database has boot 5.
 - After the directory was deleted, the restored database often gets its old inode number again. The
   backup's own marker then has that number with another inode generation.
 
@@ -15,15 +21,17 @@ nothing, and file times are not used, because chown and backup tools change them
 
 The marker keeps its name while the store is open. Otherwise a backup of the whole machine would
 often fail with a file that has vanished. On Linux, a later head is recorded in the name of an
-extended attribute of the marker, which also survives a copy over the marker. The attribute reveals
-a copy of a running broker that is put back after that run has crashed.
+extended attribute of the marker, which also survives a copy over the marker. Suppose that a broker
+starts at head 100, is copied at head 150, and crashes at head 200. After the copy is put back, the
+marker's name still says 100, and only the attribute shows that messages are missing.
 
 These restores can go unnoticed:
 
 - ``rsync --inplace --delete``.
 - A restore into an emptied directory on a network, overlay, ZFS or FAT file system.
 - A restore with cp directly after a crash, if all messages since the copy arrived within ten
-  seconds, or if the system is not Linux.
+  seconds (the attribute is updated every ``identity.SIDECAR_UPDATE_MS``), or if the system is not
+  Linux.
 """
 
 from __future__ import annotations

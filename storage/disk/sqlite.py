@@ -17,10 +17,10 @@ again. A failed commit is repeated in full. But SQLite would resume a failed che
 pages that an earlier, partial checkpoint copied without a sync. So the next checkpoint is forced to
 start over (``WalIndex``).
 
-SQLite needs disk space even to delete, both in the WAL and in the database. When only the reserve
-is left (storage.disk.space), the store accepts only batches that may use the reserve. Below
-LOW_DISK_BYTES, the writer checkpoints after every LOW_LOG_BYTES. Free pages are returned to the
-file system.
+SQLite needs disk space even to delete, both in the WAL and in the database. So some space, the
+*reserve*, is kept for that purpose (storage.disk.space). When only the reserve is left, the store
+accepts only batches that may use the reserve. Below LOW_DISK_BYTES, the writer checkpoints after
+every LOW_LOG_BYTES. Free pages are returned to the file system.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@
 transaction in a reader or writer thread. A backend only starts those threads and provides the
 transactions (storage.rows.kv). An existing database is opened or refused, but never replaced by an
 empty database.
+
+The *sidecar* is a file that repeats the database's identity, to reveal a restore
+(storage.disk.identity). The *reserve* is disk space that is kept for batches that free space
+(storage.disk.space). The *timeline* lets broker time continue after a restart
+(storage.system.timeline).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Assigns each key space to a *tree*, which is a SQLite table or a named LMDB database.
 
-A commit writes at least one page for each tree that it changes. So only META and the spaces with
-large rows have their own trees. All other spaces share one tree, in which each key has a one-byte
-prefix for its space. The shared tree may also be META's tree, because META's keys are ASCII words,
-which sort before all prefixes.
+A commit writes at least one page for each tree that it changes. So only META, which has the store's
+counters, and the spaces with large rows have their own trees. All other spaces share one tree, in
+which each key has a one-byte prefix for its space. The shared tree may also be META's tree, because
+META's keys are ASCII words, which sort before all prefixes.
 """
 
 from __future__ import annotations

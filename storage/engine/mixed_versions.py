@@ -6,7 +6,9 @@ session.
 
 So while reporting is enabled, the standby assigns ids from a range that the owner does not use. A
 new record adopts the owner's id from the first operation that presents the record's incarnation.
-The standby also undoes its own reports, because the owner publishes the events and receipts.
+For example, the owner gives a new session the id 8, and the standby uses FIRST_ID. The session's
+next write names id 8 and the incarnation, so the standby renumbers its record to 8. The standby
+also undoes its own reports, because the owner publishes the events and receipts.
 
 Operations whose meaning has changed since the owner's format are translated here, too.
 """

@@ -4,6 +4,9 @@ A consumer receives a message once, however many of its subscriptions match. Usu
 at the consumer's cursor. A subscription that the ACL has denied stays behind, and must not be owed
 a message again that has meanwhile arrived through another subscription.
 
+For example, ``a/#`` is denied at offset 10, while ``a/b`` continues to offset 20. A message at
+offset 15 is still owed if its topic is ``a/c``, but not if its topic is ``a/b``.
+
 These functions are pure, and look only at subscriptions. Whether the message itself has expired,
 is superseded or is in flight is for the caller to check.
 """

@@ -1,7 +1,8 @@
 """Keeps the data that most batches need in the writer's memory, and appends blocks to the history.
 
-Reading counters, filters and online consumers for every commit would be too slow. All this data can
-be derived from the rows, so the writer reloads it after a failed transaction.
+The *writer* is the thread that commits batches. Reading counters, filters and online consumers for
+every commit would be too slow. All this data can be derived from the rows, so the writer reloads it
+after a failed transaction.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Keeps a standby's replica up to date, by applying the records of the log.
 
-Applying records to the wrong store would corrupt it. So the follower checks that each record
+Applying records to the wrong store would corrupt it. So this module checks that each record
 continues the replica's last record, and that each new owner has the same store.
+
+The *follower* here follows the cluster's log, and is unrelated to the followers of the history.
 """
 
 from __future__ import annotations

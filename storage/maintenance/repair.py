@@ -7,7 +7,8 @@ file is kept, together with a report (REPORT).
 - The new history begins after the last damaged block, as if all earlier messages had been deleted.
   A consumer that still needed those messages gets a 410, even if it keeps its own position.
 - A consumer with any damaged row is left out, and its client receives Session Present 0. If the
-  journal is damaged, this applies to all consumers that were online.
+  journal, which has the positions of online consumers, is damaged, this applies to all consumers
+  that were online.
 - Damaged retained messages, wills, outbox messages and audit records are left out.
 - If the identity or the counters are damaged, the database gets a new generation, so every position
   gets a 409. No offset is reused: the head is at least the highest offset in the sidecar or in an

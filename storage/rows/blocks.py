@@ -1,7 +1,8 @@
 """Encodes and decodes the blocks of the history, and single messages such as wills.
 
 A block has the entries of one commit, at most BLOCK_ENTRIES_MAX and about BLOCK_BYTES_MAX. Its key
-is its first offset. All numbers are big-endian.
+is its first offset. An entry's *origin* is the client id of its publisher. All numbers are
+big-endian.
 
     +0   u8   flags: 2 = sparse: entries were deleted
     +1   u16  entries, 1..512; a sparse block may have none

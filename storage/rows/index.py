@@ -9,6 +9,9 @@
 
 Each filter with index entries has one *open* row, which comes last and takes new entries. Its
 summary is that of the whole filter. The summary of any other row is that of the row alone.
+
+An entry's *distance* is its offset minus the first offset of its block, and so gives the block's
+key. The *origin* is the client id of the publisher, which No Local needs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The interface that a database backend implements: transactions over ordered keys and values.
 
 The engine uses only these few calls, so each guarantee of the store has one implementation for
-SQLite and LMDB. Rows are grouped into key spaces, which ``Space`` lists.
+SQLite and LMDB. Rows are grouped into key spaces, which ``Space`` lists. Several spaces may share
+one *tree*, which is a SQLite table or a named LMDB database.
 
 A key has 1 to KEY_BYTES_MAX bytes. Keys sort as bytes, so numbers in keys are big-endian.
 """
@@ -48,8 +49,8 @@ class Space(IntEnum):
     MARK = 5
     """offset u64 -> last deleted offsets of some topics (storage.engine.deletion.watermarks)"""
     CHORE = 6
-    """compaction tasks (storage.engine.deletion.tasks). The name is a key in the output of
-    ``check``."""
+    """compaction tasks (storage.engine.deletion.tasks). The output of ``check`` shows the name
+    CHORE, so the name must stay."""
     CLIENT = 7
     """name -> consumer id u64"""
     CONSUMER = 8
@@ -93,7 +94,8 @@ class Space(IntEnum):
     AUDIT = 26
     """number u64 -> audit record (storage.outbox.rows)"""
     LENT = 27
-    """payloads that retained copies need (storage.engine.consumers.retained_copies)"""
+    """large payloads that retained messages share with (*lend* to) their copies in HELD
+    (storage.engine.consumers.retained_copies)"""
     LOSS = 28
     """number u64 -> lost backlog (storage.engine.consumers.losses)"""
     LATEST = 29
@@ -102,7 +104,8 @@ class Space(IntEnum):
     """measure u8, value u64, filter id u64 -> nothing: filters by backlog
     (storage.engine.indexing.index)"""
     WIDE = 31
-    """subscriptions u64, consumer id u64 -> nothing: consumers with several subscriptions"""
+    """subscriptions u64, consumer id u64 -> nothing: consumers with several subscriptions, ranked
+    to find large backlogs (storage.engine.consumers.largest_backlogs)"""
     STATE = 32
     """key -> a value that a part of the broker keeps (storage.engine.states)"""
     QOS0_INDEX = 33

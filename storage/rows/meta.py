@@ -109,7 +109,8 @@ class StoreCounters:
     marks_merged: how many topic watermarks there were after the last merge.
     indexed: the offset up to which blocks are indexed (storage.engine.deletion.compaction).
     cleaned: the offset up to which compaction has deleted unneeded entries at least once.
-    watermark: the highest offset that compaction or a deletion has ever reached.
+    watermark: the highest offset that compaction or a deletion has ever reached. It is unrelated to
+        the watermarks of topics.
     released: where the RELEASE tasks continue.
     revisited: where the REVISIT tasks continue.
     journal_...: see storage.engine.consumers.journal.

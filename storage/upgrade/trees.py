@@ -44,7 +44,10 @@ class Trees(Protocol):
 
 
 def open_trees(file: Path, kind: Kind, *, writes: bool = False) -> AbstractContextManager[Trees]:
-    """Open a file for one transaction. Raises Damaged, StoreUnavailable."""
+    """Open a file for one transaction. Raises Damaged, StoreUnavailable.
+
+    writes: the caller will change rows. Only LMDB needs to know; SQLite is always writable.
+    """
     return _open_lmdb(file, writes=writes) if kind == "lmdb" else _open_sqlite(file)
 
 
@@ -96,7 +99,7 @@ def _open_sqlite(file: Path) -> Iterator[Trees]:
             connection.execute("BEGIN")
             yield _SqliteTrees(connection)
             connection.commit()
-            # closing would hide a checkpoint that fails
+            # Closing the connection also runs a checkpoint, but would not report its failure.
             connection.execute("PRAGMA wal_checkpoint(FULL)")
     except sqlite3.Error as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
@@ -143,6 +146,7 @@ def _open_lmdb(file: Path, *, writes: bool) -> Iterator[Trees]:
     require_lmdb(file.parent)
     import lmdb  # noqa: PLC0415 - SQLite needs no LMDB
 
+    # create the lock file for the directory's owner, even if root runs the upgrade
     own([file.with_name(f"{file.name}-lock")])
     map_bytes = file.stat().st_size + (64 << 20)
     try:

@@ -26,6 +26,7 @@ from storage.api.outbox import SESSIONS
 NUMBERED: Final = frozenset({"id", "message_id", "new_id", "reissue_of", "reissued_as", "number"})
 """The result keys whose values are unique only within one shard."""
 
+# The row of an empty queue of the sessions' dead letters.
 NO_LETTERS: Final[responses.QueueRow] = {
     "queue": SESSIONS.decode(),
     "kind": "outbox",
@@ -46,6 +47,7 @@ NO_LETTERS: Final[responses.QueueRow] = {
 
 
 def _among_all(shard: int, row: Result) -> Result:
+    """Return a shard's row with its ids converted to ids that are unique among all shards."""
     return row | {key: number_among_all(shard, row[key]) for key in NUMBERED & row.keys()}
 
 
@@ -57,8 +59,9 @@ async def bridges(shards: ShardSet, given: Result) -> Any:
 async def outbox_backlog(shards: ShardSet, given: Result) -> list[Result]:
     """Merge the queues by name.
 
-    The result is a list, so each row carries ``missing_shards``. If a shard is missing and there
-    are no queues, a row for an empty queue is returned to carry that key.
+    The result is a list, so each row is ``marked`` with ``missing_shards``, the shards that did not
+    answer. If a shard is missing and there are no queues, a row for an empty queue is returned to
+    carry that key.
     """
     found = await shards.ask_all("outbox_backlog", given)
     by_name: defaultdict[tuple[bool, str], list[Result]] = defaultdict(list)

@@ -1,8 +1,8 @@
 """Keeps one failed shard from filling the shared log and stopping all other shards.
 
-The log keeps each record until every shard has stored it. To *give up* a shard means to allow
-trimming of records that the shard has not read. An operator can give up a shard, and so can another
-shard that cannot write because the log is full.
+The log keeps each record until every shard has stored it. To *give up* a shard means to allow the
+deletion (*trimming*) of records that the shard has not read. An operator can give up a shard, and
+so can another shard that cannot write because the log is full.
 
 An operator's request may have no effect if another shard returns at the same moment. A shard that
 was given up may publish a will twice, if the will's record is missing from the log when the shard

@@ -4,8 +4,13 @@ Normally that is the stored position. If the log does not contain that position,
 missed messages:
 
 - A restored shard, whose store has a new generation, adopts the position of another shard.
-- A shard that was given up (``giving_up``) does the same, and resets its sessions (410).
+- A shard that was *given up* does the same, and resets its sessions (410). An operator, or another
+  shard that found the log full, has allowed the deletion of its unread records (``giving_up``).
 - Any other shard refuses to start.
+
+For example, a shard stopped at record 100 and was given up, and the log now begins at record 500.
+The shard is *lost* until another shard, the *donor*, sends its retained messages and its position,
+say 800. The shard records that it has skipped messages, and continues with record 801.
 """
 
 from __future__ import annotations
@@ -55,7 +60,10 @@ class LogJoining:
         self._send_heartbeat = send_heartbeat
 
     async def resume(self) -> None:
-        """Seek to the stored position. Raises LogGap if this log does not contain the position."""
+        """Seek to the stored position. Raises LogGap if this log does not contain the position.
+
+        The text of the LogGap becomes part of a message about the log, so "it" means the log.
+        """
         member = self._member
         stored = member.stored
         if stored is None and member.is_restored and not member.log.last:
@@ -93,7 +101,11 @@ class LogJoining:
         member.effects.limit_retained(position.retained_limits)
 
     async def read_to_end(self) -> None:
-        """Read the log to its end. On a nearly full disk, read only this shard's own records."""
+        """Read the log to its end.
+
+        A shard with a nearly full disk cannot store messages. It then reads only the records that
+        it has appended itself, to learn which of its writes reached the log (``log.look_ahead``).
+        """
         member = self._member
         reader, last = member.reader, (await until_answered(member.connected.state)).last
         await reader.read_until(lambda: 0 if reader.lacks_space else last)
@@ -112,7 +124,9 @@ class LogJoining:
         state = await until_answered(member.connected.state)
         is_given_up = member.was_given_up = member.index in state.given_up
         if not (member.is_restored or is_given_up):
-            if member.stored is None:  # only a position can show later that the store was restored
+            # A restore is detected by the generation in the stored position. So store a position
+            # now, in case the operator responds by backing up and restoring this store.
+            if member.stored is None:
                 member.keeper.moved()
                 await member.broker.committer.barrier()
             await self._send_heartbeat()  # lets an operator give up this shard immediately
@@ -150,6 +164,7 @@ class LogJoining:
         member = self._member
         stored, effects = member.stored, member.effects
         if stored is not None and stored.log_id == member.log.id:
+            # skip the own records that the store has already applied
             effects.own_through = max(effects.own_through, stored.own_through, stored.read_from - 1)
             ahead = LookAhead(member.connected, member.reader, effects)
             while await ahead.take_own():
@@ -194,12 +209,14 @@ class LogJoining:
         table = member.effects.table
         table.replace(memberships)
         reason = GIVEN_UP if member.was_given_up else RESTORED
+        # ``joined`` has a bit for each shard that has written to this log
         if position.joined >> member.index & 1:
             await record_own_losses(member.broker, table.groups_of(member.index), reason)
         else:  # the shard never joined this log, but may have missed part of an earlier log
             tell_receipts_missing(member.broker, member.index, reason)
         self._seek(position)
         member.effects.own_through = 0
+        # other shards must not wait to hear whether the skipped messages had subscribers here
         member.effects.polls.passed_over(position.at)
         member.keeper.has_new_memberships = True
         member.phase = "starting"

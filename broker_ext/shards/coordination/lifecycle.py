@@ -1,12 +1,14 @@
 """Starts a shard, runs its periodic work, and stops the shard.
 
 A starting shard reads the shared log from its stored position to the end. It then appends a start
-record and reads that record back, which fences the shard's previous process.
+record and reads that record back, which *fences* the shard's previous process: each append must
+name the shard's last record, so the log refuses that process's writes.
 
 A shard must also start when its disk or the log is full, because only its sessions can free space.
-So on a nearly full disk, the shard reads only its own records (``log.look_ahead``). If the log is
-stuck, the shard does not wait for its start record. But a given-up shard must read the whole log.
-It refuses to start on a nearly full disk, where it would prevent trimming again.
+So on a nearly full disk, the shard reads only the records that it has appended itself
+(``log.look_ahead``). If the log accepts no records, the shard does not wait for its start record.
+But a given-up shard must read the whole log. It refuses to start on a nearly full disk, where it
+would prevent trimming again.
 
 On a new log, no shard serves clients until every shard has announced its groups.
 """

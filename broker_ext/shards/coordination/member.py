@@ -1,6 +1,9 @@
 """A shard's connection to the shared log, and its position and phase there.
 
 ``lifecycle``, ``joining``, ``log_monitor`` and ``trimming`` all work on this state.
+
+The *phase* is the status that the shard announces to other shards, such as "starting" or "up"
+(``heartbeats``). "Member" here means a participant in the log, not a member of a group.
 """
 
 from __future__ import annotations

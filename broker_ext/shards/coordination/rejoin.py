@@ -1,9 +1,10 @@
 """Copies the shared state from another shard, after a shard was restored or given up.
 
 Such a shard cannot rebuild the state from the log, because the records are gone. It asks another
-shard for its position and the group memberships at that position, and then for the retained
-messages, page by page. The pages may be newer than the position. That is harmless: replaying the
-log from the position leaves the same retained messages as on every other shard.
+shard for its position and the group memberships (which shards have members of which groups) at that
+position, and then for the retained messages, page by page. The pages may be newer than the
+position. That is harmless: replaying the log from the position leaves the same retained messages as
+on every other shard.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Records the losses of a shard that skips part of the log, after a give-up or a restore.
 
 Groups lose the skipped messages that were assigned to the shard. No other shard may deliver these
-messages, because the shard's members may already have received some of them (P5). If shard 0 skips
-records, its sinks, bridges and history for followers also have a gap.
+messages, because the shard's members may already have received some of them (P5). Shard 0 runs all
+sinks and bridges and serves all followers, so these also have a gap if shard 0 skips records.
 """
 
 from __future__ import annotations

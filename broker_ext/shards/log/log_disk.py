@@ -5,7 +5,8 @@ So the shards stop appending in time:
 
 - A large log stops growing shortly before the stores would find the disk nearly full. The log then
   counts as full, until the shard that prevents trimming catches up or is given up.
-- Trimming a small log would free nothing, so a small log may grow until only the reserve is free.
+- Trimming a small log would free nothing, so a small log may grow until only the space reserved for
+  deletions is free (``storage.disk.space``).
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ sessions can free space. To serve them, the shard must write wills, events, grou
 its start record, and a write completes only when the shard reads the record back.
 
 So the shard fetches its own records ahead of its position, in order, and applies only the effects
-that concern a record's writer. The messages are routed later, when the reader reaches them.
+that concern a record's writer, such as deleting a will that is now published. The messages are
+routed later, when the reader reaches them.
 """
 
 from __future__ import annotations

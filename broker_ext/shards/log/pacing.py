@@ -6,7 +6,8 @@ messages at once, and overflow the queue of a subscriber that normally keeps up.
 So a record is delayed while one of its clean subscribers, or a group of them, has queued messages.
 The delay is at most PACE times the original interval since the previous record. A subscriber that
 is a third faster than the publishers therefore loses nothing, and no subscriber can increase the
-shard's lag.
+shard's lag. For example, a record that was written 100 ms after its predecessor waits at most 75
+ms.
 """
 
 from __future__ import annotations

@@ -1,8 +1,13 @@
 """Stores how far a shard has read the shared log, so that a restart continues from there.
 
-Every commit that follows a record also writes the position, and the table of group memberships if
+The *position* is the number of the last log record that the shard has applied. The commit that
+stores the effects of a log record also writes the position, and the table of group memberships if
 that has changed. The store therefore contains exactly the effects of the records up to the
 position.
+
+The position also decides which records the log may delete (*trim*). A shard at record 20 (``at``)
+normally needs the records from 20 on. If a large message began in record 18 and is still
+incomplete, a restart must read from 18 (``read_from``), so the shard needs the records from 18 on.
 """
 
 from __future__ import annotations
@@ -45,8 +50,9 @@ class PositionKeeper:
     current: returns the current position.
     sync: flushes all commits to the disk. It is None if every commit is already synced.
     needs: the first record that the log must keep for this shard. With 0, all records are kept.
-    needs_own: the first of the shard's own records that it still needs as their writer
-        (``messages.effects``).
+    needs_own: like ``needs``, for the records that this shard has appended. They are kept even if
+        the shard is given up, because they tell the shard which wills and events it has published.
+        A stalled shard reads these records ahead of its position, up to ``own_through``.
     has_new_memberships: the membership table has changed since it was last saved.
     """
 
@@ -72,7 +78,7 @@ class PositionKeeper:
         self._committer.accompany(self)
 
     def forget(self) -> None:
-        """Make the log keep all records, because the shard is about to adopt a new position."""
+        """Reset ``needs`` to 0, so that the log keeps all records until a new position is saved."""
         self.needs, self.needs_own = self._committed_needs = 0, 0
 
     def collect(self) -> None:

@@ -5,6 +5,9 @@ The reader applies a pushed record only if it is the next record and the store h
 other records are fetched by number later, so a slow shard buffers nothing.
 
 A record that cannot be decoded or decrypted is never skipped. The shard stalls at that record.
+
+Contents that are too large for one record span several records, the *fragments*, and take effect at
+the last fragment (``records``).
 """
 
 from __future__ import annotations

@@ -33,8 +33,9 @@ class LogPosition(msgspec.Struct, array_like=True, frozen=True):
         first fragment of a large message that is still incomplete.
     joined: a bit for each shard that has written to the log.
     is_stopped: the shard stopped cleanly, so it acknowledged no record after ``at``.
-    own_through: the last of its own records that the shard has applied as their writer. It can be
-        above ``at`` if the shard has stalled (``look_ahead``).
+    own_through: the last record that this shard has both appended and finished, for example by
+        deleting the will that the record published (``messages.effects``). It can be above ``at``
+        if the shard has stalled (``look_ahead``).
     retained_limits: the limits for retained messages that each shard last announced.
     """
 

@@ -2,7 +2,8 @@
 
 Each shard has one record in flight, and meanwhile fills the next record. A write is complete when
 the shard *reads the record back* from the log. So no acknowledgement from NATS can be lost, and a
-lagging shard slows its own publishers. A stalled shard reads back through ``look_ahead``.
+lagging shard slows its own publishers. A *stalled* shard, which cannot store messages and has
+stopped reading the log, reads back through ``look_ahead``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Backup and restore of a sharded broker.
 
 The backup has the layout of the data directory: ``shards.json``, an ordinary backup
-(storage.maintenance.backup) and a label for each shard, and the shared log if the broker was
-stopped (``log_copy``). The shards are copied in turn, so each copy is consistent, but the copies
-are from different moments.
+(storage.maintenance.backup) and the identifying file ``shard.json`` (the *label*) for each shard,
+and the shared log if the broker was stopped (``log_copy``). The shards are copied in turn, so each
+copy is consistent, but the copies are from different moments.
 
 The directory of a shard or of the log may be a mount point. So a restore builds the new files, and
 sets aside the old files, inside each of these directories.

@@ -1,7 +1,9 @@
 """Helpers for commands that work on the files of a sharded data directory.
 
 No broker may start on a half-built directory. So while `split` or `restore` runs, ``shards.json``
-contains only the command's name. A final rename replaces that file with the real manifest.
+contains only the command's name. A final rename replaces that file with the real *manifest*, which
+has the broker's id and the number of shards. A *label* is the file that identifies one shard's
+directory.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Erases old records from the shared log's files, so that `rekey` leaves no old data behind.
 
-NATS removes a record from the disk only by deleting its whole block, and never deletes the block
-that it is writing. So a shard writes a block's worth of padding, and waits until the log is trimmed
-past the padding. Each shard's last record is never trimmed, so every other shard responds to
-padding with a new record (``messages.effects``).
+NATS removes a record from the disk only by deleting the whole file that contains it, which NATS
+calls a *block*, and never deletes the block that it is writing. So a shard writes a block's worth
+of padding, and waits until the log is trimmed past the padding. Each shard's last record is never
+trimmed, so every other shard responds to padding with a new record (``messages.effects``).
 """
 
 from __future__ import annotations

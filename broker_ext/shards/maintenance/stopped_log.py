@@ -1,6 +1,9 @@
 """Lets `split` and `rekey` discard the shared log of a stopped broker without losing data.
 
 That is safe only if all shards have stopped cleanly at the same record.
+
+Open *polls* must be finished first. In a poll, a shard asks the other shards through the log
+whether a message had a subscriber there, to decide on the receipt ``no_subscriber``.
 """
 
 from __future__ import annotations

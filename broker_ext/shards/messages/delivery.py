@@ -5,7 +5,8 @@ such a message costs only one lookup in a bounded cache. All messages of a recor
 turn of the event loop.
 
 A shared subscription must receive a message on only one shard. Every shard computes the same
-assignment (``group_assignment``), and the chosen shard routes a private copy to the group.
+assignment (``group_assignment``), and the chosen shard routes a *private copy*: the message under a
+topic prefix that only this group reads (``routing.private_copies``).
 """
 
 from __future__ import annotations

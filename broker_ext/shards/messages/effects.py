@@ -3,9 +3,15 @@
 A record's effects are committed in the same batch as the shard's position, so a crash neither loses
 nor repeats them. Every shard routes the messages and updates the group memberships.
 
-The shard that wrote the record also stores QoS 2 packet ids, deletes published wills and outgoing
-rows, and settles handed-back deliveries. A stalled shard applies these *writer's effects* ahead of
-its position (``log.look_ahead``), so they have a separate position, ``own_through``.
+Some changes must happen only once the record is in the log, and only on the shard that wrote it.
+These *writer's effects* store QoS 2 packet ids, delete the stored wills and events that the record
+has published (``outgoing``), and settle the deliveries that a group has passed to other shards
+(``groups``).
+
+The writer's effects have a separate position, ``own_through``. For example, a full disk stalls a
+shard at record 20, and the shard publishes a will in record 25. The shard deletes the stored will
+as soon as it has fetched that record (``log.look_ahead``), and sets ``own_through`` to 25. When its
+reader later reaches record 25, only the effects common to all shards remain.
 """
 
 from __future__ import annotations

@@ -1,14 +1,15 @@
 """Decides which shard receives each message of a shared subscription.
 
 A group can have members on several shards, but only one shard may deliver a message. So each shard
-announces its *membership* in the group through the log. All shards then have the same table at each
-record, and compute the same assignment from that table alone.
+announces its *membership*, a summary of its members in the group, through the log. All shards then
+have the same table at each record, and compute the same assignment from that table alone.
 
 Messages go to the first of these sets of shards that is not empty:
 
-- Shards with active members, in proportion to the number of those members.
+- Shards with *active* members, which are online and making progress. A shard with two such members
+  gets twice as many messages as a shard with one.
 - Shards that have other members and are reading the log. They take turns, and queue the messages.
-- Stalled shards with members.
+- Shards that have members but are *stalled*: they run, but have stopped reading the log.
 - Shards that seem to be down. They may only be paused, or their members may be durable.
 
 While a group has a durable member anywhere, only shards that store its messages are eligible.

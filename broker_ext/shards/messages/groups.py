@@ -2,8 +2,9 @@
 
 The shard announces its members in the log, so that all shards can assign messages
 (``group_assignment``). If the local members leave or stop receiving, their backlog would be
-stranded here. So once the table assigns a group's messages only to other shards, this shard *hands
-back* the backlog: it appends the messages to the log for reassignment.
+stranded here. So once the table of these announcements (*memberships*) assigns a group's messages
+only to other shards, this shard *hands back* the backlog: it appends the messages to the log for
+reassignment.
 
 Messages from the history are first claimed as deliveries without a member. These deliveries are
 settled in the commit that stores the position of the hand-back record, so a crash neither loses nor

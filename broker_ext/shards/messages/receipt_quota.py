@@ -3,7 +3,8 @@
 One deletion report can produce many receipts, so a broker publishes only a quota at a time
 (``retention.report_pace``). With shards, the subscribers (*readers*) can be anywhere. So a shard
 asks all shards, including itself, for their quota. It divides the smallest answer by the number of
-shards, because all shards may publish at once.
+shards, because all shards may publish at once. With two shards that answer 1,000 and 400, the
+asking shard may publish 200 receipts.
 
 Questions and answers are plain NATS messages.
 """

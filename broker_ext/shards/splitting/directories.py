@@ -2,8 +2,8 @@
 
 The split locks both directories, and marks the target as unfinished (``maintenance.layout``). It
 copies each source store to TARGET/splitting/ and checks the copy. It then builds and checks the
-store of each new shard. The labels and the manifest are written last, and only then can a broker
-start.
+store of each new shard. The files that identify each shard (*labels*) and the whole broker (the
+*manifest*) are written last, and only then can a broker start.
 
 After a kill, the next split starts over. After an error, the split empties the target.
 """

@@ -2,10 +2,11 @@
 
 A group's members may end up on several shards, but each message must still reach only one member.
 
-Each new shard with durable members gets a record of the group, which reads the group's private
-copies (broker_ext.routing.private_copies). The first of these shards is the *heir*, and only the
-heir gets the group's backlog. If the source had no shards, the backlog is appended to the heir's
-history as private copies.
+Each new shard with durable members gets a record of the group, which reads the group's *private
+copies*: the messages assigned to that shard, stored under a topic prefix of the group
+(broker_ext.routing.private_copies). The first of these shards is the *heir*, and only the heir gets
+the group's backlog. If the source had no shards, the backlog is appended to the heir's history as
+private copies.
 
 A delivery moves with its member, and keeps its offset and topic. Deliveries without a member go to
 the heir.

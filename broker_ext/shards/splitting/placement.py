@@ -1,7 +1,8 @@
 """Decides which new shard gets each client and consumer of a store that is split.
 
 The new number of shards is a multiple of the old number. So the clients of old shard ``first`` hash
-only to the shards ``first``, ``first + before``, and so on.
+only to the shards ``first``, ``first + before``, and so on. In a split from 2 shards to 6, the
+clients of shard 1 go to shards 1, 3 and 5.
 """
 
 from __future__ import annotations

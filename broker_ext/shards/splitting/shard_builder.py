@@ -10,6 +10,9 @@
 | the rest, such as sinks, bridges, their outbox and ``history_filters`` | ``Placement.first`` |
 
 Other rows are left out instead of being deleted, so a split causes no losses, events or receipts.
+
+The ENDED mark says that a message was already reported as expired or superseded. A group's *heir*
+is the one new shard that gets the group's backlog.
 """
 
 from __future__ import annotations

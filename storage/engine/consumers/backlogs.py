@@ -10,15 +10,19 @@ Messages with QoS 0 count only for an offline session. Superseded ones count for
 them. Copies of retained messages are not in the history, and do not count.
 
 The count uses the index. If the consumer's position and deliveries do not affect an index row, the
-row is *plain*, and its summary is usually enough. The work still grows with the backlog, so each
-transaction (a *turn*) has a budget of *effort*, whose unit is one examined index entry. The reader
-thread continues in its next transaction. The writer has only one transaction, and estimates what it
-cannot count.
+row is *plain*, and the totals in its header (the *summary*) are usually enough. The work still
+grows with the backlog, so each transaction (a *turn*) has a budget of *effort*, whose unit is one
+examined index entry. The reader thread continues in its next transaction. The writer has only one
+transaction, and estimates what it cannot count.
 
 A message that matches overlapping filters must count once. So the filters are ordered, and each
 filter counts only the entries that no *earlier* filter has. Filters with the most subscribers come
 first, which makes the remainder of a row the same for a whole fleet. That remainder is cached,
 together with the row's ``keep: latest`` topics.
+
+For example, a device subscribes to ``fleet/#`` and to ``+/alarm``, which has fewer subscribers. A
+message on ``fleet/alarm`` counts under the first filter, and is left out of the second filter's
+remainder.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The journal saves the progress of all online consumers in one row per commit, instead of a row
 each.
 
-The cursor, claims and inbound packet ids of an online consumer are in the journal and in the
-writer's memory (``ConsumerProgress``). An offline consumer has them in its own rows.
+A consumer's *progress* is its cursor, claims and inbound packet ids, and a *step* is one change of
+that progress. The progress of an online consumer is in the journal and in the writer's memory
+(``ConsumerProgress``). An offline consumer has its progress in its own rows.
 ``storage.engine.consumers.transitions`` moves the data between the two places.
 
     key    number u64, from ``StoreCounters.journal_first`` up to ``journal_next``, without gaps

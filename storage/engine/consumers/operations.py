@@ -7,6 +7,10 @@ and reads all rows that may be damaged, before its first write
 
 Code that writes a record must also update the lookup rows that point to the record, as ``_save``
 does.
+
+*Lookup rows* find a record by something other than its id, such as its expiry time. A consumer's
+*progress* is its cursor, claims and inbound packet ids. While the consumer is online, each change
+of progress is a *step* in the shared ``journal``, and the record is not rewritten.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Loads consumers: their records, subscriptions, progress and complete snapshots.
 
-The stored record of an online consumer has an outdated cursor, so these functions take its progress
-from the journal. Everything else comes from the consumer's own rows.
+The stored record of an online consumer has an outdated cursor, so these functions take its
+*progress* (cursor, claims and inbound packet ids) from the *journal*, the rows that all online
+consumers share. Everything else comes from the consumer's own rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Moves a consumer's progress when the consumer comes online or goes offline.
 
-The progress of an online consumer is in the journal, and that of an offline consumer is in its own
-rows. These functions also update the filter states, from which compaction learns which messages the
-consumer needs.
+*Progress* is the cursor, the claims and the inbound packet ids. All online consumers save their
+progress together, in one row per commit (``journal``). An offline consumer has its own rows. These
+functions also update the filter states, from which compaction learns which messages the consumer
+needs.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ def bring_online(
             index.watch(txn, filter_state)
             filter_state.join(progress, sub)
         for offset in progress.in_flight() if progress.claims else ():
-            # Deliveries are not pinned while their consumer is offline.
+            # Compaction watches in-flight entries (``deletion.pins``) only for online consumers.
             if offset <= writer.counters.cleaned:
                 writer.pins.add(txn, offset)
     progress.unsent_after = None

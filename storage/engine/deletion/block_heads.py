@@ -1,8 +1,9 @@
-"""The heads of large blocks, in memory, so that compaction need not read their payloads.
+"""Caches the metadata of large blocks, so that compaction need not read their payloads.
 
 Compaction looks at a block several times: to index it, to learn its age, as the neighbour of a
-deleted block, and to delete it. The block's head, which is everything before the bodies, usually
-suffices for that. A database would return the whole row each time.
+deleted block, and to delete it. That usually needs only the block's *head*: the bytes before the
+message bodies, with the topics, sizes and flags. (The head of the history is unrelated.) Without
+the cache, the database would return the whole row each time.
 """
 
 from __future__ import annotations

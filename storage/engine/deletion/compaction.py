@@ -3,11 +3,17 @@
 Two offsets, the *frontiers*, advance through the history. When ``StoreCounters.indexed`` passes a
 block, the entries that subscribers still need are indexed. When the block is old enough,
 ``StoreCounters.cleaned`` passes it, and the block is *cleaned*: entries are deleted if they are
-acknowledged, expired, superseded, or excluded by No Local. Most blocks pass both frontiers at once
-and are deleted whole. A surviving block is cleaned again (*revisited*) only when a stored task says
-that more of its entries may be unneeded (storage.engine.deletion.tasks).
+acknowledged, expired, superseded, or excluded by No Local. Advancing the frontiers is called the
+*sweep*. Most blocks pass both frontiers at once and are deleted whole. The sweep stops at a *young*
+block, whose messages are still needed but will probably be acknowledged soon. A block that survives
+cleaning is cleaned again (*revisited*) only when a stored task says that more of its entries may be
+unneeded (storage.engine.deletion.tasks).
 
 An entry that is owed or in flight is deleted only to enforce a limit of the operation.
+
+For example, a block has offsets 1 to 100, and an offline session needs only offset 40. The sweep
+indexes 40 and deletes the other entries. After the session has acknowledged 40, compaction deletes
+(*releases*) the index entry, revisits the block, and deletes the block.
 
 Each operation has a work budget, so that other writes do not wait long. The work depends only on
 the stored rows, so all replicas do the same. An operation that finds no work changes no row.

@@ -1,11 +1,20 @@
 """Deletes entries anywhere in the history, for compaction, ``Erase`` and ``DropQos0``.
 
-The remaining entries keep their offsets. A reader must be able to tell whether it has lost a
-message, so the same transaction updates the index, the filter states, the watermarks and the floor.
+The remaining entries keep their offsets. The same transaction updates the index and the floor, and
+leaves evidence from which a reader can tell that it has missed a message:
 
-Deleting an entry that has QoS 0 or has expired is never a loss. Deleting an entry that is
-superseded, or that No Local excludes, is no loss for a subscriber. But such a deletion raises the
-topic's watermark, for readers without a stored position.
+- The store knows each subscriber's position. So a filter state records a *loss* only if a
+  subscriber still needed the entry (``lose``).
+- The store does not know where followers are. So the topic's *watermark*, its highest deleted
+  offset, rises even if no subscriber needed the entry (``mark``).
+
+Both apply only to *promised* entries, which have QoS 1 or 2 and have not expired. Deleting an entry
+that is superseded, or that No Local excludes, is no loss for a subscriber. For example, if offset 9
+supersedes offset 7 and 7 is deleted, a session at offset 5 still resumes. But the watermark is now
+7, so a follower at offset 5 gets a 410.
+
+An entry's *position in a block* (``at``, ``positions``) counts from 0, and is not an offset.
+``going`` has the positions to delete, and ``kept`` or ``staying`` the positions to keep.
 """
 
 from __future__ import annotations
@@ -64,6 +73,8 @@ class Removal:
         self._writer = writer
         self._counters = writer.counters
         self._now_ms = now_ms
+        # This counter is no topic's watermark, but the highest offset that compaction or a deletion
+        # has reached. Later blocks have no index entries or tasks to remove.
         self._visited_through = writer.counters.watermark
         self._floor_before = writer.counters.floor
         self._slowest: dict[FilterState, int] = {}
@@ -92,6 +103,7 @@ class Removal:
                 changed.remove(self._to_unindex.get(filter_state, ()))
                 changed.save()
         if self._is_index_damaged:
+            # make compaction start over, which rebuilds the index
             self._counters.indexed = self._counters.cleaned = 0
 
     @contextmanager
@@ -108,10 +120,12 @@ class Removal:
         self._to_index[filter_state] += entries
 
     def index_again(self, block: Block, ahead: Matches, kept: Container[int]) -> None:
-        """Put the entries that are kept for dropped backlogs back into the index.
+        """Index the entries that stay in the history only for a dropped backlog.
 
-        These entries may have left the index as unneeded before another backlog was dropped.
-        Without index entries, nothing would trigger their deletion.
+        A filter stores only where its latest dropped backlog ends. Suppose that a backlog ends at
+        offset 10, and all real subscribers are at 30. Entries 11 to 30 then leave the index. If a
+        second backlog is dropped before they are deleted, they count as needed again. They must
+        return to the index, or compaction would never come back to delete them.
         """
         for filter_state, positions in ahead.items():
             through, offsets = filter_state.dropped_through, block.offsets
@@ -192,8 +206,12 @@ class Removal:
         return {filter_state for filter_state, _ in self._writer.filter_states.of(subs)}
 
     def owners_of_damaged(self, block_range: BlockRange) -> dict[FilterState, list[int]]:
-        """Return the filters that may need entries of a damaged block, with the offsets. An
-        unindexed block counts as its last offset. This looks at all filters."""
+        """Return the filters that may need entries of a damaged block, with the offsets.
+
+        The block's topics are unreadable, so the index of every filter is searched. If the block is
+        not indexed yet, each filter with a subscriber before the block's end is assumed to need the
+        block's last offset.
+        """
         found: dict[FilterState, list[int]] = {}
         first, last, _, _ = block_range
         for filter_state in self._writer.filter_states.match(b""):
@@ -213,8 +231,7 @@ class Removal:
     # ------------------------------------------------------------------------------- deleting
 
     def mark(self, block: Block, going: Sequence[int], matches: Matches) -> None:
-        """Record the deletion of the entries in ``going``, for readers without a stored
-        position."""
+        """Raise the watermarks for the entries in ``going``, so that followers notice the gap."""
         watermarks.merge_into(self._watermarks, block.last_promised(going, self._now_ms))
         followed = {one: matches[one] for one in self._followed if one in matches}
         for filter_state, loss in self._highest(block, going, followed):
@@ -225,6 +242,7 @@ class Removal:
     ) -> None:
         """Record that the entries in ``going`` are deleted although subscribers may need them."""
         self.mark(block, going, matches)
+        # the highest offset that was deleted regardless of who needed it
         self._counters.forced = max(self._counters.forced, block.offsets[going[-1]])
         lost = {at for at in going if at not in superseded and block.is_promised(at, self._now_ms)}
         for filter_state, positions in self.ahead(block, matches).items():
@@ -250,6 +268,7 @@ class Removal:
     ) -> None:
         """Delete all entries of an undamaged block, except those at the positions in ``kept``."""
         staying = set(kept)
+        # entries up to ``ended`` may be marked as already reported (``reporting.stale``)
         if block.first <= self._counters.ended:
             unmark(self._txn, block, staying)
         if block_range.first <= self._visited_through:
@@ -265,8 +284,8 @@ class Removal:
             self._counters.floor = block.offsets[min(staying)] - 1
 
     def _forget(self, block: Block, staying: set[int], matches: Matches) -> None:
-        """Remove the index entries, LATEST offsets and tasks of the entries that are not in
-        ``staying``."""
+        """Remove the rows that refer to deleted entries: index entries, the newest offsets of
+        ``keep: latest`` topics, and compaction tasks."""
         txn, offsets = self._txn, block.offsets
         for filter_state, positions in matches.items():
             if not staying.issuperset(positions) and index.is_indexed(txn, filter_state):
@@ -275,13 +294,16 @@ class Removal:
         for at in block.replaceable():
             if at not in staying:
                 self.latest.forget(block.topics[at], offsets[at])
+        # a block gets its EXPIRE task when compaction first cleans the block
         if block.last <= self._counters.cleaned:
             self._move_expiry(CompactionTask.EXPIRE, block, staying)
         self._move_expiry(CompactionTask.END, block, staying)
 
     def _move_expiry(self, task: CompactionTask, block: Block, staying: set[int]) -> None:
-        """Move a block's EXPIRE or END task to the next expiry among the kept entries, or delete
-        the task."""
+        """Reschedule a block's task for the next expiry among the kept entries, if there is any.
+
+        task: EXPIRE, which deletes expired entries, or END, which reports them for receipts.
+        """
         deadlines = block.deadlines()
         for expires_ms in sorted(set(deadlines.values())):
             if task.delete(self._txn, expires_ms, block.last):

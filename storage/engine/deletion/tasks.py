@@ -2,7 +2,8 @@
 history.
 
 Each task waits for an event, such as an expiry or a subscriber's progress. An unchanged backlog
-therefore causes no work. Tasks are stored, so they survive a restart:
+therefore causes no work. To *clean* a block means to delete its unneeded entries. Tasks are stored
+in the key space CHORE, so they survive a restart:
 
     CHORE  kind u8, one or two numbers u64 -> nothing, or a bitmap
 """

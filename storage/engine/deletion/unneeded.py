@@ -2,9 +2,10 @@
 
 There are two cases:
 
-- A dropped backlog (``storage.api.reports``) needs no message that was published after the drop.
+- A dropped backlog (``storage.api.reports``) needs no message that was published after the drop. If
+  the backlog covers offsets 5 to 10, and all real subscribers are at 30, nobody needs 11 to 30.
 - Only sessions, including those of bridges, need QoS 0 messages, and only above their
-  ``qos0_after``.
+  ``qos0_after``, the offset up to which their QoS 0 messages were dropped or already sent.
 
 Such entries are not indexed, or leave the index when they become unneeded. A filter stores only the
 end of its latest dropped backlog, so another drop can make the entries needed again

@@ -1,9 +1,9 @@
-"""Watermarks let a reader without a stored position find out whether it has missed a deleted
-message.
+"""Watermarks let a follower find out whether it has missed a deleted message.
 
-A *watermark* is the highest deleted offset of a topic. Stored subscriptions use their filter states
-instead (storage.engine.indexing.filter_state). Watermarks are written often and seldom read, so
-many share a row:
+A *watermark* is the highest deleted offset of a topic. If topic ``a`` has the watermark 7, a
+follower of ``a`` can resume from offset 7, but gets a 410 from offset 6. Stored subscriptions use
+their filter states instead (storage.engine.indexing.filter_state). Watermarks are written often and
+seldom read, so many share a row:
 
     key    the highest offset in the row u64
     value  topic -> offset, in MessagePack; checksum
@@ -11,6 +11,7 @@ many share a row:
 A topic may be in several rows, which are merged from time to time. A client can invent a topic for
 each message, so a merge keeps at most ``marks_max`` watermarks. The lowest watermarks collapse into
 ``StoreCounters.coarse``, which applies to all topics. A damaged row also applies to all topics.
+Both can cause a needless 410, but cannot hide a loss.
 """
 
 from __future__ import annotations

@@ -7,7 +7,12 @@ subscriber. An entry is *needed* if it matches a filter above that subscriber's 
 is needed too, but does not keep any later entry.
 
 When a needed entry is deleted, the filter records the offset. A subscriber at or above that offset
-has lost nothing, so the resume check does not depend on the number of topics.
+has lost nothing, so the resume check does not depend on the number of topics. For example, two
+sessions subscribe to ``a/#``, at offsets 10 and 50. A limit deletes the matching entry 30, so the
+filter records 30. The first session gets a 410, and the second resumes.
+
+A subscriber with No Local cannot lose its own messages. So the filter also records the lost entry's
+*origin*, the client id of its publisher, and the highest lost entry of any other origin.
 
     FILTER     name -> u64 id, u64 subscribers, u64 deleted, u64 dropped_through, u64 consumer id
                        and u64 offset of ``sifted``, u64 lost offset, u64 that of other origins,

@@ -4,8 +4,9 @@ history.
 Most messages are acknowledged within seconds, and deleted before they are indexed. Compaction
 indexes the others. Up to ``StoreCounters.indexed``, a filter has an index entry for each message
 that its slowest subscriber has not passed, unless nobody needs the message
-(storage.engine.deletion.unneeded). An index entry is deleted with its message, or when the slowest
-subscriber has passed it.
+(storage.engine.deletion.unneeded). An index entry is deleted with its message, or is *released*
+when the slowest subscriber has passed it. A filter's RELEASE task makes compaction check for such
+entries.
 
 ``storage.rows.index`` has the layout of the rows. Each filter's last row, the *open* row, receives
 new entries. Two more key spaces speed up searches:
@@ -13,9 +14,9 @@ new entries. Two more key spaces speed up searches:
     RANK        ``Measure`` u8, value u64, filter id u64 -> nothing
     QOS0_INDEX  the key of an index row -> nothing
 
-RANK sorts the indexed filters by each measure, so that the largest backlogs are found without
-examining the others. QOS0_INDEX lists the rows with QoS 0 entries, except open rows, so that a few
-such entries are found among millions.
+RANK sorts the indexed filters by each *measure* of their backlog, such as its size or age, so that
+the largest backlogs are found without examining the others. QOS0_INDEX lists the rows with QoS 0
+entries, except open rows, so that a few such entries are found among millions.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ older messages.
                     hash of the topic; checksum
 
 Any later message supersedes a QoS 0 message. A QoS 1 or 2 message is superseded only by a later QoS
-1 or 2 message, because a QoS 0 replacement might never arrive.
+1 or 2 message, because a QoS 0 replacement might never arrive. For example, a topic has offset 1
+with QoS 1, and offsets 2 and 3 with QoS 0. Only offset 2 is superseded.
 
 A row is deleted with its messages. If a row is missing or damaged, superseded messages stay on
 disk, and nothing is lost.

@@ -1,8 +1,8 @@
 """Reads messages from the history: by filter, by offset, or the newest message of a topic.
 
-A subscriber reads the entries that the index lists for its filters, and then searches the unindexed
-blocks. So the cost depends on its backlog, not on the size of the history. A reader without stored
-subscriptions searches all blocks.
+A subscriber reads the entries that the index lists for its filters, and then searches the newest
+blocks, which compaction has not indexed yet. So the cost depends on its backlog, not on the size of
+the history. A follower has no index, and searches all blocks.
 
 A read returns every matching entry, or raises EntryDamaged. A damaged block counts as matching.
 Only a damaged QoS 0 entry is skipped, because its delivery is not guaranteed.

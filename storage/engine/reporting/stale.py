@@ -16,6 +16,10 @@ Two kinds of report are postponed, in states that the broker never sees:
   later operations. The report must still describe each subscriber as it was when the message ended.
   So the positions of online consumers are saved, and a consumer's reports are resolved before any
   other change to that consumer.
+
+For example, a limit deletes a message that is in flight to an online client. Its report is AWAITED:
+if the PUBACK still arrives, the message was delivered. If the client disconnects first, the message
+is reported as dropped.
 """
 
 from __future__ import annotations
