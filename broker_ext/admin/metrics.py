@@ -48,7 +48,7 @@ COUNTERS: Final = {
     "redelivered": "Messages that were sent to clients again.",
     "settled": "Messages that clients acknowledged.",
     "queued_qos0": "QoS 0 messages that were queued for offline clients.",
-    "feeds": "Subscriptions that read from a position of the client's own.",
+    "feeds": "Subscriptions of followers, which store their own position in the history.",
     "feeds_refused": "Subscriptions with a position that were refused.",
     "resumed": "Sessions that resumed.",
     "rebound": "Sessions that resumed unchecked in another generation of the database.",
