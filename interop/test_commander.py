@@ -1,4 +1,9 @@
-"""`Commander` and `AsyncCommander`: each command is sent once, and no outcome is false."""
+"""`Commander` and `AsyncCommander`: each command is sent once, and no outcome is false.
+
+A commander is the client with which a backend sends commands to devices. It writes each command to
+a SQLite file, the journal, and stores the outcome from the broker's receipt there. The outcome is
+"unknown" if that receipt may never arrive.
+"""
 
 import asyncio
 import json

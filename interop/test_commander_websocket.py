@@ -1,4 +1,7 @@
-"""A `Commander` that connects over WebSocket."""
+"""A `Commander` that connects over WebSocket.
+
+A commander is the client with which a backend sends commands to devices and learns their outcomes.
+"""
 
 import asyncio
 import socket

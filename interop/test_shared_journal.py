@@ -1,4 +1,9 @@
-"""Several `Commander`s on one journal file: scripts, forks, replies, upgrades and usage errors."""
+"""Several `Commander`s on one journal file: scripts, forks, replies, upgrades and usage errors.
+
+A commander sends a backend's commands to devices, and keeps them with their outcomes in a SQLite
+file, the journal. Of the commanders that share a journal, only one connects to the broker at a
+time.
+"""
 
 import asyncio
 import socket

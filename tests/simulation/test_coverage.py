@@ -1,4 +1,9 @@
-"""The options, constants and quotations that the simulation lists match the broker and its docs."""
+"""The options, constants and quotations that the simulation lists match the broker and its docs.
+
+Each run of the simulation draws random values for options and internal constants. Its oracle checks
+what the clients received, and cites a sentence of the documentation for each exception that it
+allows.
+"""
 
 from __future__ import annotations
 

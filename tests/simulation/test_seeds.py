@@ -1,4 +1,9 @@
-"""Runs the simulation: fixed seeds break no promise, reach every rare state, and replay exactly."""
+"""Runs the simulation: fixed seeds break no promise, reach every rare state, and replay exactly.
+
+A seed draws a plan of options, client steps and faults, which runs on a simulated deployment (a
+world). ``simulate`` runs the simulation's command line. Kept plans are saved in ``plans/``. Some of
+them must detect a mutation, which is a deliberate bug in the broker.
+"""
 
 from __future__ import annotations
 

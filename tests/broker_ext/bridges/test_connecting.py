@@ -1,6 +1,9 @@
 """How a bridge connects: addresses, TLS, WebSocket and credentials.
 
 ``gateway`` runs a broker (``edge``) with one bridge.
+
+With ``try_private``, a bridge before MQTT 5 identifies itself by its protocol level, as in
+Mosquitto.
 """
 
 import ssl

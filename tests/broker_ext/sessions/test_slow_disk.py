@@ -1,4 +1,7 @@
-"""On a disk that stays too slow, QoS 0 is delivered live, and less of it is stored."""
+"""On a disk that stays too slow, QoS 0 is delivered live, and less of it is stored.
+
+Leaving such messages out of the store is called shedding.
+"""
 
 from contextlib import asynccontextmanager
 

@@ -2,6 +2,8 @@
 
 The fixture ``disk`` sets the free disk space of shard 1. ``trimmed`` waits until a record has been
 deleted from the shared log.
+
+A scrub removes old records from the shared log's files, where trimmed records can otherwise remain.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""The cache of recent messages finds a reader's messages without matching unrelated topics."""
+"""The cache of recent messages finds a reader's messages without matching unrelated topics.
+
+A prefilter is a cheap test that rules out most topics before they are matched against filters.
+"""
 
 from itertools import product
 

@@ -1,4 +1,8 @@
-"""Behaviour of LMDB, SQLite and the file system that could lose acknowledged messages."""
+"""Behaviour of LMDB, SQLite and the file system that could lose acknowledged messages.
+
+The sidecar is a JSON file beside the database. It repeats the database's identity, to reveal a
+restore.
+"""
 
 import errno
 import json

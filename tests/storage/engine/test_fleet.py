@@ -3,6 +3,9 @@
 Costs are measured in database calls and stored bytes.
 
 The fixture ``calls`` counts database calls by method and key space.
+
+The journal saves the progress of all online consumers in one row per commit. When the journal is
+full, a snapshot replaces its rows. The filter index lists the stored messages of each filter.
 """
 
 import random

@@ -1,4 +1,7 @@
-"""The admin API merges the results of three shards, so that they look like a single broker."""
+"""The admin API merges the results of three shards, so that they look like a single broker.
+
+A bookmark is a page cursor for which the supervisor remembers each shard's position.
+"""
 
 import asyncio
 
