@@ -266,9 +266,20 @@ async def test_a_failed_connection_is_unavailable() -> None:
     async with webhook(receiver.url) as sender:
         sent = await sender.send(outgoing())
         assert (sent.failure, sent.detail) == (Failure.UNAVAILABLE, "no connection")
+
+
+async def test_an_unknown_host_name_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    async def resolve(_resolver, host, *_arguments, **_options):
+        asked.append(host)
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr("aiohttp.resolver.DefaultResolver.resolve", resolve)
     async with webhook("http://name.invalid/") as sender:
         sent = await sender.send(outgoing())
-        assert sent.failure is Failure.UNAVAILABLE
+    assert sent.failure is Failure.UNAVAILABLE
+    assert asked == ["name.invalid"]
 
 
 async def test_a_peer_that_does_not_speak_tls_is_unavailable() -> None:
