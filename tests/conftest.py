@@ -1,7 +1,7 @@
 """Configuration for all tests.
 
-Adds ``--long`` and ``--slow-store``, marks slow tests as campaigns, keeps temporary files in
-memory, and fails a test that leaves a task running.
+Adds ``--long`` and ``--slow-store``, keeps temporary files in memory, and fails a test that
+leaves a task running.
 """
 
 from __future__ import annotations
@@ -24,26 +24,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from storage.disk.store import DurableStore
-from tests import workers
+from tests import campaigns, workers
 from tests.support.commands import commands_of
 from tests.support.platforms import IS_LINUX, SHARDS
 
 EXAMPLES, EXAMPLES_LONG = 50, 1000
 """The default number of examples in a Hypothesis test, without and with ``--long``."""
-
-DATABASES = Path(__file__).parent / "storage" / "disk"
-"""The tests of the code that differs between SQLite and LMDB."""
-
-SLOW_FOLDERS = (
-    "interop/",
-    "tests/broker_ext/cluster/",
-    "tests/broker_ext/mosquitto/",
-    "tests/broker_ext/shards/",
-    "tests/broker_ext/sinks/",
-)
-"""In a run of the whole project, these tests count as campaigns, so that plain ``pytest`` stays
-short. QUICK_TESTS are the exception. Naming a folder runs its tests as usual."""
-QUICK_TESTS = ("interop/test_options_page.py", "interop/test_paho.py")
 
 # without bytecode on disk, each worker and each of hundreds of brokers compiles the source
 sys.dont_write_bytecode = False
@@ -80,7 +66,7 @@ def pytest_configure(config):
     """Leave the campaigns out of a run of whole folders, unless the command line selects tests."""
     option = config.option
     if not (option.markexpr or option.keyword or option.long or workers.names_files(config)):
-        option.markexpr = "not campaign"
+        option.markexpr = campaigns.LEFT_OUT
     settings.register_profile(
         "project",
         max_examples=EXAMPLES_LONG if option.long else EXAMPLES,
@@ -94,25 +80,10 @@ def pytest_configure(config):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config, items):
-    """Leave to the campaigns the SLOW_FOLDERS, the dashboard in Chromium, and the run on LMDB of a
-    test that also runs on SQLite, unless it is about the databases themselves."""
-    if config.args_source == config.ArgsSource.TESTPATHS:
-        for item in items:
-            if item.nodeid.startswith(SLOW_FOLDERS) and not item.nodeid.startswith(QUICK_TESTS):
-                item.add_marker(pytest.mark.campaign)
-    collected = {(item.parent, item.name) for item in items}
-    for item in items:
-        function, bracket, parameters = item.name.partition("[")
-        on_sqlite = function + bracket + parameters.replace("lmdb", "sqlite")
-        is_repeated = on_sqlite != item.name and (item.parent, on_sqlite) in collected
-        if "chromium" in item.fixturenames or (is_repeated and item.path.parent != DATABASES):
-            item.add_marker(pytest.mark.campaign)
-    if not IS_LINUX:
-        _adapt_to_other_systems(items)
-
-
-def _adapt_to_other_systems(items):
+def pytest_collection_modifyitems(items):
+    """On systems other than Linux, skip or adapt the tests that cannot run as they are."""
+    if IS_LINUX:
+        return
     for item in items:
         if item.path.parent.name in ("shards", "all_shards") or item.path.stem == "test_shards":
             item.add_marker(pytest.mark.linux(SHARDS))
@@ -128,6 +99,7 @@ def pytest_collection_finish():
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(campaigns)
     pluginmanager.register(workers)
     parser.addoption(
         "--long",

@@ -1,5 +1,5 @@
-"""Check a change in about a minute: ruff, the kept single-broker plans of the simulation, and the
-tests of the changed folders without their campaigns."""
+"""Check a change in about a minute: ruff, the kept single-broker plans of the simulation, the
+checks of options and metrics, and the tests of the changed folders without their campaigns."""
 
 # ruff: noqa: T201
 
@@ -24,6 +24,17 @@ ALSO_TESTED_IN = {
 }
 """Source folders whose main tests are not, or not only, in the folder of the same name."""
 
+CONSISTENCY_CHECKS = (
+    "interop/test_options_page.py",
+    "tests/broker_ext/admin/test_drops.py",
+    "tests/broker_ext/admin/test_metrics.py",
+    "tests/releases/test_public_api.py",
+    "tests/simulation/test_coverage.py",
+    "tests/test_layout.py",
+    "tests/test_readme.py",
+)
+"""These run after any change to the source. A new option, metric or import can fail them."""
+
 
 def changed_files(base):
     """Return the files that differ from where the branch left ``base``, and the untracked files."""
@@ -45,7 +56,7 @@ def patterns_for(file):
     if file.parts[0] in {"broker_ext", "storage"}:
         package = "/".join(file.parent.parts[:2])
         mirror = f"tests/{package}" if "/" in package else f"tests/{package}/test_*.py"
-        return ["tests/test_layout.py", mirror, *ALSO_TESTED_IN.get(package, "").split()]
+        return [*CONSISTENCY_CHECKS, mirror, *ALSO_TESTED_IN.get(package, "").split()]
     return [f"{folder}/test_*.py", f"interop/test_{file.parent.name}.py"]
 
 

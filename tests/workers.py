@@ -42,6 +42,8 @@ def pytest_collection(session: pytest.Session) -> None:
         return
     worker = int(config.workerinput["workerid"].removeprefix("gw"))
     for path in sorted(TESTS.rglob("test_*.py"))[worker :: config.workerinput["workercount"]]:
+        if config.hook.pytest_ignore_collect(collection_path=path, config=config):
+            continue
         with suppress(Exception, pytest.skip.Exception):  # the collection will report it
             import_module(".".join(path.relative_to(TESTS.parent).with_suffix("").parts))
 

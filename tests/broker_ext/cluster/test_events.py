@@ -9,7 +9,7 @@ import pytest
 from tests.broker_ext.cluster.fleet import Wire
 from tests.broker_ext.cluster.hosts import start
 
-pytestmark = pytest.mark.campaign
+pytestmark = pytest.mark.linux("each host has a loopback address of its own")
 
 
 @pytest.mark.promise("P19")
