@@ -117,7 +117,7 @@ class Deployment(Remote):
         with (self.folder / "log").open("w") as log:
             self._process = self._start(*arguments, out=log.fileno(), err=log.fileno())
         try:
-            await until(self._is_listening)
+            await until(self._is_listening, timeout_s=120)  # a release may have no bytecode yet
             yield
         finally:
             self._process.kill()
