@@ -13,20 +13,16 @@ import importlib
 import json
 import logging
 import os
-import re
 import socket
 import stat
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-import broker_ext
 from broker_ext.admin.client import _UnixHttpConnection
 from broker_ext.admin.control import SOCKET_NAME
 from broker_ext.admin.errors import NoAnswer, NoBroker, OperationRefused
-from broker_ext.metrics.counters import DropReason, Metrics, SinkFigures
 from tests.broker_ext.admin.control_socket import (
     SECRET,
     ask,
@@ -299,14 +295,6 @@ async def test_figures_reports_counters_connections_and_history(tmp_path: Path) 
         assert told["sessions_connected"] == {"durable": 1, "transient": 1}
         assert told["history"]["head"] == 3
         assert told["writing"] is True
-
-
-@pytest.mark.parametrize("kind", [Metrics, SinkFigures])
-def test_every_metrics_field_is_used_in_the_source(kind: type[Metrics | SinkFigures]) -> None:
-    package = Path(broker_ext.__file__).parent
-    source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
-    found = {field.name for field in fields(kind)} - set(DropReason)
-    assert {name for name in found if not re.search(rf"metrics\.{name}\b", source)} == set()
 
 
 async def test_history_forecasts_when_max_bytes_is_reached_from_recent_growth(

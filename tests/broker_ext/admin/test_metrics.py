@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -9,8 +10,9 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+import broker_ext
 from broker_ext.admin.metrics import COUNTERS, LABELLED, SINKS, exposition
-from broker_ext.metrics.counters import Metrics, SinkFigures
+from broker_ext.metrics.counters import DropReason, Metrics, SinkFigures
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import admin_listener_of
 from tests.broker_ext.admin.steps import samples
@@ -22,6 +24,14 @@ def test_every_metrics_field_is_exported() -> None:
     assert {one.name for one in fields(Metrics)} == {*COUNTERS, *labelled, "resets", "sinks"}
     told_elsewhere = {"fed", "released", "lost", "bytes", "last_done_ms", "last_failure"}
     assert {one.name for one in fields(SinkFigures)} == {*SINKS, *told_elsewhere}
+
+
+@pytest.mark.parametrize("kind", [Metrics, SinkFigures])
+def test_every_metrics_field_is_used_in_the_source(kind: type[Metrics | SinkFigures]) -> None:
+    package = Path(broker_ext.__file__).parent
+    source = "".join(file.read_text("utf-8") for file in package.rglob("*.py"))
+    found = {field.name for field in fields(kind)} - set(DropReason)
+    assert {name for name in found if not re.search(rf"metrics\.{name}\b", source)} == set()
 
 
 async def test_exported_values_match_the_brokers_counters(broker: Broker) -> None:
