@@ -46,6 +46,7 @@ forking.set_forkserver_preload(
         "storage.disk.lmdb",
         "storage.disk.sqlite",
         "typer._adapters",
+        "uvloop",
     ]
 )
 START_S: Final = 30
@@ -91,6 +92,9 @@ class Program:
         if self.poll() is None:
             os.kill(self.pid, number)
 
+    def terminate(self) -> None:
+        self._process.terminate()
+
     def kill(self) -> None:
         self._process.kill()
 
@@ -112,6 +116,8 @@ def _run(
         os.dup2(end.fileno(), fd)
         end.close()
     sys.argv = ["amqtt-durable", *arguments]
+    if program is OURS:
+        sys.orig_argv = [*COMMAND, *arguments]  # a node that stops being the owner executes this
     sys.path.insert(0, folder)  # as `python -m` does
     program()
 

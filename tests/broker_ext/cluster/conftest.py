@@ -7,6 +7,8 @@ from tests.broker_ext.cluster.hosts import generated, loopback_names
 def idle(tmp_path_factory):
     """Three hosts with the files of `cluster-init`. Nothing runs."""
     with generated(tmp_path_factory.mktemp("hosts"), loopback_names()) as hosts:
+        for host in hosts:
+            host.forks = True
         yield hosts
 
 

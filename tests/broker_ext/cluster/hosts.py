@@ -23,6 +23,7 @@ from broker_ext.cli import app
 from storage.log.jetstream import connect
 from storage.log.replica import STARTING
 from storage.system.unix_sockets import address
+from tests.support.processes import OURS, Program
 from tests.support.waiting import until
 
 BIN = Path(sys.executable).parent
@@ -45,6 +46,8 @@ class Host:
         self.folder = folder
         self.data = folder / "data"
         self.prefix = ()
+        self.forks = False
+        """Whether `serve` starts as a fork, which saves the time for imports."""
         self.processes = {}
         self.tls = ssl.create_default_context(cafile=folder / "mqtt-ca.pem")
         self.set_users(device="secret")
@@ -69,16 +72,21 @@ class Host:
     def start(self, what="node", command=None):
         command = command or (SERVE if what == "node" else NATS)
         with (self.folder / f"{what}.log").open("ab") as log:
-            self.processes[what] = subprocess.Popen(
-                [*self.prefix, *command], cwd=self.folder, stdout=log, stderr=log
-            )
+            if self.forks and command == SERVE and not self.prefix:
+                self.processes[what] = Program(
+                    OURS, *SERVE[1:], out=log.fileno(), err=log.fileno(), folder=self.folder
+                )
+            else:
+                self.processes[what] = subprocess.Popen(
+                    [*self.prefix, *command], cwd=self.folder, stdout=log, stderr=log
+                )
 
     def send(self, number, what="node"):
         self.processes[what].send_signal(number)
 
     async def exit_code(self, what="node"):
         await until(lambda: self.processes[what].poll() is not None, timeout_s=60)
-        return self.processes[what].returncode
+        return self.processes[what].poll()
 
     async def stop(self, number=signal.SIGTERM, what="node"):
         self.send(number, what)
