@@ -12,6 +12,7 @@ import gc
 import inspect
 import logging
 import os
+import resource
 import shutil
 import signal
 import sys
@@ -46,6 +47,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 os.register_at_fork(after_in_child=faulthandler.disable)
 
 
+OPEN_FILES_MIN = 1024
+"""Some tests connect hundreds of clients, and macOS allows 256 open files by default."""
+
 COLLECT_AFTER = 20_000
 """New objects that start the garbage collector. With the default of 700 it runs all the time."""
 
@@ -77,6 +81,9 @@ def pytest_configure(config):
     )
     settings.load_profile("project")
     gc.set_threshold(COLLECT_AFTER)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < OPEN_FILES_MIN <= hard:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES_MIN, hard))
 
 
 @pytest.hookimpl(tryfirst=True)

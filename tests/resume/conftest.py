@@ -25,7 +25,8 @@ def deployment(kind: Kind) -> Callable[..., AbstractContextManager[Deployment]]:
 
     @contextmanager
     def started(**options: Any) -> Iterator[Deployment]:
-        with scratch() as folder, Deployment(folder, kind, durability="os", **options) as running:
+        options.setdefault("durability", "os")
+        with scratch() as folder, Deployment(folder, kind, **options) as running:
             yield running
 
     return started

@@ -13,6 +13,7 @@ import pytest
 
 from storage.rows.kv import U64, Space
 from storage.rows.meta import read_counters
+from tests.support.platforms import IS_LINUX
 from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -34,7 +35,8 @@ def numbered(first: int, last: int) -> list[str]:
 
 
 def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
-    with deployment() as s:
+    # With `durability: os`, other systems treat a kill as a power cut.
+    with deployment(durability="os" if IS_LINUX else "fsync") as s:
         device = s.offline_session("dev", "a/+")
         s.publish("a/1", *numbered(1, 20))
         s.kill().start()
