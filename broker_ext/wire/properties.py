@@ -88,7 +88,7 @@ class Property(IntEnum):
     def __new__(
         cls,
         ident: int,
-        type: ValueType,  # noqa: A002 - the noun of everybody
+        type: ValueType,  # noqa: A002 - the specification's term
         packets: frozenset[int],
         zero: Reason | None = None,
         repeats: frozenset[int] = frozenset(),

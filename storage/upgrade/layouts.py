@@ -253,7 +253,7 @@ class OldStore(ABC):
         return []
 
     def states(self) -> Iterator[PutState]:
-        """Return the states that have rows of their own. Up to format 14 they are wills."""
+        """Return the rows of typed states. Formats up to 14 store states among the wills."""
         return iter(())
 
     def ended(self) -> Iterator[int]:

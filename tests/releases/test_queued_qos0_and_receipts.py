@@ -1,6 +1,8 @@
 """Stores of 0.4.0 with queued QoS 0 and unpublished receipts. ``announced.py`` has filled them.
 
-``RecordedDeployment`` unpacks a store that an earlier release wrote.
+``RecordedDeployment`` unpacks a store that an earlier release wrote. The store has three QoS 0
+messages and six subscribers. 0.4.0 had sent each subscriber none, some or all of those messages,
+and recorded that progress in a different way for each. No message may be sent a second time.
 """
 
 import json

@@ -7,7 +7,11 @@ that finds a stale message submits ``EndStale``, and skips the message without a
 message may remain in the history, because of ``retain_for`` or because it is in flight. The marker
 ENDED then prevents a second report.
 
-Two kinds of report are postponed, in states that the broker never sees:
+A report lists its subscribers as ``PendingMessages``: the subscriptions, positions and
+unacknowledged deliveries that show which messages each subscriber was owed. The report's ``Scope``
+says whether it covers queued messages, messages in flight, or both.
+
+Two kinds of report are stored, but not yet passed to the broker:
 
 - AWAITED: an online consumer decides the outcome of its own deliveries, even if a limit deletes
   their messages. The report waits until the consumer settles the deliveries, returns them unsent,

@@ -503,7 +503,6 @@ async def test_a_new_sink_begins_at_the_position_of_its_start_option(backend: Ba
             async with answering() as receiver:
                 name = f"from-{start}"
                 await broker.stop()
-                broker.backend = broker.backend
                 await broker.start(
                     history_filters=("alerts/#",),
                     sinks=hook(receiver, name=name, start=start, workers=1),
