@@ -188,6 +188,7 @@ async def test_a_search_of_retained_messages_yields_to_the_event_loop(
 
 async def report(broker, devices):
     """Each device publishes to its own topic, all in one commit."""
+    broker.core.committer.request_commit()  # otherwise the steps depend on the commit interval
     for n in range(devices):
         broker.core.router.publish(b"f/%d/up" % n, b"x", 1)
     await broker.core.committer.drain()
