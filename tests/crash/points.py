@@ -175,6 +175,15 @@ def _arm_operation(fuse: _Fuse, name: str) -> None:
     raise KeyError(name)
 
 
+def shrink_engine_limits(set_attribute: Callable[[Any, str, int], None]) -> None:
+    """Lower the limits that shape stored rows. All replicas of a cluster need the same limits."""
+    set_attribute(journal, "CAPACITY_BYTES_MIN", 4 << 10)
+    set_attribute(journal, "ROW_CONSUMERS", 2)
+    set_attribute(compaction, "YOUNG_BLOCKS_MAX", 2)
+    for name in ("ROW_WATERMARKS", "MERGE_WATERMARKS", "OPEN_BYTES"):
+        set_attribute(watermarks, name, 2)
+
+
 def make_small(window: int) -> None:
     """Shrink sizes and intervals, so that rare events occur within the second that a process runs.
 
@@ -187,10 +196,7 @@ def make_small(window: int) -> None:
     outbound.PACKET_IDS = 500  # type: ignore[misc]
     ledger.ROW_MAX = 16  # type: ignore[misc]
     subscriber.AHEAD_MIN = 2 * window  # type: ignore[misc]
-    journal.CAPACITY_BYTES_MIN = 4 << 10
-    journal.ROW_CONSUMERS = 2
-    compaction.YOUNG_BLOCKS_MAX = 2
-    watermarks.ROW_WATERMARKS = watermarks.MERGE_WATERMARKS = watermarks.OPEN_BYTES = 2
+    shrink_engine_limits(setattr)
     original = Core.__init__
 
     def init(self: Core, store: Any, settings: Any, *rest: Any) -> None:

@@ -11,6 +11,8 @@ from pathlib import Path
 from random import Random
 from typing import Final, Literal
 
+import pytest
+
 from broker_ext.cli.demo.cluster import NatsServers
 from storage import open_store
 from storage.log.heartbeats import Heartbeat, read_heartbeat
@@ -20,6 +22,7 @@ from storage.rows.kv import ReadTxn, Space
 from storage.system.clock import SystemClock
 from tests.broker_ext.cluster.node import STEPS
 from tests.crash.broker import Fate
+from tests.crash.points import shrink_engine_limits
 from tests.support.ports import HOST, free_port
 
 PAUSED: Final = "owner paused"
@@ -173,7 +176,9 @@ class Nodes:
         for process in self._processes.values():
             process.kill()
             process.wait()
-        found = [await self._rows(name) for name in NAMES]
+        with pytest.MonkeyPatch.context() as patch:
+            shrink_engine_limits(patch.setattr)
+            found = [await self._rows(name) for name in NAMES]
         return [f"{space.name} differs" for space in Space if len({r[space] for r in found}) > 1]
 
     async def _rows(self, name: str) -> dict[Space, frozenset[tuple[bytes, bytes]]]:
