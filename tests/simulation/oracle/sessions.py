@@ -73,6 +73,7 @@ def _why_present(evidence, outcomes, earlier, link):
     told = _unconfirmed(evidence, earlier)
     if told is None or _is_new_and_stored(outcomes, told, link):
         return "needless-reset", f"is reset ({link.resume or 'no reason'}) without a cause"
+    told = _since_last_reset(outcomes, told)
     if _counted_reports(evidence, told, link.opened) >= REPORTS_MAX:
         return "reset-for-ever", f"is told of one reset for the {len(told) + 1}th time"
     evidence.grants(manual.RESET_REPEATED)
@@ -119,6 +120,14 @@ def has_read_connack(evidence, link):
     answered = min((one.answered for one in link.arrivals), default=inf)
     by = evidence.time.by(answered)
     return by < link.watched and not evidence.time.has_trouble(answered, by)
+
+
+def _since_last_reset(outcomes, told):
+    """Leave out the links, newest first, that reported an earlier reset with the same reason."""
+    for count, (newer, older) in enumerate(pairwise(told), 1):
+        if list(outcomes.causes(newer.client, older.accepted + 1e-8, newer.accepted)):
+            return told[:count]
+    return told
 
 
 def _counted_reports(evidence, told, until):
