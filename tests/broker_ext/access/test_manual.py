@@ -116,7 +116,11 @@ async def test_denied_users_and_client_ids():
     write("passwd", users("backend", "sensor-1", "sensor-2"))
     write("acl", ACL)
     write("denied", printed("logins", "denied"))
-    async with started(yaml.safe_load(at(printed("logins", "restricted.yaml")))) as broker:
+    production = re.sub(r"/\S+/amqtt-durable/", "", printed("production", "broker.yaml"))
+    config = yaml.safe_load(at(printed("logins", "broker.yaml")))
+    plugin = "broker_ext.DurableSessionPlugin"
+    config["plugins"][plugin]["access"] = yaml.safe_load(production)["plugins"][plugin]["access"]
+    async with started(config) as broker:
         assert not await broker.admits(b"sensor-2")
         assert not await broker.admits(b"sensor-1", client_id=b"commander")
         backend = await broker.login(b"backend", client_id=b"commander")

@@ -29,7 +29,9 @@ CLEAN_START = cite(
     "clean start", "options", "the remote broker queues nothing, and QoS 2 is at least once"
 )
 RENAMED = cite("renamed bridge", "bridges", "If you remove or rename a bridge")
-LOST_CONNACK = cite("lost CONNACK", "guarantees", "With other brokers that loss is not recorded.")
+LOST_CONNACK = cite(
+    "lost CONNACK", "broker_ext/bridges/README.md", "With other brokers that loss is not recorded."
+)
 FIRST_CONNECTION = cite(
     "before the first connection", "bridges", "only when the bridge next connects"
 )
@@ -39,7 +41,9 @@ OWN_FILTERS = cite(
     "wider filter refused", "broker_ext/bridges/README.md", "subscribes to each pattern separately"
 )
 ONE_FAILURE = cite("topic of a culprit", "broker_ext/bridges/README.md", "one failure is enough")
-NO_SESSION_PRESENT = cite("MQTT 3.1", "guarantees", "MQTT 3.1 has no Session Present flag")
+NO_SESSION_PRESENT = cite(
+    "MQTT 3.1", "broker_ext/bridges/README.md", "MQTT 3.1 has no Session Present flag"
+)
 NOT_DELETED = cite("missed deletion", "bridges", "deleted only by a message that deletes it")
 NOT_SENT_BACK = cite("not sent back", "bridges", "from the remote broker is never sent back")
 SENT_AGAIN = cite("values sent again", "bridges", "the bridge sends its own values again")

@@ -51,7 +51,9 @@ UNCHECKED = cite("restored", "devices", "Later messages and subscriptions are mi
 
 LAST_MEMBER = cite("last member", "events", "or its shared subscription lost its last member")
 JOINS_BACKLOG = cite(
-    "QoS 0 in a backlog", "mqtt", "later messages join it and count towards its limits"
+    "QoS 0 in a backlog",
+    "broker_ext/sessions/README.md",
+    "later messages join it and count towards its limits",
 )
 QOS0_YIELDS = cite("QoS 0 yields", "retention", "QoS 0 messages are dropped first.")
 QOS0_NOT_QUEUED = cite(
@@ -64,7 +66,9 @@ QOS0_ABOUT_TO_BE_SENT = cite(
 )
 
 # Why another member of a group gets a message
-MEMBER_CONGESTED = cite("member congested", "mqtt", "is skipped while its send buffer is full")
+MEMBER_CONGESTED = cite(
+    "member congested", "broker_ext/sessions/README.md", "is skipped while its send buffer is full"
+)
 
 # Why a CONNACK gives no reason
 REPORTS_END = cite("reports end", "guarantees", "if it loses three CONNACKs in a row")
