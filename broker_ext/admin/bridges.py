@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from broker_ext.admin import responses
-from broker_ext.bridges.bridge import Bridge
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from storage.api.errors import RecordDamaged
+
+if TYPE_CHECKING:
+    from broker_ext.bridges.bridge import Bridge
 
 
 async def bridges(broker: Broker) -> list[responses.BridgeRow]:

@@ -10,9 +10,18 @@ import select
 import socket
 import ssl
 from collections.abc import Callable, Coroutine
+from enum import Enum, auto
 from typing import Any, TypeAlias
 
 import msgspec
+
+
+class RoutingResult(Enum):
+    """The result of peeking at a new socket."""
+
+    AT_HOME = auto()
+    HANDED_OVER = auto()
+    UNKNOWN = auto()
 
 
 class HandedOverTls(msgspec.Struct, array_like=True, frozen=True):

@@ -13,7 +13,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from amqtt.adapters import ReaderAdapter, WriterAdapter
 from amqtt.broker import Server
@@ -29,7 +29,7 @@ from broker_ext.connections.connection import Connection
 from broker_ext.connections.transport import Transport
 from broker_ext.listeners.accepted import AwaitingConnection, open_transport
 from broker_ext.listeners.acceptor import Acceptor, bind
-from broker_ext.listeners.handed_over import HandedOverClient, HandedOverTls
+from broker_ext.listeners.handed_over import HandedOverClient, HandedOverTls, RoutingResult
 from broker_ext.listeners.pacing import Pacer
 from broker_ext.listeners.proxy import Proxies, read_header
 from broker_ext.listeners.tls import accept_tls
@@ -44,15 +44,11 @@ from broker_ext.plugin.transports import external_transport
 from broker_ext.plugin.views import SessionView
 from broker_ext.shards.clients.connect_order import reached_s
 from broker_ext.shards.clients.relay import RelayedClient
-from broker_ext.shards.clients.routing import (
-    AcceptedSocket,
-    ClientRouter,
-    RoutingResult,
-    ShardAcceptor,
-    UnroutedClient,
-)
-from broker_ext.shards.clients.sockets import ShardSockets
 from broker_ext.wire import Reason
+
+if TYPE_CHECKING:
+    from broker_ext.shards.clients.routing import ClientRouter, UnroutedClient
+    from broker_ext.shards.clients.sockets import ShardSockets
 
 log = logging.getLogger("amqtt_durable.seam")
 
@@ -74,6 +70,7 @@ class Listeners:
     plugins: amqtt's plugins, whose hooks each connection calls.
     context: what these plugins see of the broker.
     access: has the access options and the TLS context of each listener.
+    shard_sockets: where this shard listens, or None if the broker is not a shard.
     """
 
     def __init__(
@@ -83,6 +80,7 @@ class Listeners:
         plugins: Plugins,
         context: Context,
         access: AccessControl,
+        shard_sockets: ShardSockets | None,
     ) -> None:
         self._amqtt_broker = amqtt_broker
         self._broker = broker
@@ -98,9 +96,11 @@ class Listeners:
         self._handshakes = Pacer()
         self._ports: dict[str, int] = {}
         self._client_router: ClientRouter | None = None
-        if (sockets := ShardSockets.of(broker.settings)) is not None:
+        if shard_sockets is not None:
+            from broker_ext.shards.clients import routing  # noqa: PLC0415 - only with shards
+
             refuse = partial(self.take_passed, refuse_with=Reason.SERVER_UNAVAILABLE)
-            self._client_router = ClientRouter(sockets, broker.connection_set, refuse)
+            self._client_router = routing.ClientRouter(shard_sockets, broker.connection_set, refuse)
         self.reference = ""
         """The Server Reference, HOST or HOST:PORT, for MQTT 5 clients that a standby forwards."""
         self._create_context = amqtt_broker._create_ssl_context
@@ -128,7 +128,7 @@ class Listeners:
         if self._ports.keys() >= ports(self._amqtt_broker).keys():
             # all listeners must be bound first, because a handed-over client may use any listener
             client_router.open(self.take_passed)
-        return ShardAcceptor(sockets, partial(self.take, name), client_router)
+        return client_router.acceptor(sockets, partial(self.take, name))
 
     async def take(
         self,
@@ -174,8 +174,9 @@ class Listeners:
             make: Callable[[Transport], Connection | UnroutedClient]
             make = here = partial(admit, socket_transport)
             if self._client_router is not None and found is RoutingResult.UNKNOWN:
-                accepted = AcceptedSocket(_peername(view), describe, here, on_connection, is_plain)
-                make = partial(UnroutedClient, self._client_router, accepted)
+                make = self._client_router.route_later(
+                    _peername(view), describe, here, on_connection, is_plain=is_plain
+                )
             if name in self._websockets:
                 transport.set_protocol(WebSocket(transport, make))
             else:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -64,7 +65,6 @@ from broker_ext.plugin.process import (
 from broker_ext.plugin.publish import publish
 from broker_ext.plugin.requires import IncompatibleAmqttError, broker_of
 from broker_ext.plugin.session_db import clear_queue, import_session_db
-from broker_ext.shards.clients.sockets import ShardSockets
 from broker_ext.shards.directory import check_directory
 from broker_ext.sinks.dispatcher import Destination
 from broker_ext.sinks.sink import sender_of
@@ -82,6 +82,7 @@ from storage.system.tasks import Tasks
 
 if TYPE_CHECKING:
     from broker_ext.cluster.node import ClusterNode
+    from broker_ext.shards.clients.sockets import ShardSockets
     from broker_ext.shards.shard import Shard
 
 log = logging.getLogger("amqtt_durable")
@@ -134,6 +135,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         except IncompatibleAmqttError as error:  # amqtt logs that a plugin failed, but not why
             log.critical("the broker does not start: %s", error)
             raise
+        _import_configured_parts(self.config)
         disable_engine(self._amqtt_broker)
         guard_listeners(self._amqtt_broker, self._before_listeners, self.on_broker_pre_shutdown)
         if self.config.cluster is not None:
@@ -374,7 +376,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 must_sync = config.durability == "fsync"
                 self._member = ClusterNode(config.cluster, self._lifecycle, must_sync=must_sync)
                 store = await self._member.join(
-                    disk, clock, ports(self._amqtt_broker), ShardSockets.of(config)
+                    disk, clock, ports(self._amqtt_broker), _shard_sockets(config)
                 )
             self._own_shard = self._shard(disk)
             starting = Broker(store, self._settings(), clock, self._member, self._own_shard)
@@ -460,7 +462,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
         context.on_queue_taken = lambda client_id: self._tasks.spawn(
             clear_queue(plugins, broker.committer, client_id)
         )
-        self._listeners = Listeners(self._amqtt_broker, broker, plugins, context, access)
+        self._listeners = Listeners(
+            self._amqtt_broker, broker, plugins, context, access, _shard_sockets(broker.settings)
+        )
         self._undo.callback(self._listeners.release)
 
     def _answer_operators(self, broker: Broker, access: AccessControl) -> None:
@@ -595,6 +599,24 @@ class DurableSessionPlugin(BasePlugin[Any]):
             session_expiry_interval_s=amqtt.session_expiry_interval,
             timeout_disconnect_delay_s=float(amqtt.timeout_disconnect_delay or 0),
         )
+
+
+def _import_configured_parts(settings: Settings) -> None:
+    """Import the optional modules that a standby would otherwise import when it takes over.
+
+    An import would delay the failover, and the package may have been upgraded by then.
+    """
+    if settings.shards is not None:
+        import_module("broker_ext.shards.clients.routing")
+
+
+def _shard_sockets(settings: Settings) -> ShardSockets | None:
+    """Return the sockets of a shard, or None if the broker is not a shard."""
+    if settings.shards is None:
+        return None
+    from broker_ext.shards.clients.sockets import ShardSockets  # noqa: PLC0415 - only with shards
+
+    return ShardSockets.of(settings)
 
 
 def _check_data(data: Path) -> None:

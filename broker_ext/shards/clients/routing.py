@@ -17,14 +17,14 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple, cast
 
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.connections.transport import Transport
 from broker_ext.listeners.acceptor import Acceptor, SocketHandler, has_capacity
-from broker_ext.listeners.handed_over import HandedOverClient, PassedHandler
+from broker_ext.listeners.handed_over import HandedOverClient, PassedHandler, RoutingResult
 from broker_ext.shards.clients.client_id import ConnectHead, read_head
 from broker_ext.shards.clients.handover import HandoverListener, HomeLink, handle_passed
 from broker_ext.shards.clients.relay import Relay
@@ -39,14 +39,6 @@ STOP_S: Final = 1.0
 POLL_S: Final = 0.01
 
 log = logging.getLogger("amqtt_durable.connection")
-
-
-class RoutingResult(Enum):
-    """The result of peeking at a new socket."""
-
-    AT_HOME = auto()
-    HANDED_OVER = auto()
-    UNKNOWN = auto()
 
 
 class AcceptedSocket(NamedTuple):
@@ -102,6 +94,10 @@ class ClientRouter:
         }
         self._opened.set()
 
+    def acceptor(self, sockets: list[socket.socket], handler: SocketHandler) -> Acceptor:
+        """Return the acceptor for a listener's sockets. Closing the acceptor closes this router."""
+        return ShardAcceptor(sockets, handler, self)
+
     def _start_refusal(self, sock: socket.socket, client: HandedOverClient, first: bytes) -> None:
         self._refusals.spawn(handle_passed(self._refuse, sock, client, first))
 
@@ -135,6 +131,22 @@ class ClientRouter:
             return RoutingResult.AT_HOME
         link.hand_over(sock, describe(head.version), b"")
         return RoutingResult.HANDED_OVER
+
+    def route_later(
+        self,
+        peername: str,
+        describe: Callable[[int], HandedOverClient],
+        admit: Callable[[Transport], Connection],
+        on_relay: Callable[[Relay], None] | None,
+        *,
+        is_plain: bool,
+    ) -> Callable[[Transport], UnroutedClient]:
+        """Return the protocol factory for a client whose id ``look_at`` could not read.
+
+        The arguments are the fields of ``AcceptedSocket``.
+        """
+        accepted = AcceptedSocket(peername, describe, admit, on_relay, is_plain)
+        return partial(UnroutedClient, self, accepted)
 
     def direct(
         self, transport: Transport, accepted: AcceptedSocket, head: ConnectHead, first: bytes

@@ -1,0 +1,50 @@
+"""A broker imports what its configuration needs at the start, and no other optional part."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import asyncio, json, sys
+from amqtt.broker import Broker
+
+async def main(options, starts):
+    plugins = {"broker_ext.DurableSessionPlugin": options}
+    broker = Broker({"listeners": {"default": {"bind": "127.0.0.1:0"}}, "plugins": plugins})
+    if starts:
+        await broker.start()
+        await broker.shutdown()
+    print(*sys.modules)
+
+asyncio.run(main(*json.loads(sys.argv[1])))
+"""
+
+OPTIONAL_PARTS = ("broker_ext.shards.",)
+ALWAYS_IMPORTED = {
+    "broker_ext.shards.clients",
+    "broker_ext.shards.clients.connect_order",
+    "broker_ext.shards.clients.relay",
+    "broker_ext.shards.directory",
+}
+
+
+def imported_modules(options, *, starts):
+    command = [sys.executable, "-c", PROGRAM, json.dumps([options, starts])]
+    return set(subprocess.check_output(command, text=True).split())
+
+
+def test_a_default_broker_imports_no_optional_part(tmp_path):
+    modules = imported_modules({"data": str(tmp_path)}, starts=True)
+    assert {name for name in modules if name.startswith(OPTIONAL_PARTS)} == ALWAYS_IMPORTED
+
+
+@pytest.mark.parametrize(
+    ("options", "module"),
+    [
+        ({"shards": {"count": 2}}, "broker_ext.shards.clients.routing"),
+    ],
+)
+def test_a_configured_part_is_imported_before_a_standby_would_wait(tmp_path, options, module):
+    assert module in imported_modules({"data": str(tmp_path), **options}, starts=False)
