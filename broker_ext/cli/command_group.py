@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 from typer.core import TyperGroup
@@ -79,3 +79,40 @@ class Commands(TyperGroup):
                         for name in names
                     ]
                 )
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        from importlib.metadata import version  # noqa: PLC0415
+
+        typer.echo(f"amqtt-durable {version('amqtt-durable')}, amqtt {version('amqtt')}")
+        raise typer.Exit
+
+
+def _amqtt_durable(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version",
+            help="Print the versions of amqtt-durable and amqtt.",
+            callback=_print_version,
+            is_eager=True,
+        ),
+    ] = False,
+) -> None:
+    """Durable MQTT sessions for the amqtt broker."""
+
+
+def new_app() -> typer.Typer:
+    """Return the application `amqtt-durable`, without any command."""
+    return typer.Typer(
+        cls=Commands,
+        callback=_amqtt_durable,
+        add_completion=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+        no_args_is_help=True,
+        # rich truncates words on a narrow terminal, and drops "[default: ...]"
+        rich_markup_mode=None,
+        # a traceback with local variables could show a payload (P13)
+        pretty_exceptions_enable=False,
+    )

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, NamedTuple, ParamSpec
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Literal, NamedTuple, ParamSpec
 
 import typer
 
@@ -19,6 +19,8 @@ P = ParamSpec("P")
 DEFAULT_DATA = Path("amqtt-durable-data")
 DATA_VARIABLE = "AMQTT_DURABLE_DATA"
 DATA_HELP = f"Data directory. Can also be set with {DATA_VARIABLE}."
+
+Kind = Literal["lmdb", "sqlite"]
 
 DataOption = Annotated[Path, typer.Option("--data", help=DATA_HELP)]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -36,6 +38,9 @@ ShardOption = Annotated[
 KeyFileOption = Annotated[
     Path | None,
     typer.Option(help="Key file of an encrypted store (see `keygen`).", show_default=False),
+]
+SealTopicsOption = Annotated[
+    bool, typer.Option("--seal-topics", help="Encrypt topic names and filters, too.")
 ]
 KeyEnvOption = Annotated[
     str | None,

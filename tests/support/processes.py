@@ -40,6 +40,7 @@ forking.set_forkserver_preload(
         "amqtt.broker",
         "aiosqlite",
         "broker_ext.admin.client",
+        "broker_ext.cli.commands",
         "broker_ext.cli.maintenance",
         "broker_ext.cli.running",
         "broker_ext.plugin.plugin",

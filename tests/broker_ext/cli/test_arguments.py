@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -37,6 +39,17 @@ def test_help_has_no_truncation_or_escape_codes(command: list[str], columns: int
         assert "..." not in re.sub(r"[{[](ID|ARGS|HOST|USER)[]}][.]{3}", "", told.output)
         assert ("--data" in told.output) == ("default: amqtt-durable-data" in words)
         assert ("--data" in words) == ("--config " in words) or command == ["import-mosquitto"]
+
+
+def test_serve_loads_no_other_command_and_enables_the_collector(tmp_path: Path) -> None:
+    program = (
+        "import atexit, gc, sys; from broker_ext.cli import main; "
+        "atexit.register(lambda: print(f'collects={gc.isenabled()}', *sys.modules)); main()"
+    )
+    command = [sys.executable, "-c", program, "serve", "--check-config", "--data", str(tmp_path)]
+    printed = subprocess.check_output(command, text=True).split()
+    assert "collects=True" in printed
+    assert "broker_ext.cli.commands" not in printed
 
 
 def test_help_has_every_command_under_one_heading() -> None:
