@@ -33,7 +33,8 @@ class SizedReads(asyncio.BufferedProtocol):
         self._read_bytes = read_bytes
 
     def get_buffer(self, _sizehint: int, /) -> memoryview:
-        return self._buffer[: self._read_bytes()]
+        size = self._read_bytes()
+        return self._buffer if size >= LONG_READ_BYTES else self._buffer[:size]
 
     def buffer_updated(self, nbytes: int) -> None:
         self._protocol.data_received(self._buffer[:nbytes].tobytes())

@@ -47,7 +47,7 @@ from storage.api.errors import (
     ResumeHistoryUnavailable,
 )
 from storage.commit.committer import Committer
-from storage.commit.policy import Wait
+from storage.commit.policy import BRIEFLY, INTERVAL, SETTLEMENT, Wait
 from storage.system.tasks import spawn
 
 FETCH_MAX: Final = 128
@@ -194,11 +194,11 @@ class Record(Ledger):
             return
         self.joined = True
         if self.cursor is None or not self.cursor.live:  # a backlog advances only with commits
-            wait = Wait.BRIEFLY if lazy else Wait.NEVER
+            wait = BRIEFLY if lazy else Wait.NEVER
         elif lazy:
-            wait = Wait.SETTLEMENT
+            wait = SETTLEMENT
         else:  # the claim of a new message can wait as long as that message
-            wait = Wait.INTERVAL if self.committer.open_batch.entries else Wait.NEVER
+            wait = INTERVAL if self.committer.open_batch.entries else Wait.NEVER
         self.committer.join(self, wait)
 
     def collect(self) -> None:

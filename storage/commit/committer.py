@@ -46,7 +46,7 @@ from storage.commit.deletions import Deletions
 from storage.commit.fetches import Fetches
 from storage.commit.paused import PausedPublishers, Priority
 from storage.commit.pending import Done, Participant, PendingBatch, call_done
-from storage.commit.policy import CommitPolicy, Wait
+from storage.commit.policy import BRIEFLY, SETTLEMENT, CommitPolicy, Wait
 from storage.commit.recent import Recent
 from storage.commit.shedding import Shedding
 from storage.commit.timer import BatchTimer
@@ -305,9 +305,9 @@ class Committer:
         participants = self.open_batch.participants
         participants[participant] = None
         if not self._timer.is_due:
+            if wait is SETTLEMENT and len(participants) >= MANY_PARTICIPANTS:
+                wait = BRIEFLY
             self._timer.request(wait)
-            if len(participants) >= MANY_PARTICIPANTS and wait is Wait.SETTLEMENT:
-                self._timer.request(Wait.BRIEFLY)
 
     def accompany(self, participant: Participant) -> None:
         """Like ``join``, but without requesting a commit. The participant waits for another write's

@@ -52,6 +52,12 @@ class Wait(IntEnum):
     """Nothing depends on the write, as with a retained or queued QoS 0 message."""
 
 
+# Every delivery uses these members, and Python 3.11 is slow to look up a member of an enum.
+INTERVAL: Final = Wait.INTERVAL
+BRIEFLY: Final = Wait.BRIEFLY
+SETTLEMENT: Final = Wait.SETTLEMENT
+
+
 class CommitPolicy:
     """Computes how long the open batch may stay open.
 
@@ -134,9 +140,11 @@ class ReactionTime:
 
     def note_publish(self, now_s: float) -> float:
         """Note the client's first message in a batch, and return its patience, from 0 to 1."""
-        reaction_s = now_s - self.sent_s
-        slower_s = max(reaction_s, self.previous_s)
+        reaction_s, previous_s = now_s - self.sent_s, self.previous_s
         self.previous_s = reaction_s
+        slower_s = reaction_s if reaction_s > previous_s else previous_s  # noqa: FURB136 - faster
         if slower_s <= PROMPT_S:
             return 0.0
-        return min((slower_s - PROMPT_S) / (INDEPENDENT_S - PROMPT_S), 1.0)
+        if slower_s >= INDEPENDENT_S:
+            return 1.0
+        return (slower_s - PROMPT_S) / (INDEPENDENT_S - PROMPT_S)
