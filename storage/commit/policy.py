@@ -23,6 +23,8 @@ SETTLEMENT_S: Final = 0.2
 """After a crash, the messages that subscribers acknowledged in this time may be sent again."""
 UNAWAITED_S: Final = 1.0
 NEXT_MESSAGE_S_MIN: Final = 0.001
+MISSED_PAUSE_FACTOR: Final = 10
+"""After a write has waited in vain for a message, no write waits for this many times as long."""
 BURST_COMMITS: Final = 4
 """How many commits a quiet broker makes without delay, for example for a request and its reply."""
 CHAIN_COMMITS_MIN: Final = 3
@@ -81,6 +83,8 @@ class CommitPolicy:
         """The time between the last two commits of messages."""
         self._took_s = 0.0
         """How long the last commit of messages took."""
+        self._missed_s = -math.inf
+        """When a write last waited for a message that did not arrive."""
         self._chain_commits = 0
 
     def delay_s(self, wait: Wait, now_s: float, patience: float = 1.0) -> float:
@@ -95,7 +99,8 @@ class CommitPolicy:
         if wait is Wait.NEXT_MESSAGE:
             delay_s = max(self._took_s, NEXT_MESSAGE_S_MIN)
             is_expected = max(self._gap_s, now_s - self._began_s) <= 3 * delay_s
-            return delay_s if is_expected else 0.0
+            has_missed = now_s - self._missed_s < MISSED_PAUSE_FACTOR * delay_s
+            return delay_s if is_expected and not has_missed else 0.0
         return self._fixed_delays_s[wait]
 
     def note_began(self, now_s: float, lone_arrival_s: float | None = None) -> None:
@@ -114,6 +119,10 @@ class CommitPolicy:
         oldest_slot_s = now_s - (BURST_COMMITS - 1) * self._interval_s
         used_slot_s = min(max(self._next_slot_s, oldest_slot_s), now_s)
         self._next_slot_s = used_slot_s + self._interval_s
+
+    def note_missed(self, now_s: float) -> None:
+        """Note that a write has waited in vain. The publisher may be waiting for that write."""
+        self._missed_s = now_s
 
     def note_ended(self, now_s: float) -> None:
         """Note that the commit of the last ``note_began`` has succeeded."""

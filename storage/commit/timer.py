@@ -103,6 +103,8 @@ class BatchTimer:
         self._handle = None
         self.is_due = True
         if not self._is_paused:
+            if Wait.NEXT_MESSAGE in self._requested and self.arrival_s is None:
+                self._policy.note_missed(self._clock.monotonic())
             self._close_when_gathered()
 
     def _close_when_gathered(self) -> None:

@@ -9,6 +9,7 @@ from itertools import cycle
 
 import pytest
 
+from storage.api import DropState
 from storage.commit.committer import LARGE_BATCH_BYTES, Committer
 from storage.commit.policy import CommitPolicy, ReactionTime, Wait
 from tests.simulation.loop import Loop
@@ -148,3 +149,17 @@ def test_a_write_waits_for_the_next_message_only_if_a_message_is_expected(
     policy.note_began(0)
     policy.note_ended(0.003)
     assert policy.delay_s(Wait.NEXT_MESSAGE, silence_s) == delay_s
+
+
+def test_a_publisher_that_waits_for_its_subscribers_qos2_handshake_is_seldom_delayed():
+    async def scenario(rig):
+        client, delayed = rig.idle_client(), 0
+        for _ in range(100):
+            await rig.publish(client)
+            began_s, committed = rig.monotonic(), rig.loop.create_future()
+            rig.committer.submit(DropState(b"k"), committed.set_result, wait=Wait.NEXT_MESSAGE)
+            await committed
+            delayed += rig.monotonic() - began_s > 1.5 * COMMIT_S
+        return delayed
+
+    assert 0 < simulate(scenario) <= 20
