@@ -9,18 +9,32 @@ state, which says which retained values are newer on this side.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import TYPE_CHECKING
 
-from broker_ext.bridges.bridge import Bridge
-from broker_ext.bridges.dialler import BridgeDialler, Dialler
 from broker_ext.bridges.stored_state import StoredBridgeState, drop_others
 from broker_ext.bridges.topics import TopicMap
-from broker_ext.config.bridges import BRIDGE_PREFIX
+from broker_ext.config.bridges import BRIDGE_PREFIX, BridgeOptions
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.history.followers import expire_unconfigured, records_of
 from broker_ext.history.record import Record
 from broker_ext.sessions.session import Session
+
+if TYPE_CHECKING:
+    from broker_ext.bridges.bridge import Bridge
+    from broker_ext.bridges.dialler import Dialler
+
+
+def reload_diallers(diallers: Iterable[Dialler]) -> list[str]:
+    """Reload credentials. Return an error message for each dialler that keeps its old files."""
+    failures = []
+    for dialler in diallers:
+        try:
+            dialler.read_files()
+        except ValueError as error:
+            failures.append(f"{error}; the bridge keeps what it had")
+    return failures
 
 
 class Bridges:
@@ -59,8 +73,7 @@ class Bridges:
         for stored_state in removed:
             await stored_state.load(states)
         for options in configured:
-            dialler = self.prepared.get(options.name) or BridgeDialler(options)
-            bridge = Bridge(self._connection_set, options, dialler, self._db_id)
+            bridge = self._create(options)
             self.bridges.append(bridge)
             await bridge.parts.stored_state.load(states)
             if options.name not in last_run:
@@ -70,6 +83,13 @@ class Bridges:
             router.before_retain.append(bridge.parts.local_values.will_retain)
         # This comes last, so that after an interrupted start the same bridges count as removed.
         await expire_unconfigured(router, BRIDGE_PREFIX, names)
+
+    def _create(self, options: BridgeOptions) -> Bridge:
+        from broker_ext.bridges.bridge import Bridge  # noqa: PLC0415 - only with bridges
+        from broker_ext.bridges.dialler import BridgeDialler  # noqa: PLC0415
+
+        dialler = self.prepared.get(options.name) or BridgeDialler(options)
+        return Bridge(self._connection_set, options, dialler, self._db_id)
 
     async def start(self) -> None:
         """Start the bridges."""

@@ -120,14 +120,3 @@ class BridgeDialler(Dialler):
 def diallers_of(bridges: Iterable[BridgeOptions]) -> dict[str, Dialler]:
     """Read the files of all bridges. Returns their diallers by name. Raises ValueError."""
     return {options.name: BridgeDialler(options) for options in bridges}
-
-
-def reload_diallers(diallers: Iterable[Dialler]) -> list[str]:
-    """Reload credentials. Return an error message for each dialler that keeps its old files."""
-    failures = []
-    for dialler in diallers:
-        try:
-            dialler.read_files()
-        except ValueError as error:
-            failures.append(f"{error}; the bridge keeps what it had")
-    return failures

@@ -30,7 +30,7 @@ from broker_ext.admin.listener import AdminListener, check_admin_listener
 from broker_ext.admin.operations import Operations
 from broker_ext.admin.rekey import Rekeying
 from broker_ext.admin.users import UserFiles
-from broker_ext.bridges.dialler import Dialler, diallers_of, reload_diallers
+from broker_ext.bridges.bridges import reload_diallers
 from broker_ext.broker import Broker
 from broker_ext.config.access import AccessSettings
 from broker_ext.config.settings import Settings, read_settings
@@ -66,8 +66,6 @@ from broker_ext.plugin.publish import publish
 from broker_ext.plugin.requires import IncompatibleAmqttError, broker_of
 from broker_ext.plugin.session_db import clear_queue, import_session_db
 from broker_ext.shards.directory import check_directory
-from broker_ext.sinks.dispatcher import Destination
-from broker_ext.sinks.sink import sender_of
 from broker_ext.sinks.sinks import reload_senders
 from storage import open_store
 from storage.api import Store
@@ -81,9 +79,11 @@ from storage.system.clock import Clock, SystemClock
 from storage.system.tasks import Tasks
 
 if TYPE_CHECKING:
+    from broker_ext.bridges.dialler import Dialler
     from broker_ext.cluster.node import ClusterNode
     from broker_ext.shards.clients.sockets import ShardSockets
     from broker_ext.shards.shard import Shard
+    from broker_ext.sinks.dispatcher import Destination
 
 log = logging.getLogger("amqtt_durable")
 
@@ -293,7 +293,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         self._keys()
         _check_data(self._data)
         self._load_senders(SystemClock())
-        diallers_of(self.config.bridges)
+        self._load_diallers()
         if self.config.cluster is not None:
             self._check_cluster()
         if self.config.admin is not None:
@@ -313,7 +313,18 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return [*unused_certificates(self._amqtt_broker), *access.config_warnings()]
 
     def _load_senders(self, clock: Clock) -> dict[str, Destination]:
+        if not self.config.sinks:
+            return {}
+        from broker_ext.sinks.sink import sender_of  # noqa: PLC0415 - only with sinks
+
         return {sink.name: sender_of(sink, clock) for sink in self.config.sinks}
+
+    def _load_diallers(self) -> dict[str, Dialler]:
+        if not self.config.bridges:
+            return {}
+        from broker_ext.bridges.dialler import diallers_of  # noqa: PLC0415 - only with bridges
+
+        return diallers_of(self.config.bridges)
 
     def _check_cluster(self) -> None:
         from broker_ext.cluster.node import check  # noqa: PLC0415 - only in a cluster
@@ -343,7 +354,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         for warning in self._config_warnings(access):
             log.warning("%s", warning)
         self._senders = self._load_senders(clock)
-        self._diallers = diallers_of(self.config.bridges)
+        self._diallers = self._load_diallers()
         if self.config.cluster is not None:
             self._check_cluster()
             # install the signal handlers now, because a standby has to stop gracefully, too
@@ -606,6 +617,8 @@ def _import_configured_parts(settings: Settings) -> None:
 
     An import would delay the failover, and the package may have been upgraded by then.
     """
+    if settings.bridges:
+        import_module("broker_ext.bridges.bridge")
     if settings.shards is not None:
         import_module("broker_ext.shards.clients.routing")
 

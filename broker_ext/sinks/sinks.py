@@ -13,17 +13,19 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.config.settings import Settings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.history.followers import expire_unconfigured
 from broker_ext.history.losses import Losses
 from broker_ext.metrics.counters import DropReason
-from broker_ext.sinks.dispatcher import Destination
-from broker_ext.sinks.sink import Sink, sender_of
 from storage.api import SINK_PREFIX, LogState
 from storage.api.outbox import Backlog, ExpireWaiting, Purge, Reap, Trim
+
+if TYPE_CHECKING:
+    from broker_ext.sinks.dispatcher import Destination
+    from broker_ext.sinks.sink import Sink
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -70,6 +72,8 @@ class Sinks:
         if any(queue.claimed for queue in await self.committer.store.outbox.backlog()):
             await self._reap(all_leases=True)
         for settings in self.settings.sinks:
+            from broker_ext.sinks.sink import Sink, sender_of  # noqa: PLC0415 - only with sinks
+
             sender = self.prepared.get(settings.name) or sender_of(settings, self.committer.clock)
             sink = Sink(
                 self.router, self.settings, settings, self.losses, self.log_state, sender=sender

@@ -21,12 +21,21 @@ async def main(options, starts):
 asyncio.run(main(*json.loads(sys.argv[1])))
 """
 
-OPTIONAL_PARTS = ("broker_ext.shards.",)
+OPTIONAL_PARTS = ("broker_ext.bridges.", "broker_ext.shards.", "broker_ext.sinks.")
 ALWAYS_IMPORTED = {
+    "broker_ext.bridges.bridges",
+    "broker_ext.bridges.stored_state",
+    "broker_ext.bridges.topics",
     "broker_ext.shards.clients",
     "broker_ext.shards.clients.connect_order",
     "broker_ext.shards.clients.relay",
     "broker_ext.shards.directory",
+    "broker_ext.sinks.sinks",
+}
+BRIDGE = {
+    "addresses": ["mqtt://hub.invalid:1883"],
+    "client_id": "site",
+    "topics": [{"pattern": "telemetry/#", "direction": "out"}],
 }
 
 
@@ -43,6 +52,7 @@ def test_a_default_broker_imports_no_optional_part(tmp_path):
 @pytest.mark.parametrize(
     ("options", "module"),
     [
+        ({"bridges": {"upstream": BRIDGE}}, "broker_ext.bridges.bridge"),
         ({"shards": {"count": 2}}, "broker_ext.shards.clients.routing"),
     ],
 )
