@@ -350,8 +350,6 @@ class Committer:
     def _close_batch(self) -> None:
         batch = self.open_batch
         batch.collect()
-        is_lone = len(batch.entries) <= 1 and len(batch.after) == 1
-        lone_arrival_s = self._timer.arrival_s if is_lone else None
         self.open_batch = PendingBatch()
         self._timer.reset()
         is_empty = not (batch.entries or batch.ops or batch.confirms_ownership)
@@ -368,7 +366,7 @@ class Committer:
         self._bytes += batch.appended_bytes
         self._shedding.note_began()
         if batch.appended_bytes:
-            self._policy.note_began(self.clock.monotonic(), lone_arrival_s)
+            self._policy.note_began(self.clock.monotonic())
         if batch.entries:
             self._recent.add(batch.entries, batch.appended_bytes, self.clock.now_ms())
         self._send(batch)

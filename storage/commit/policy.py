@@ -5,9 +5,9 @@ every message would pay for a commit of its own. So each write says how long it 
 and the batch closes at the earliest of these deadlines.
 
 Waiting must not slow down a client that sends its next message only after an answer. Such a client
-is recognized by how quickly it reacts (``ReactionTime``). A program that waits in turn on many
-connections shows up as a *chain*: commits of one message each, where every message arrives right
-after the previous commit.
+is recognized by how quickly it reacts (``ReactionTime``). Other programs that wait, such as a thread
+that uses a pool of connections, cannot be recognized like that. But no further message arrives
+while they wait, and after such *wasted* waits the policy suspends waiting for a time.
 
 This module has no timer and reads no clock. All times are seconds of a monotonic clock.
 """
@@ -23,13 +23,12 @@ SETTLEMENT_S: Final = 0.2
 """After a crash, the messages that subscribers acknowledged in this time may be sent again."""
 UNAWAITED_S: Final = 1.0
 NEXT_MESSAGE_S_MIN: Final = 0.001
-MISSED_PAUSE_FACTOR: Final = 10
-"""After a write has waited in vain for a message, no write waits for this many times as long."""
 BURST_COMMITS: Final = 4
 """How many commits a quiet broker makes without delay, for example for a request and its reply."""
-CHAIN_COMMITS_MIN: Final = 3
-"""Fewer than BURST_COMMITS, so that a chain on a quiet broker is never delayed."""
-CHAIN_GAP_S: Final = 0.003
+WASTED_INTERVALS_MAX: Final = 4
+"""Independent publishers seldom waste this much time without sharing a commit."""
+SUSPENSION_FACTOR: Final = 20
+"""A suspension lasts this many times as long as the wasted wait, which limits the loss to 5 %."""
 PROMPT_S: Final = 0.02
 """A client that reacts within this time is probably waiting for each answer."""
 INDEPENDENT_S: Final = 0.12
@@ -83,46 +82,47 @@ class CommitPolicy:
         """The time between the last two commits of messages."""
         self._took_s = 0.0
         """How long the last commit of messages took."""
-        self._missed_s = -math.inf
-        """When a write last waited for a message that did not arrive."""
-        self._chain_commits = 0
+        self._wasted_s = 0.0
+        """The sum of recent wasted waits for the interval."""
+        self._suspended_until_s = {Wait.NEXT_MESSAGE: -math.inf, Wait.INTERVAL: -math.inf}
 
     def delay_s(self, wait: Wait, now_s: float, patience: float = 1.0) -> float:
         """Return how long a write that arrives now may stay in the open batch.
 
         patience: the part of the interval that the write can wait at most, from 0 to 1.
         """
-        if wait is Wait.INTERVAL:
-            if self._chain_commits >= CHAIN_COMMITS_MIN:
-                return 0.0
+        if wait in self._fixed_delays_s:
+            return self._fixed_delays_s[wait]
+        if now_s < self._suspended_until_s[wait]:
+            return 0.0
+        if wait is INTERVAL:
             return max(min(self._next_slot_s - now_s, patience * self._interval_s), 0.0)
-        if wait is Wait.NEXT_MESSAGE:
-            delay_s = max(self._took_s, NEXT_MESSAGE_S_MIN)
-            is_expected = max(self._gap_s, now_s - self._began_s) <= 3 * delay_s
-            has_missed = now_s - self._missed_s < MISSED_PAUSE_FACTOR * delay_s
-            return delay_s if is_expected and not has_missed else 0.0
-        return self._fixed_delays_s[wait]
+        delay_s = max(self._took_s, NEXT_MESSAGE_S_MIN)
+        is_expected = max(self._gap_s, now_s - self._began_s) <= 3 * delay_s
+        return delay_s if is_expected else 0.0
 
-    def note_began(self, now_s: float, lone_arrival_s: float | None = None) -> None:
+    def note_waited(self, wait: Wait, now_s: float, waited_s: float, *, is_wasted: bool) -> None:
+        """Note that a write has waited until its deadline.
+
+        is_wasted: no further message has arrived meanwhile.
+        """
+        if wait is INTERVAL:
+            self._wasted_s = self._wasted_s + waited_s if is_wasted else self._wasted_s / 2
+            if self._wasted_s < WASTED_INTERVALS_MAX * self._interval_s:
+                return
+        if is_wasted and wait in self._suspended_until_s:
+            self._suspended_until_s[wait] = now_s + SUSPENSION_FACTOR * waited_s
+
+    def note_began(self, now_s: float) -> None:
         """Note that a commit of messages begins.
 
         Slots work like a token bucket. A quiet broker saves up to BURST_COMMITS slots, and commits
         that could not wait for their slot leave no debt.
-
-        lone_arrival_s: when the commit's only message arrived, or None if there are several
-            messages.
         """
-        ended_s = self._began_s + self._took_s
-        is_chained = lone_arrival_s is not None and 0 <= lone_arrival_s - ended_s <= CHAIN_GAP_S
-        self._chain_commits = self._chain_commits + 1 if is_chained else 0
         self._gap_s, self._began_s = now_s - self._began_s, now_s
         oldest_slot_s = now_s - (BURST_COMMITS - 1) * self._interval_s
         used_slot_s = min(max(self._next_slot_s, oldest_slot_s), now_s)
         self._next_slot_s = used_slot_s + self._interval_s
-
-    def note_missed(self, now_s: float) -> None:
-        """Note that a write has waited in vain. The publisher may be waiting for that write."""
-        self._missed_s = now_s
 
     def note_ended(self, now_s: float) -> None:
         """Note that the commit of the last ``note_began`` has succeeded."""

@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from storage.commit.policy import CommitPolicy, Wait
+from storage.commit.policy import INTERVAL, CommitPolicy, Wait
 from storage.system.clock import Clock
 
 GATHER_WAITERS_MIN: Final = 5
@@ -25,6 +25,8 @@ GATHER_TURNS: Final = 8
 """Enough for a device to get from its accept to its first write."""
 GATHER_S_MAX: Final = 0.02
 """After this time a batch waits for no further turn."""
+ONE_MESSAGE_S: Final = 0.001
+"""Requests within this time count as one message, with its deliveries and its acknowledgement."""
 
 
 class BatchTimer:
@@ -32,19 +34,19 @@ class BatchTimer:
 
     close: closes the open batch, and calls ``reset``.
     is_due: the deadline has passed, so further requests change nothing.
-    arrival_s: when the first write with ``Wait.INTERVAL`` entered the open batch, if known.
     """
 
     def __init__(self, policy: CommitPolicy, clock: Clock, close: Callable[[], None]) -> None:
         self.is_due = False
-        self.arrival_s: float | None = None
         self._policy = policy
         self._clock = clock
         self._close = close
         self._loop = asyncio.get_running_loop()
         self._handle: asyncio.Handle | None = None
         self._deadline_s = math.inf
-        self._requested: set[Wait] = set()
+        self._requested: dict[Wait, float] = {}
+        """When each kind of wait was first requested for the open batch."""
+        self._last_message_s = -math.inf
         self._is_paused = False
         self._gathers = False
 
@@ -55,12 +57,14 @@ class BatchTimer:
 
     def request(self, wait: Wait, patience: float = 1.0) -> None:
         """Bring the deadline forward as far as a new write needs. See ``CommitPolicy.delay_s``."""
-        if self.is_due or (wait in self._requested and patience == 1):
+        if self.is_due:
+            return
+        if wait is INTERVAL:
+            self._last_message_s = self._clock.monotonic()
+        if wait in self._requested and patience == 1:
             return  # an earlier write of the same kind has the earlier deadline
-        self._requested.add(wait)
         now_s = self._clock.monotonic()
-        if wait is Wait.INTERVAL and self.arrival_s is None:
-            self.arrival_s = now_s
+        self._requested.setdefault(wait, now_s)
         delay_s = self._policy.delay_s(wait, now_s, patience)
         if not delay_s:
             self._cancel()
@@ -70,13 +74,12 @@ class BatchTimer:
         elif now_s + delay_s < self._deadline_s:
             self._cancel()
             self._deadline_s = now_s + delay_s
-            self._handle = self._loop.call_later(delay_s, self._expire)
+            self._handle = self._loop.call_later(delay_s, self._expire, wait, delay_s)
 
     def reset(self) -> None:
         """Forget the deadline, because a new batch is open."""
         self._cancel()
         self.is_due = False
-        self.arrival_s = None
         self._deadline_s = math.inf
         self._requested.clear()
 
@@ -99,12 +102,12 @@ class BatchTimer:
             self._handle.cancel()
             self._handle = None
 
-    def _expire(self) -> None:
+    def _expire(self, wait: Wait, delay_s: float) -> None:
         self._handle = None
         self.is_due = True
         if not self._is_paused:
-            if Wait.NEXT_MESSAGE in self._requested and self.arrival_s is None:
-                self._policy.note_missed(self._clock.monotonic())
+            is_wasted = self._last_message_s < self._requested[wait] + ONE_MESSAGE_S
+            self._policy.note_waited(wait, self._clock.monotonic(), delay_s, is_wasted=is_wasted)
             self._close_when_gathered()
 
     def _close_when_gathered(self) -> None:

@@ -108,11 +108,31 @@ def test_clients_that_wait_for_each_answer_are_not_slowed(
     assert simulate(scenario) > 0.94 * simulate(scenario, interval_s=0)
 
 
-def test_a_program_that_waits_on_many_connections_in_turn_is_not_slowed():
+@pytest.mark.parametrize("background", [0, 20])
+@pytest.mark.parametrize("round_trip_s", [0.0005, 0.004])
+def test_a_program_that_waits_on_many_connections_in_turn_is_hardly_slowed(
+    round_trip_s, background
+):
     async def scenario(rig):
-        return await rig.publish_loop([rig.idle_client() for _ in range(300)], 0.0005)
+        pool, total = [rig.idle_client() for _ in range(300)], 0
+        for _ in range(5):
+            others = rig.independent_devices(background)
+            _, rate = await asyncio.gather(others, rig.publish_loop(pool, round_trip_s))
+            total += rate
+        return total
 
-    assert simulate(scenario) > 0.99 * simulate(scenario, interval_s=0)
+    assert simulate(scenario) > 0.9 * simulate(scenario, interval_s=0)
+
+
+def test_independent_publishers_share_commits_again_after_wasted_waits():
+    async def scenario(rig):
+        await rig.publish_loop([rig.idle_client() for _ in range(300)], 0.004)
+        await rig.independent_devices(1000)
+        before = rig.committer.batches
+        await rig.independent_devices(1000)
+        return rig.committer.batches - before
+
+    assert simulate(scenario) < 1.2 / INTERVAL_S
 
 
 def test_a_quiet_broker_commits_immediately():
