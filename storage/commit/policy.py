@@ -5,9 +5,10 @@ every message would pay for a commit of its own. So each write says how long it 
 and the batch closes at the earliest of these deadlines.
 
 Waiting must not slow down a client that sends its next message only after an answer. Such a client
-is recognized by how quickly it reacts (``ReactionTime``). Other programs that wait, such as a thread
-that uses a pool of connections, cannot be recognized like that. But no further message arrives
-while they wait, and after such *wasted* waits the policy suspends waiting for a time.
+is recognized by how quickly it reacts (``ReactionTime``). Other programs that wait, such as a
+thread that uses a pool of connections, cannot be recognized like that. But if no further message
+arrives during a wait, the wait was *wasted*, and wasted waits suspend waiting for a time. Beside
+many independent publishers, waits are not wasted, so such a program does wait for the interval.
 
 This module has no timer and reads no clock. All times are seconds of a monotonic clock.
 """
