@@ -13,6 +13,7 @@ the copy of a stopped replica never counts as complete.
 
 from __future__ import annotations
 
+import time
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,6 +21,7 @@ from typing import Final, NamedTuple
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate, NoBroker, OperationRefused
 from broker_ext.shards.directory import has_log
+from storage.commit.policy import UNAWAITED_S
 from storage.maintenance.backup import Summary
 
 CATCH_UP_S: Final = 15.0
@@ -44,6 +46,17 @@ class LogEnd(NamedTuple):
             return ""
         reason = self.failure or f"the log ends at record {self.record}"
         return f"the copy ends at record {copy.log_record} of the cluster's log, and {reason}"
+
+
+def wait_for_qos0(data: Path) -> None:
+    """Give a running broker the time to commit the QoS 0 messages that it has already received."""
+    try:
+        call(data, "about", timeout_s=UNAWAITED_S)
+    except NoBroker:
+        return
+    except CannotOperate:
+        pass  # a broker that does not answer may still commit
+    time.sleep(UNAWAITED_S)
 
 
 def catch_up_replica(data: Path) -> LogEnd:

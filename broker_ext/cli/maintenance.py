@@ -22,7 +22,7 @@ from typing import Any
 import typer
 
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.cli.backup_proof import catch_up_replica, catch_up_shard
+from broker_ext.cli.backup_proof import catch_up_replica, catch_up_shard, wait_for_qos0
 from broker_ext.cli.options import StoreOptions
 from broker_ext.shards.directory import (
     LABEL,
@@ -118,6 +118,7 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
         if shards:
             copies, empty = back_up_shards(store.data, target, copy, partial(catch_up, shards))
         else:
+            wait_for_qos0(store.data)
             catch_up([store.data] if read_label(store.data) else [])
             copies, empty = [copy(store.data, target)], {}
     for data, (manifest, violations) in zip(shards or [store.data], copies, strict=True):

@@ -106,6 +106,17 @@ def test_a_backup_under_load_is_consistent_and_does_not_stop_the_broker(
         assert found.log.messages == head
 
 
+def test_a_backup_has_the_qos0_messages_from_just_before_the_command(tmp_path: Path) -> None:
+    data, target = tmp_path / "data", tmp_path / "backup"
+    with broker(data, "sqlite") as process, Device(process.port, "sensor") as sensor:
+        for count in (1, 2):  # a periodic commit may store one message by chance
+            sensor.paho.publish(f"state/{count}", "on", qos=0, retain=True).wait_for_publish(10)
+            ended = CliRunner().invoke(app, ["backup", str(target), "--data", str(data)])
+            assert ended.exit_code == 0, ended.output
+            assert counts(target)["retained"] == count
+            shutil.rmtree(target)
+
+
 def test_a_backup_of_a_broker_that_was_killed_has_what_it_acknowledged(
     tmp_path: Path, kind: Kind
 ) -> None:
