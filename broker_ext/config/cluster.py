@@ -32,7 +32,7 @@ class ClusterSettings:
         option of the same name.
     bootstrap: whether this node may start a new log from an empty store. `cluster-init` allows this
         only on the first host.
-    log_name: the NAME in the name of the log's stream, `CELL-NAME`. Clusters that share NATS
+    log_name: names the log's stream in NATS, after the prefix `CELL-`. Clusters that share NATS
         servers need different names.
     log_max_bytes: the size of the log, which each NATS server reserves on disk. It must be at least
         four times the sum of `commit_bytes_max` and `max_packet_bytes`. By default, a new log gets

@@ -140,9 +140,9 @@ class Settings:
     )
     commit_interval_s: Seconds = _option(
         0.01,
-        "How long a message may wait to share a commit with the messages of other publishers. A "
-        "longer interval means fewer disk writes and more latency. With 0, every message is "
-        "committed immediately, even with QoS 0. Shards always commit immediately.",
+        "How long a QoS 1 or 2 message may wait to share a commit with other messages. A longer "
+        "interval means fewer disk writes and more latency. QoS 0 messages are committed within a "
+        "second. With 0, and with shards, every message is committed immediately.",
         0,
         1,
     )
