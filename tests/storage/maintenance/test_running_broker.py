@@ -113,7 +113,7 @@ def test_a_backup_has_the_qos0_messages_from_just_before_the_command(tmp_path: P
             sensor.paho.publish(f"state/{count}", "on", qos=0, retain=True).wait_for_publish(10)
             ended = CliRunner().invoke(app, ["backup", str(target), "--data", str(data)])
             assert ended.exit_code == 0, ended.output
-            assert counts(target)["retained"] == count
+            assert inspect(target).rows["retained"][0] == count
             shutil.rmtree(target)
 
 
