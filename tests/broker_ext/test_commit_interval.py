@@ -18,7 +18,6 @@ from tests.support.mqtt import running
 @pytest.fixture
 async def busy(monkeypatch):
     """A broker that has used up its immediate commits."""
-    monkeypatch.setattr(policy, "CHAIN_GAP_S", -1)  # the clock stands still between messages
     monkeypatch.setattr(policy, "UNAWAITED_S", 3600)
     async with running(commit_interval_s=3600, max_inflight=2) as broker:
         await broker.offline_session(b"offline", b"t")
