@@ -2,6 +2,7 @@
 killed.
 """
 
+import json
 import re
 import sys
 from contextlib import contextmanager
@@ -10,7 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from interop.support.checked_resume import publish, running
+from interop.support.checked_resume import command, publish, running
 from interop.support.postgresql import postgresql
 from tests.support.processes import background
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -63,11 +64,15 @@ def test_after_a_gap_the_example_exits_or_continues_with_the_oldest_stored_readi
     def stored():
         return sorted(int(payload) for (payload,) in database.rows("SELECT payload FROM readings"))
 
+    def history():
+        return json.loads(command("history", "--json", "--data", f"{tmp_path}/amqtt-durable-data"))
+
     with postgresql() as database, running(tmp_path, max_messages=200) as broker:
         with example(broker.port, database):
             wait_until(lambda: database.rows("SELECT * FROM progress"))
         for first in range(0, 600, 20):
             publish(broker, *(b"%d" % n for n in range(first, first + 20)))
+        wait_until(lambda: history()["messages"] <= 200)  # limits are enforced periodically
         broker.kill()
         broker.start()
         with example(broker.port, database) as backend:
