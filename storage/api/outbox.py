@@ -49,6 +49,10 @@ RETRY_DELAYS_MS: Final = (5_000, 30_000, 120_000, 600_000, 1_800_000)
 ATTEMPTS_MAX: Final = len(RETRY_DELAYS_MS) + 1
 """The first attempt, and one after each delay."""
 
+DAY_OF_RETRIES_MS: Final[tuple[int, ...]] = RETRY_DELAYS_MS + (3_600_000,) * 23
+"""Delays that outlast an outage: about a day until a message is a dead letter. No delay exceeds an
+hour, so that a message is delivered soon after the outage ends."""
+
 FAILED_ATTEMPTS_KEPT: Final = 10
 """A message remembers this many of its latest failed attempts."""
 
