@@ -13,7 +13,8 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `bridged` is for 0.4.0 alone: it leaves a gateway with retained changes that have not crossed.
 
 Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
-format 14 from fc2c9a22, format 15 from 9a024b9a, and format 16 from 80af9657.
+format 14 from fc2c9a22, format 15 from 9a024b9a, format 16 from 80af9657, and format 17 from
+4cad9deb.
 """
 
 import asyncio

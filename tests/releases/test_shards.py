@@ -13,6 +13,7 @@ import pytest
 from broker_ext.shards.log.records import CONTENTS, RecordCodec, RecordContents
 from storage.api.errors import StoreLocked
 from storage.maintenance.files import locked
+from storage.rows.meta import FORMAT
 from tests.broker_ext.cluster.nodes import ROOT
 from tests.broker_ext.shards.stores import homed
 from tests.releases.deployment import Deployment
@@ -20,7 +21,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
 
-COMMITS = {14: "fc2c9a22", 15: "9a024b9a", 16: "80af9657"}
+COMMITS = {14: "fc2c9a22", 15: "9a024b9a", 16: "80af9657", 17: "4cad9deb"}
 """The releases that have shards, by store format."""
 DEVICES = [homed(index, 2, b"device") for index in range(2)]
 
@@ -89,7 +90,8 @@ async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, 
     async with deployment.serving(**options, on_generation_change="reset"):
         for device in DEVICES:
             assert await (await deployment.resume(device)).payloads(3) == [b"1", b"2", b"3"]
-    assert f"from format {store_format}" in (tmp_path / "log").read_text()
+    is_logged = f"from format {store_format}" in (tmp_path / "log").read_text()
+    assert is_logged == (store_format < FORMAT)
     await until(deployment.has_ended)
     deployment.command("restore", tmp_path / "backup", "--force")
     async with deployment.serving(**options):
