@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Iterable, Mapping
 from typing import Final, Literal, Protocol, TypedDict
 
 from broker_ext.admin import compat, responses
-from broker_ext.admin.arguments import PAGE_MAX, name_of
+from broker_ext.admin.arguments import PAGE_MAX, Unsigned, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today, session_usage
@@ -28,12 +28,14 @@ from broker_ext.sessions.client_id_lock import LockTimeoutError
 from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
+from broker_ext.wire.home import INLINE
 from storage.api import (
     RECEIVED,
     RETAINED_COPY,
     SESSION_GONE,
     UNCLAIMED,
     UNSENT,
+    Consumer,
     Delivery,
     Notice,
     Pending,
@@ -209,15 +211,26 @@ async def forget(
     *,
     client_id: str | None = None,
     user: str | None = None,
-    older_than_ms: int = 0,
+    older_than_ms: Unsigned | None = None,
+    all_sessions: bool = False,
     after: str | None = None,
 ) -> responses.Forgotten:
-    """Delete one session, or the persistent sessions that match user and older_than_ms.
+    """Delete the sessions that meet all given conditions. At least one condition is required.
 
-    user: The sessions belong to this user; null means any user.
-    older_than_ms: The sessions have been offline for at least so long.
+    client_id: The session has this client id. Nothing else selects an inline subscription.
+    user: The sessions belong to this user; "" is the anonymous user, and null means any user.
+    older_than_ms: The sessions have been offline for at least so long. Alone, 0 selects all offline
+        sessions. Beside client_id or user, 0 is no condition.
+    all_sessions: Selects every persistent session, and excludes the other conditions.
     """
-    names, more = await _select(source, client_id, user, after, older_than_ms)
+    is_named = client_id is not None or user is not None
+    if all_sessions == (is_named or older_than_ms is not None):
+        raise OperationRefused(
+            400, "choose sessions by client_id, user and older_than_ms, or else by all_sessions"
+        )
+    # Up to 0.6.0, `forget --user` sent 0 for a missing `--older-than`.
+    offline_ms = None if is_named and not older_than_ms else older_than_ms
+    names, more = await _select(source, client_id, user, after, offline_ms)
     return {"forgotten": await _count(map(source.forget, names)), "next": more}
 
 
@@ -232,7 +245,10 @@ async def assign(
 ) -> responses.Assigned:
     """Hand persistent sessions to a user, with their subscriptions and backlogs.
 
-    Choose them by one of client_id, from_user ("" = anonymous) and all_sessions.
+    Choose them by one of client_id, from_user ("" = anonymous) and all_sessions. Only client_id
+    selects an inline subscription.
+
+    user: The new owner. With "", each session passes to the first user who connects.
     """
     if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
         raise OperationRefused(400, "give exactly one of client_id, from_user and all_sessions")
@@ -248,23 +264,33 @@ async def _select(
     client_id: str | None,
     user: str | None,
     after: str | None,
-    offline_ms: int = 0,
+    offline_ms: int | None = None,
 ) -> tuple[list[bytes], str | None]:
     """Return one session or a page of sessions, and where the next page begins.
 
     user: The sessions belong to this user; None means any user.
+    offline_ms: The sessions have been offline for at least so long; None includes online sessions.
     """
-    if client_id is not None:
-        return [name_of(client_id)] if is_client(name_of(client_id)) else [], None
-    page = await source.store.consumers(None if after is None else name_of(after), CHANGED_MAX)
     owner = None if user is None else name_of(user)
-    before_ms = source.clock.now_ms() - offline_ms
+
+    def matches(consumer: Consumer) -> bool:
+        return owner in {None, consumer.user} and (
+            offline_ms is None or 0 < consumer.detached_ms <= source.clock.now_ms() - offline_ms
+        )
+
+    if client_id is not None:
+        name = name_of(client_id)
+        if not is_client(name):
+            return [], None
+        if owner is None and offline_ms is None:
+            return [name], None  # may be a clean session, which is not stored
+        snapshot = await source.store.snapshot(name)
+        return [name] if snapshot is not None and matches(snapshot.consumer) else [], None
+    page = await source.store.consumers(None if after is None else name_of(after), CHANGED_MAX)
     chosen = [
-        consumer.client_id
-        for consumer in page
-        if is_client(consumer.client_id)
-        and owner in {None, consumer.user}
-        and (not offline_ms or 0 < consumer.detached_ms <= before_ms)
+        one.client_id
+        for one in page
+        if is_client(one.client_id) and not one.client_id.startswith(INLINE) and matches(one)
     ]
     return chosen, text_of(page[-1].client_id) if len(page) == CHANGED_MAX else None
 

@@ -156,6 +156,9 @@ def forget(
     user: Annotated[
         str | None, typer.Option(metavar="USER", help="Delete the sessions of this user.")
     ] = None,
+    anonymous: Annotated[
+        bool, typer.Option("--anonymous", help="Delete the sessions that have no user.")
+    ] = False,
     older_than: Annotated[
         int | None,
         typer.Option(
@@ -164,18 +167,29 @@ def forget(
             help="Delete sessions that have been offline for longer than this, such as 90d or 12h.",
         ),
     ] = None,
+    all_sessions: Annotated[
+        bool, typer.Option("--all", help="Delete all persistent sessions, online or offline.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Delete sessions with their backlogs.
 
-    A connected client is disconnected, and its will is published. Retained messages stay. Works
-    with or without a running broker. Exits with 1 if no session matches.
+    A connected client is disconnected, and its will is published. Retained messages stay. Only
+    CLIENT_ID selects an inline subscription. Works with or without a running broker. Exits with 1
+    if no session matches.
     """
-    if (client_id is None) == (user is None and older_than is None):
-        raise typer.BadParameter("name a client id, or choose sessions by --user and --older-than")
-    which: dict[str, Any] = {"client_id": client_id}
-    if client_id is None:
-        which = {"user": user, "older_than_ms": older_than or 0}
+    user = _user_name(user, "--user", "--anonymous", is_anonymous=anonymous)
+    has_condition = user is not None or older_than is not None
+    if [client_id is not None, has_condition, all_sessions].count(True) != 1:
+        raise typer.BadParameter(
+            "name a client id, choose sessions by --user, --anonymous and --older-than, "
+            "or give --all"
+        )
+    which: dict[str, Any] = {"client_id": client_id, "user": user}
+    if older_than is not None:
+        which["older_than_ms"] = max(older_than, 1)  # beside a user, 0 would be no condition
+    if all_sessions:
+        which["all_sessions"] = True
     _change_all(partial(target.ask, "forget", **which), "forgotten", "deleted", as_json=as_json)
 
 
@@ -183,7 +197,16 @@ def forget(
 @at_broker_or_store
 def assign(
     target: BrokerOrStore,
-    to: Annotated[str, typer.Option(metavar="USER", help="The user who will own the sessions.")],
+    to: Annotated[
+        str | None, typer.Option(metavar="USER", help="The user who will own the sessions.")
+    ] = None,
+    to_anonymous: Annotated[
+        bool,
+        typer.Option(
+            "--to-anonymous",
+            help="Remove the owner. Each session then passes to the first user who connects.",
+        ),
+    ] = False,
     client_id: Annotated[
         str | None, typer.Argument(metavar="CLIENT_ID", help="The MQTT client id.")
     ] = None,
@@ -201,8 +224,11 @@ def assign(
     """Transfer persistent sessions to another user.
 
     The sessions keep their backlogs. A client that is connected as a different user is
-    disconnected. Exits with 1 if no session matches.
+    disconnected. Only CLIENT_ID selects an inline subscription. Exits with 1 if no session matches.
     """
+    to = _user_name(to, "--to", "--to-anonymous", is_anonymous=to_anonymous)
+    if to is None:
+        raise typer.BadParameter("name the new owner with --to, or give --to-anonymous")
     if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
         raise typer.BadParameter("give exactly one of CLIENT_ID, --from and --all")
     ask = partial(
@@ -215,6 +241,18 @@ def assign(
     )
     done = f"assigned to {readable(to) or 'the anonymous user'}"
     _change_all(ask, "assigned", done, as_json=as_json)
+
+
+def _user_name(name: str | None, flag: str, instead: str, *, is_anonymous: bool) -> str | None:
+    """Return the user that ``flag`` names, "" for the anonymous user, or None for neither.
+
+    instead: The flag for the anonymous user. An empty name is probably an unset shell variable.
+    """
+    if name == "":
+        raise typer.BadParameter(f"{flag} is empty; for the anonymous user, give {instead}")
+    if name is not None and is_anonymous:
+        raise typer.BadParameter(f"{flag} and {instead} are both given; give one")
+    return "" if is_anonymous else name
 
 
 def _change_all(ask: Callable[..., dict[str, Any]], key: str, done: str, *, as_json: bool) -> None:

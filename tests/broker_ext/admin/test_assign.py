@@ -34,6 +34,16 @@ async def test_chosen_sessions_move_with_their_backlogs(
         assert [one.payload for one in await client.publishes(1)] == [b"queued"]
 
 
+async def test_the_owner_is_removed_only_on_request(broker, tmp_path):
+    await (await broker.subscriber(b"b", b"t", user=b"bob")).disconnect()
+    async with controlled(broker, tmp_path):
+        for to in (["--to", ""], [], ["--to", "alice", "--to-anonymous"]):
+            assert (await command(tmp_path, "assign", "--all", *to)).exit_code == 2
+        assert await broker.store.owner(b"b") == b"bob"
+        assert (await command(tmp_path, "assign", "--all", "--to-anonymous")).exit_code == 0
+    assert await broker.store.owner(b"b") == b""
+
+
 async def test_a_session_moves_while_the_broker_is_stopped(tmp_path):
     async with running(BACKENDS["sqlite"](tmp_path)) as broker:
         await (await broker.subscriber(b"b", b"t", user=b"bob")).disconnect()

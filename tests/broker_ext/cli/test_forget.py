@@ -48,7 +48,7 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
         assert watcher.texts(1) == ["of b"], "the will of a deleted session is still published"
         broker.signal(signal.SIGTERM)
     # The records of a and b hold only the notice of their reset, and do not count as sessions.
-    gone = run("forget", "--user", "", "--older-than", "0d", *data)
+    gone = run("forget", "--anonymous", "--older-than", "0d", *data)
     assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "the sessions of c and watcher"
 
 

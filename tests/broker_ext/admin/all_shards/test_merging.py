@@ -86,6 +86,14 @@ async def test_a_change_of_many_sessions_goes_through_all_shards(fleet, monkeypa
     assert assigned == len((await fleet.ask("sessions", user="alice"))["sessions"]) == 9
 
 
+async def test_an_age_of_0_reaches_the_shards(fleet):
+    for shard, broker in enumerate(fleet.brokers):
+        await broker.offline_session(ids_on(shard, 1)[0], b"a")
+    for shard in range(len(fleet.brokers)):
+        page = await fleet.ask("forget", user=None, older_than_ms=0, after=f"{shard}:")
+        assert page["forgotten"] == 1
+
+
 @pytest.mark.parametrize(
     ("name", "arguments", "code"),
     [
@@ -94,8 +102,10 @@ async def test_a_change_of_many_sessions_goes_through_all_shards(fleet, monkeypa
         ("sessions", {"after": "x"}, 400),
         ("session", {"client_id": "\udc80"}, 400),
         ("sessions", {"user": "\udc80"}, 400),
-        ("forget", {"after": "3:"}, 400),
-        ("forget", {"after": "dev"}, 400),
+        ("forget", {}, 400),
+        ("forget", {"client_id": None}, 400),
+        ("forget", {"user": "ann", "after": "3:"}, 400),
+        ("forget", {"user": "ann", "after": "dev"}, 400),
         ("events", {"after": 5}, 400),
         ("events", {"kind": "misspelt"}, 400),
         ("outbox_dead_letters", {"queue": "q", "after": "1-1"}, 400),

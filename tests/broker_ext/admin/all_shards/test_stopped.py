@@ -46,7 +46,7 @@ async def test_a_store_that_cannot_be_opened_is_named_and_nothing_changes(tmp_pa
     await fill(tmp_path)
     held = open_store("sqlite", shard_directory(tmp_path, 2))
     await held.open(now_ms=0)
-    refused = await command(tmp_path, "forget", "--user", "")
+    refused = await command(tmp_path, "forget", "--anonymous")
     await held.close()
     assert (refused.exit_code, "shard-2" in refused.stderr) == (1, True)
     assigned = await command(tmp_path, "assign", "--all", "--to", "alice")

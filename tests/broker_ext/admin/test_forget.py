@@ -1,0 +1,80 @@
+"""Which sessions `forget` selects, as a command and as a route."""
+
+import pytest
+
+from broker_ext.history.resume import is_blank
+from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.admin.http_api import admin_listener_of
+
+INLINE = "$inline/warehouse"
+CLIENTS = {"ann-online", "ann-offline", "anonymous-online", "anonymous-offline"}
+
+
+@pytest.fixture
+async def fleet(broker):
+    """A broker with the sessions of CLIENTS and INLINE. The offline sessions are 5 s old."""
+    for prefix, user in ((b"ann", b"ann"), (b"anonymous", b"")):
+        await broker.subscriber(prefix + b"-online", b"t", user=user)
+        await (await broker.subscriber(prefix + b"-offline", b"t", user=user)).disconnect()
+    async with broker.core.inline.subscribe("warehouse", ["t"]):
+        pass
+    await broker.settled()
+    broker.clock.advance(ms=5000)
+    return broker
+
+
+async def deleted(broker):
+    await broker.settled()
+    snapshots = {name: await broker.store.snapshot(name.encode()) for name in (*CLIENTS, INLINE)}
+    return {name for name, one in snapshots.items() if one is None or is_blank(one)}
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        (["--user", "ann"], {"ann-online", "ann-offline"}),
+        (["--user", "ann", "--older-than", "0s"], {"ann-offline"}),
+        (["--older-than", "0s"], {"ann-offline", "anonymous-offline"}),
+        (["--anonymous"], {"anonymous-online", "anonymous-offline"}),
+        (["--all"], CLIENTS),
+        ([INLINE], {INLINE}),
+    ],
+)
+async def test_the_command_deletes_the_chosen_sessions(fleet, tmp_path, words, expected):
+    async with controlled(fleet, tmp_path):
+        assert (await command(tmp_path, "forget", *words)).exit_code == 0
+    assert await deleted(fleet) == expected
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        # what the command of 0.6.0 sends
+        ({"client_id": "ann-online"}, {"ann-online"}),
+        ({"user": "ann", "older_than_ms": 0}, {"ann-online", "ann-offline"}),
+        ({"user": "", "older_than_ms": 0}, {"anonymous-online", "anonymous-offline"}),
+        ({"user": None, "older_than_ms": 0}, {"ann-offline", "anonymous-offline"}),
+        ({"user": None, "older_than_ms": 1000}, {"ann-offline", "anonymous-offline"}),
+        # conditions beside a client id
+        ({"client_id": "ann-online", "user": None, "older_than_ms": 0}, {"ann-online"}),
+        ({"client_id": "ann-offline", "user": "ann", "older_than_ms": 1000}, {"ann-offline"}),
+        ({"client_id": "ann-offline", "older_than_ms": 3_600_000}, set()),
+        ({"client_id": "ann-online", "older_than_ms": 1}, set()),
+        ({"client_id": "ann-offline", "user": "bob"}, set()),
+        ({"client_id": "nobody", "user": "ann"}, set()),
+    ],
+)
+async def test_the_route_deletes_the_chosen_sessions(fleet, tmp_path, given, expected):
+    async with admin_listener_of(fleet, tmp_path) as operator:
+        status, answer = await operator.call("forget", token=operator.token, **given)
+    assert (status, answer["result"]["forgotten"]) == (200, len(expected))
+    assert await deleted(fleet) == expected
+
+
+async def test_an_unclear_choice_deletes_nothing(fleet, tmp_path):
+    async with admin_listener_of(fleet, tmp_path) as operator, controlled(fleet, tmp_path):
+        for given in ({}, {"client_id": None}, {"all_sessions": True, "user": "ann"}):
+            assert (await operator.call("forget", token=operator.token, **given))[0] == 400
+        for words in (["--user", ""], ["--user", "ann", "--anonymous"], ["--all", "--anonymous"]):
+            assert (await command(tmp_path, "forget", *words)).exit_code == 2
+    assert await deleted(fleet) == set()
