@@ -1,11 +1,12 @@
-"""Detects that a database was replaced, restored, copied or moved since it was last open.
+"""Detects that a database was replaced, restored or copied since it was last open.
 
 In such a database, an offset may refer to a different message than before. The store then starts a
 new generation, and older positions get a 409.
 
 A database has a permanent ``db_id``, a random ``generation`` that is part of every position, and a
 ``boot`` that counts its openings. A small JSON file beside the database, the *sidecar*, repeats
-these values, and adds the database's location and head. Any disagreement reveals a change.
+these values, and adds the database's location and head. A disagreement reveals a change, except
+that the directory may be renamed.
 
 An opening takes these steps, so that a crash between two of them does not look like a restore:
 
@@ -40,12 +41,16 @@ from storage.api import CREATED
 from storage.api.errors import StoreUnusable
 from storage.api.generations import later_generation
 from storage.disk import live_head
+from storage.disk.machine_id import machine_id
 from storage.disk.marker import Markers
 from storage.disk.ownership import open_own, open_regular
 from storage.rows.meta import Identity
 from storage.system.files import write_file
 
 T = TypeVar("T")
+
+SIDECAR: Final = ".identity.json"
+"""The suffix that turns the database's file name into the sidecar's file name."""
 
 SIDECAR_VERSION: Final = 2
 """Version 1 had neither "version" nor "live_head"."""
@@ -55,8 +60,6 @@ SIDECAR_UPDATE_MS: Final = 10_000
 
 RECORD_CHARS_MAX: Final = 1 << 16
 """The longest sidecar or manifest: a path has 4 KiB at most."""
-
-_MACHINE_ID: Final = Path("/etc/machine-id")
 
 log = logging.getLogger("amqtt_durable.store")
 
@@ -82,12 +85,8 @@ class Sidecar:
     @classmethod
     def of(cls, identity: Identity, head: int, database: Path) -> Sidecar:
         """Describe the database in a file. Raises OSError."""
-        try:
-            machine = _MACHINE_ID.read_text(encoding="ascii").strip()
-        except (OSError, ValueError):
-            machine = ""  # some systems have no id
         path, inode = str(database.resolve()), database.stat().st_ino
-        return cls(**asdict(identity), head=head, machine=machine, path=path, inode=inode)
+        return cls(**asdict(identity), head=head, machine=machine_id(), path=path, inode=inode)
 
     def write(self, path: Path) -> None:
         """Replace the sidecar file atomically. Raises OSError."""
@@ -245,11 +244,28 @@ def changed(was: Sidecar | None, now: Sidecar) -> str:
         f"restored from a backup: head {head}, the sidecar says {was.head}": head < was.head,
         "copied: from another machine": "" != was.machine != now.machine != "",
         "copied: the database is another file than before": was.inode != now.inode,
-        f"moved: it was {was.path}": was.path != now.path,
+        f"copied: the original {was.path} is newer": _has_newer_original(was, now),
     }
     return next((finding for finding, is_true in findings.items() if is_true), "") or _lost(
         was, head
     )
+
+
+def _has_newer_original(was: Sidecar, now: Sidecar) -> bool:
+    """Return whether the database is still at its recorded path, and has changed there since.
+
+    A snapshot of a file system keeps the inode numbers. If the snapshot is mounted at another path,
+    only the original distinguishes the snapshot from a directory that was renamed.
+    """
+    if was.path == now.path:
+        return False
+    try:
+        original = Sidecar.read(Path(was.path + SIDECAR))
+    except (OSError, ValueError, StoreUnusable):
+        return False  # no evidence
+    if original is None or original.db_id != now.db_id:
+        return False
+    return (original.boot, original.head) > (now.boot, now.head)
 
 
 def _lost(was: Sidecar, head: int) -> str:

@@ -45,7 +45,7 @@ from storage.api.errors import (
     StoreUnusable,
 )
 from storage.api.outbox import OutboxReads
-from storage.disk.identity import IdentityFile, new_identity, with_new_generation
+from storage.disk.identity import SIDECAR, IdentityFile, new_identity, with_new_generation
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
 from storage.disk.readers import WaitingReaders
@@ -98,8 +98,6 @@ Durability = Literal["fsync", "os"]
 
 FILES = {"lmdb": "history.mdb", "sqlite": "history.sqlite"}
 """The name of each backend's database file in the data directory."""
-SIDECAR: Final = ".identity.json"
-"""The suffix that turns the database's file name into the sidecar's file name."""
 
 LARGE_BATCH_OPS: Final = 32
 """The event loop pauses while a batch of this many operations is applied (storage.disk.thread)."""

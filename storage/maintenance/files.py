@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias, TypeVar
 
 from storage.api.errors import StoreCorrupt, StoreUnavailable, StoreUnusable
-from storage.disk.identity import Sidecar
+from storage.disk.identity import SIDECAR, Sidecar
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
-from storage.disk.store import FILES, SIDECAR
+from storage.disk.store import FILES
 from storage.disk.support import require_lmdb
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring

@@ -40,7 +40,7 @@ SIDECAR = Sidecar("d" * 32, "a" * 32, 7, 100, "machine", "/data/history.mdb", 42
         (replace(SIDECAR, head=101), "restored from a backup: head 100, the sidecar says 101"),
         (replace(SIDECAR, inode=43), "copied"),
         (replace(SIDECAR, machine="another"), "copied"),
-        (replace(SIDECAR, path="/elsewhere/history.mdb"), "moved"),
+        (replace(SIDECAR, path="/elsewhere/history.mdb"), ""),
     ],
 )
 def test_each_sidecar_mismatch_gives_its_reason_for_a_new_generation(
@@ -135,6 +135,39 @@ async def test_a_copy_of_the_directory_is_another_generation(files: Files) -> No
     opened = await db.reopen()
     assert opened.minted.startswith("copied")
     assert opened.log.db_id == first.db_id
+    await db.stop()
+
+
+@pytest.mark.parametrize("left_behind", ["nothing", "a copy", "another store"])
+async def test_a_renamed_directory_keeps_its_generation(files: Files, left_behind: str) -> None:
+    db = files.database()
+    await db.open()
+    await db.store.close()
+    old = files.directory
+    files.directory = old.rename(old.with_name("renamed"))
+    if left_behind == "a copy":
+        shutil.copytree(files.directory, old)
+    if left_behind == "another store":
+        other = Files(files.kind, old).database()
+        await other.open()
+        await other.reopen()
+        await other.stop()
+    assert (await db.reopen()).minted == ""
+    await db.stop()
+
+
+async def test_an_older_snapshot_at_another_path_is_another_generation(files: Files) -> None:
+    """The snapshot has the inode that its sidecar records, as with LVM, ZFS or Btrfs."""
+    db = files.database()
+    await db.open()
+    await db.store.close()
+    original = files.directory
+    snapshot = original.rename(original.with_name("snapshot"))
+    shutil.copytree(snapshot, original)
+    await db.reopen()
+    await db.store.close()
+    files.directory = snapshot
+    assert (await db.reopen()).minted.startswith("copied: the original")
     await db.stop()
 
 

@@ -1,0 +1,46 @@
+"""The id of the machine, which reveals a disk that was cloned to another machine.
+
+A false alarm can reset every session, so the id counts only if the machine keeps it on a disk.
+These ids are ignored:
+
+- A mount point. On a read-only root, systemd mounts a new id at each boot. A container may mount
+  the id of its host, and may be started on another host with the same volume.
+- A file in memory, for example behind a link into /run.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+_ID_FILE: Final = Path("/etc/machine-id")
+_MOUNT_TABLE: Final = Path("/proc/self/mounts")
+_IN_MEMORY: Final = ("tmpfs", "ramfs")
+
+
+def machine_id() -> str:
+    """Return the permanent id of this machine, or "" if the machine has no such id."""
+    try:
+        text = _ID_FILE.read_text(encoding="ascii").strip()
+        return "" if _is_temporary(_ID_FILE.resolve()) else text
+    except (OSError, ValueError):
+        return ""
+
+
+def _is_temporary(file: Path) -> bool:
+    """Return whether a file is a mount point or is in memory. Raises OSError, ValueError.
+
+    ``os.path.ismount`` would miss a bind mount within one file system.
+    """
+    try:
+        lines = _MOUNT_TABLE.read_bytes().splitlines()
+    except FileNotFoundError:  # not Linux, or no /proc
+        return file.stat().st_dev != file.parent.stat().st_dev
+    file_systems: dict[Path, str] = {}
+    for line in lines:
+        _, mount_point, file_system, *_ = line.decode(errors="replace").split(" ")
+        file_systems[Path(mount_point)] = file_system  # a later mount hides an earlier mount
+    if file in file_systems:
+        return True
+    enclosing = [file_systems[parent] for parent in file.parents if parent in file_systems]
+    return bool(enclosing) and enclosing[0] in _IN_MEMORY
