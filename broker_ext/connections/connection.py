@@ -302,7 +302,7 @@ class Connection(asyncio.Protocol):
         """Start handling packets after the CONNACK, beginning with the buffered packets."""
         assert self.session is not None
         self.handshake = None
-        inbound = self.inbound = Inbound(self, self.session)
+        inbound = self.inbound = Inbound(self, self.session, connect)
         seconds = connect.keep_alive_s
         if self.mqtt5 is not None:
             seconds = keep_alive_s(self.registry.settings, seconds)

@@ -34,15 +34,18 @@ from broker_ext.connections.close_reasons import (
 )
 from broker_ext.connections.inbox import Inbox
 from broker_ext.connections.mqtt5 import refuses_properties
+from broker_ext.connections.pings import BridgePings
 from broker_ext.connections.subscribe import completed, subscribe, subscribe_now, unsubscribe
 from broker_ext.connections.undecided import UndecidedPublishes
 from broker_ext.connections.upload import Upload
 from broker_ext.metrics.counters import DropReason
+from broker_ext.sessions.connack import comes_from_bridge
 from broker_ext.sessions.peer import DISCONNECTED, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     PINGRESP,
     Auth,
+    Connect,
     Disconnect,
     LongRequest,
     MalformedPacket,
@@ -85,6 +88,7 @@ class Inbound:
     """
 
     __slots__ = (
+        "_bridge_pings",
         "_committer",
         "_connection",
         "_denied",
@@ -98,7 +102,7 @@ class Inbound:
         "inbox",
     )
 
-    def __init__(self, connection: Connection, session: Session) -> None:
+    def __init__(self, connection: Connection, session: Session, connect: Connect) -> None:
         registry = connection.connection_set.registry
         self.inbox: Inbox | None = None
         self.backpressure = Backpressure(connection, session)
@@ -110,6 +114,8 @@ class Inbound:
         self._denied: tuple[bytes, ...] = ()
         self._reauthenticating: asyncio.Task[None] | None = None
         self._undecided: UndecidedPublishes | None = None
+        is_bridge = comes_from_bridge(connect)
+        self._bridge_pings = BridgePings(connection, session.publisher) if is_bridge else None
 
     def handle(self, packets: list[Packet]) -> None:
         """Handle packets, then close the connection if the decoder found a malformed packet."""
@@ -169,6 +175,8 @@ class Inbound:
         """
         self.count_published()
         self.backpressure.release()
+        if self._bridge_pings is not None:
+            self._bridge_pings.close()
         inbox = self.inbox
         if inbox is None:
             return close_reason
@@ -357,6 +365,8 @@ class Inbound:
                 self._session.publisher.pubrel(packet.packet_id)
             case Pubcomp():
                 subscriber.window.pubcomp(packet.packet_id)
+            case Pingreq() if self._bridge_pings is not None:
+                self._bridge_pings.answer()
             case Pingreq():
                 self._connection.write(PINGRESP)
             case Auth():

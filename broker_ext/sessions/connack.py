@@ -42,6 +42,12 @@ TIMEOUT_MIN_S: Final = 30
 TIMEOUT_WITHOUT_KEEP_ALIVE_S: Final = 120
 
 
+def comes_from_bridge(connect: Connect) -> bool:
+    """Return whether the client says that it is a bridge, in any version of MQTT."""
+    pairs = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
+    return connect.is_bridge or IS_BRIDGE in pairs
+
+
 class ConnackWatch:
     """Watches the packets of one connection until ``is_read``, and then clears the record's notice.
 
@@ -75,8 +81,7 @@ class ConnackWatch:
 
     def begin(self, connect: Connect, packets: list[Packet]) -> None:
         """Look at the CONNECT, and at the packets that came before the CONNACK."""
-        pairs = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
-        self._is_bridge = connect.is_bridge or IS_BRIDGE in pairs
+        self._is_bridge = comes_from_bridge(connect)
         self.observe(packets, are_early=True)
 
     def observe(self, packets: list[Packet], *, are_early: bool = False) -> None:

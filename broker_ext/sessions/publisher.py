@@ -7,6 +7,8 @@ same commit as the message (P5).
 
 from __future__ import annotations
 
+import asyncio
+
 from broker_ext.sessions.client import Client
 from broker_ext.wire import (
     PACKET_ID,
@@ -34,7 +36,16 @@ class Publisher:
     earlier: the fingerprints of earlier connections' packet ids, until this connection uses the id.
     """
 
-    __slots__ = ("client_id", "earlier", "fingerprints", "inbound", "peer", "record", "router")
+    __slots__ = (
+        "_retaining",
+        "client_id",
+        "earlier",
+        "fingerprints",
+        "inbound",
+        "peer",
+        "record",
+        "router",
+    )
 
     def __init__(self, client: Client, snapshot: Snapshot) -> None:
         self.router = client.router
@@ -44,6 +55,8 @@ class Publisher:
         self.inbound = set(snapshot.inbound)
         self.earlier = dict(snapshot.fingerprints)
         self.fingerprints = client.parts.fingerprints
+        self._retaining: asyncio.Future[None] | None = None
+        """The commit of the client's latest retained QoS 0 message."""
 
     def release_if_reused(self, packet: Publish) -> None:
         """Release the packet id of an earlier connection, if this PUBLISH is a new message.
@@ -96,6 +109,8 @@ class Publisher:
             if qos and not stored:
                 stored = self.router.committer.confirm_ownership()
         if qos == 0:
+            if stored:
+                self._retaining = self.router.committer.open_batch.committed()
             return
         if qos == 1:
             data = (
@@ -113,6 +128,13 @@ class Publisher:
                 stored = True
         data = encode_answer(2, packet_id, reason) if reason else PUBREC_HEAD + PACKET_ID[packet_id]
         self.peer.acknowledge(data, stored=stored)
+
+    def unstored_retained(self) -> asyncio.Future[None] | None:
+        """Return None if the client's retained QoS 0 messages would survive a crash.
+
+        Otherwise, return a future that is done when they would. Do not cancel the future.
+        """
+        return None if self._retaining is None or self._retaining.done() else self._retaining
 
     def answer(self, data: bytes) -> None:
         """Acknowledge or refuse a message that is not routed, after all earlier answers."""

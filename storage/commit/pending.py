@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol, TypeAlias
 
 from storage.api import Entry, Op, Outcome, Retain, settle
@@ -40,6 +41,7 @@ class PendingBatch:
     """
 
     __slots__ = (
+        "_committed",
         "after",
         "appended_bytes",
         "barriers",
@@ -61,6 +63,17 @@ class PendingBatch:
         self.participants: dict[Participant, None] = {}
         self.appended_bytes = 0
         self.confirms_ownership = False
+        self._committed: asyncio.Future[None] | None = None
+
+    def committed(self) -> asyncio.Future[None]:
+        """Return a future that is done when the batch is committed, without requesting the commit.
+
+        All callers share the future, so no caller may cancel it.
+        """
+        if self._committed is None:
+            self._committed = asyncio.get_running_loop().create_future()
+            self.after.append(partial(settle, self._committed, None))
+        return self._committed
 
     @property
     def is_one_message_write(self) -> bool:

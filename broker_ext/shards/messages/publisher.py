@@ -10,6 +10,7 @@ never restores an id that the client has already released (P5).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from broker_ext.metrics.counters import DropReason
@@ -28,7 +29,7 @@ class ShardPublisher(Publisher):
     bypass: tries to deliver a QoS 0 message while the log is stuck, and returns whether it did.
     """
 
-    __slots__ = ("_answering", "_bypass", "_takes", "_writer")
+    __slots__ = ("_answering", "_bypass", "_last_retained", "_takes", "_writer")
 
     def __init__(
         self,
@@ -43,6 +44,8 @@ class ShardPublisher(Publisher):
         self._takes = client.parts.settings.allows_name
         self._answering: PendingRecord | None = None
         """The record that the latest answer to the client waits for."""
+        self._last_retained: PendingRecord | None = None
+        """The record of the client's latest retained QoS 0 message."""
 
     def receive(
         self,
@@ -72,6 +75,8 @@ class ShardPublisher(Publisher):
         unwritten.contents.messages.append(message)
         unwritten.publishers.add(self.client_id)
         if not qos:
+            if retain:
+                self._last_retained = unwritten
             return
         self._answering = unwritten
         if qos == 1:
@@ -100,6 +105,10 @@ class ShardPublisher(Publisher):
         self.router.metrics.drop(DropReason.PUBLISH_DENIED)
         if qos:
             self.answer((PUBACK_HEAD if qos == 1 else PUBREC_HEAD) + PACKET_ID[packet_id])
+
+    def unstored_retained(self) -> asyncio.Future[None] | None:
+        record = self._last_retained
+        return None if record is None or record.is_read_back else record.read_back()
 
     def answer(self, data: bytes) -> None:
         self._answer_in_order(self._send, data)

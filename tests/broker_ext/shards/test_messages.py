@@ -11,6 +11,8 @@ import msgspec
 import nats
 import pytest
 
+from broker_ext.connections import pings
+from broker_ext.sessions.connack import IS_BRIDGE
 from broker_ext.shards.log import writer
 from broker_ext.shards.messages.outgoing import OUTGOING
 from broker_ext.wire import Properties, Property, Puback, Pubcomp, Pubrec, Pubrel, Reason, Suback
@@ -391,3 +393,18 @@ async def test_a_topic_that_a_shard_has_skipped_reaches_its_later_subscribers(sh
     await publisher.deliver(b"t", b"second")
     assert await plain.payloads(2) == [b"first", b"second"]
     assert await member.payloads(1) == [b"second"]
+
+
+async def test_a_bridges_ping_confirms_that_the_log_has_its_retained_qos0(shards, monkeypatch):
+    monkeypatch.setattr(pings, "WAIT_MAX_S", 0.5)
+    marked = Properties(((Property.USER_PROPERTY, IS_BRIDGE),))
+    bridge = await shards.connect(0, version=5, properties=marked)
+    bridge.publish(b"door", b"open", 0, retain=True)
+    await bridge.quiet()
+    assert shards[0].core.router.retained.get(b"door").payload == b"open"
+    shards.nats.freeze()
+    try:
+        bridge.publish(b"door", b"shut", 0, retain=True)
+        await bridge.quiet()  # a stuck log does not disconnect the bridge
+    finally:
+        shards.nats.thaw()
