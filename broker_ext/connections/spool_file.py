@@ -2,6 +2,9 @@
 
 The operating system deletes the file when the process ends, even after a kill. The key is only in
 memory, so the freed disk blocks reveal no payload.
+
+The package ``cryptography`` takes 6 MB of memory, and most brokers never need a temporary file. So
+the first write imports the package, outside the event loop.
 """
 
 from __future__ import annotations
@@ -10,11 +13,16 @@ import errno
 import os
 import tempfile
 from contextlib import suppress
+from functools import cached_property
+from importlib.util import find_spec
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+if find_spec("cryptography") is None:  # fail at the start, and not at the first large upload
+    raise ModuleNotFoundError("No module named 'cryptography'", name="cryptography")
 
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
@@ -28,9 +36,16 @@ class SpoolFile:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._cipher = AESGCM(os.urandom(KEY_BYTES))
         self._file: IO[bytes] | None = None
         self._record_sizes: list[int] = []
+
+    @cached_property
+    def _cipher(self) -> AESGCM:
+        try:
+            from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
+        except ImportError as error:  # for example, no file descriptor is free
+            raise OSError(errno.EIO, f"cannot import cryptography: {error}") from error
+        return AESGCM(os.urandom(KEY_BYTES))
 
     def append(self, pieces: list[bytes]) -> None:
         """Add all pieces, or raise OSError and add none.
@@ -50,8 +65,10 @@ class SpoolFile:
 
     def read(self) -> list[bytes]:
         """Return all pieces. Raises OSError, also if the file is damaged."""
-        if self._file is None:
+        if self._file is None or not self._record_sizes:
             return []
+        from cryptography.exceptions import InvalidTag  # noqa: PLC0415
+
         self._file.seek(0)
         try:
             return [

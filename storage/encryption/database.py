@@ -29,20 +29,20 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 from zlib import crc32
 
-from cryptography.exceptions import InvalidTag
-
 from storage.api.errors import SealKeyMissing, SealKeyWrong
-from storage.encryption.cipher import OVERHEAD_BYTES, Xaes, is_encrypted, number_in
-from storage.encryption.keys import Keyring
+from storage.encryption.cipher import OVERHEAD_BYTES, is_encrypted, number_in
+from storage.encryption.keys import Key, Keyring
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import MESSAGE_SPACES, TOPIC_SPACES, Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import MetaDamaged, read_identity
+
+if TYPE_CHECKING:
+    from storage.encryption.xaes import Xaes
 
 T = TypeVar("T")
 
@@ -122,8 +122,9 @@ class DatabaseKeys:
         if self.has_plain and not is_encrypted(raw):
             return raw
         if (cipher := self._ciphers.get(number_in(raw))) is not None:
-            with suppress(InvalidTag):
-                return cipher.decrypt(raw, _bound(self._bound_id, space, key))
+            value = cipher.try_decrypt(raw, _bound(self._bound_id, space, key))
+            if value is not None:
+                return value
         self._log(space, key)
         return None
 
@@ -235,7 +236,8 @@ def unlock(
         current = ciphers[max(ciphers)]
     change = None
     if current is None:
-        current, change = Xaes(keyring.current, max(ciphers, default=0) + 1), DatabaseKeys.write_key
+        current = _new_cipher(keyring.current, max(ciphers, default=0) + 1)
+        change = DatabaseKeys.write_key
         ciphers[current.number] = current
     if seal_topics and not (topic_key or is_readonly):
         topic_key, change = os.urandom(_TOPIC_KEY_BYTES), DatabaseKeys.seal_topics
@@ -246,6 +248,12 @@ def unlock(
         # a full disk must not stop the opening, because only an open store can delete
         database.write(partial(change, database_keys), frees=True)
     return database_keys
+
+
+def _new_cipher(key: Key, number: int) -> Xaes:
+    from storage.encryption.xaes import Xaes  # noqa: PLC0415 - large, and needed only with keys
+
+    return Xaes(key, number)
 
 
 def _id_of(database: Database) -> bytes:
@@ -268,12 +276,11 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
         )
         raise SealKeyMissing(path, reason, key_id)
     bound_id, encrypted = raw[:_ID_BYTES], raw[_ID_BYTES:-CRC_BYTES]
-    cipher = Xaes(known, number_in(encrypted))
-    try:
-        return cipher, cipher.decrypt(encrypted, _bound(bound_id, Space.META, key))
-    except InvalidTag:
-        reason = "the database was sealed with another key of this id"
-        raise SealKeyWrong(path, reason, key_id) from None
+    cipher = _new_cipher(known, number_in(encrypted))
+    content = cipher.try_decrypt(encrypted, _bound(bound_id, Space.META, key))
+    if content is None:
+        raise SealKeyWrong(path, "the database was sealed with another key of this id", key_id)
+    return cipher, content
 
 
 # -------------------------------------------------------------------------------- the wrapper

@@ -23,8 +23,6 @@ from struct import Struct
 from typing import Any, ClassVar, Final, NamedTuple
 from zlib import crc32
 
-from cryptography.exceptions import InvalidTag
-
 from storage.api import (
     NO_NOTICE,
     SESSION_GONE,
@@ -41,8 +39,9 @@ from storage.api import (
 )
 from storage.api.errors import SealKeyMissing, SealKeyWrong
 from storage.api.outbox import AuditRecord
-from storage.encryption.cipher import Xaes, is_encrypted, number_in
+from storage.encryption.cipher import is_encrypted, number_in
 from storage.encryption.keys import Keyring
+from storage.encryption.xaes import Xaes
 from storage.upgrade.trees import Damaged, Trees
 
 NONE: Final = 0xFFFF_FFFF_FFFF_FFFF
@@ -288,10 +287,11 @@ class OldStore(ABC):
 
     def _decrypt(self, space: str, key: bytes, raw: bytes) -> bytes:
         bound = self._bound_id + bytes((SPACES[space],)) + key
-        try:
-            return self._ciphers[number_in(raw)].decrypt(raw, bound)
-        except (KeyError, InvalidTag):
-            raise Damaged(f"a row of kind {space} cannot be decrypted") from None
+        cipher = self._ciphers.get(number_in(raw))
+        value = None if cipher is None else cipher.try_decrypt(raw, bound)
+        if value is None:
+            raise Damaged(f"a row of kind {space} cannot be decrypted")
+        return value
 
     @property
     def key_ids(self) -> list[str]:

@@ -2,6 +2,7 @@
 
 import errno
 import random
+import sys
 import threading
 from contextlib import asynccontextmanager
 
@@ -207,6 +208,15 @@ def test_a_file_has_no_plaintext_and_damage_is_noticed(tmp_path):
         file.read()
     file.close()
     assert not list(tmp_path.iterdir())
+
+
+def test_a_cipher_that_cannot_be_imported_fails_like_a_write(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
+    file = SpoolFile(tmp_path)
+    with pytest.raises(OSError, match="cannot import cryptography"):
+        file.append([b"payload"])
+    assert file.read() == []
+    file.close()
 
 
 async def burst_at_full_queue(broker, name, qos, *, clean=True):

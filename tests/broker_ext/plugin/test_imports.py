@@ -47,6 +47,13 @@ def imported_modules(options, *, starts):
 def test_a_default_broker_imports_no_optional_part(tmp_path):
     modules = imported_modules({"data": str(tmp_path)}, starts=True)
     assert {name for name in modules if name.startswith(OPTIONAL_PARTS)} == ALWAYS_IMPORTED
+    assert "cryptography" not in modules
+
+
+def test_the_plugin_does_not_load_without_cryptography():
+    program = "import sys; sys.modules['cryptography'] = None; import broker_ext.plugin.plugin"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
+    assert b"No module named 'cryptography'" in result.stderr
 
 
 @pytest.mark.parametrize(

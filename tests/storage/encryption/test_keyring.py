@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from storage.api.errors import KeysUnusable
-from storage.encryption.cipher import HEAD, Xaes
+from storage.encryption.cipher import HEAD
 from storage.encryption.keys import Key, Keyring, add_key, looks_like_a_key, read_keys
+from storage.encryption.xaes import Xaes
 
 ONE = base64.b64encode(bytes(range(32))).decode()
 TWO = base64.b64encode(bytes(range(32, 64))).decode()
@@ -154,7 +155,7 @@ def test_looks_like_a_key_distinguishes_keys_from_paths_and_names() -> None:
 def test_the_cipher_is_xaes_256_gcm(key: bytes, nonce: bytes, bound: bytes, encrypted: str) -> None:
     """The vectors of https://c2sp.org/XAES-256-GCM."""
     value = HEAD.pack(0xFF, 1, 1, nonce[:12], nonce[12:]) + bytes.fromhex(encrypted)
-    assert Xaes(Key("vector", key), 1).decrypt(value, bound) == b"XAES-256-GCM"
+    assert Xaes(Key("vector", key), 1).try_decrypt(value, bound) == b"XAES-256-GCM"
 
 
 def test_nonces_are_unique_across_rows() -> None:
