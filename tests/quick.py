@@ -1,18 +1,25 @@
-"""Check a change in about a minute: ruff, the kept single-broker plans of the simulation, the
-checks of options and metrics, and the tests of the changed folders without their campaigns."""
+"""Check a change quickly, and stop at the first failure. Runs ruff, the changed test files, and the
+tests of the changed modules, without their campaigns. After a change to the source, also runs the
+project-wide checks and the kept single-broker plans of the simulation."""
 
 # ruff: noqa: T201
 
 from __future__ import annotations
 
 import argparse
+import re
+import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parent.parent
+
+SOURCE = {"broker_ext", "storage"}
+TESTS = "test_*.py"
 
 ALSO_TESTED_IN = {
     "broker_ext/client": "interop/test_commander.py interop/test_followers.py",
@@ -35,6 +42,17 @@ CONSISTENCY_CHECKS = (
 )
 """These run after any change to the source. A new option, metric or import can fail them."""
 
+DOCUMENT_CHECKS = ("interop/test_options_page.py", "tests/test_promises.py", "tests/test_readme.py")
+
+PASSED = {pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED}
+"""Exit codes. pytest collects nothing if a changed file has only campaigns."""
+
+PLANS = ("tests.simulation", "--replay", "single")
+
+PYTEST = ("pytest", "-x", "-n2", "--maxschedchunk=1", "-m", "not campaign")
+"""After a failure, the other worker still runs the tests that it has been sent. Without
+``--maxschedchunk``, these are up to a quarter of all tests."""
+
 
 def changed_files(base):
     """Return the files that differ from where the branch left ``base``, and the untracked files."""
@@ -46,45 +64,94 @@ def changed_files(base):
     return [Path(name) for name in names.split("\0") if name]
 
 
-def patterns_for(file):
-    """Return glob patterns for the tests that concern one changed file."""
+def is_source(file):
+    return file.parts[0] in SOURCE and file.suffix != ".md"
+
+
+def find_tests(*names):
+    """Return the test files that have these paths, or are below the folders with these paths."""
+    paths = [ROOT / name for name in names]
+    return {test for path in paths for test in ([path] if path.is_file() else path.rglob(TESTS))}
+
+
+def nearby_tests(file):
+    """Return the test files of the folder of a changed file."""
+    folder = file.parent
+    if not is_source(file):
+        return {*(ROOT / folder).glob(TESTS), *find_tests(f"interop/test_{folder.name}.py")}
+    if len(folder.parts) == 1:
+        return set((ROOT / "tests" / folder).glob(TESTS))
+    package = "/".join(folder.parts[:2])
+    return find_tests(f"tests/{package}", *ALSO_TESTED_IN.get(package, "").split())
+
+
+def is_test_of(test, file):
+    """Tell whether a test file is named after a module, or imports the module."""
+    if f"_{file.stem}_" in f"{test.stem}_":
+        return True
+    package = re.escape(".".join(file.parent.parts))
+    name = re.escape(file.stem)
+    statement = rf"^from {package}(\.{name} import| import (\([^)]*|.*)\b{name}\b)"
+    return re.search(statement, test.read_text("utf-8"), re.MULTILINE) is not None
+
+
+def related_tests(file, changed_tests):
+    """Return the test files that concern one changed file.
+
+    Most tests reach a module through a socket, so a module may have no test file of its own. The
+    tests that were changed with the module then stand in. Without those, its whole folder runs.
+    """
     if file.suffix == ".md":
-        return ["tests/test_readme.py", "tests/test_promises.py", "interop/test_options_page.py"]
-    if file.match("test_*.py"):
-        return [file.as_posix()]
-    folder = file.parent.as_posix()
-    if file.parts[0] in {"broker_ext", "storage"}:
-        package = "/".join(file.parent.parts[:2])
-        mirror = f"tests/{package}" if "/" in package else f"tests/{package}/test_*.py"
-        return [*CONSISTENCY_CHECKS, mirror, *ALSO_TESTED_IN.get(package, "").split()]
-    return [f"{folder}/test_*.py", f"interop/test_{file.parent.name}.py"]
+        return find_tests(*DOCUMENT_CHECKS)
+    if file.match(TESTS):
+        return find_tests(file)
+    nearby = nearby_tests(file)
+    if file.name == "conftest.py":
+        return nearby
+    return {test for test in nearby if is_test_of(test, file)} or changed_tests or nearby
 
 
 def selection(files):
-    """Return the existing test files and folders that concern the changed files."""
-    paths = {path for file in files for one in patterns_for(file) for path in ROOT.glob(one)}
-    outermost = (path for path in paths if paths.isdisjoint(path.parents))
-    return sorted(path.relative_to(ROOT).as_posix() for path in outermost)
+    """Return the test files that concern the changed files, with the likeliest to fail first."""
+    changed = find_tests(*(file for file in files if file.match(TESTS)))
+    related = {test for file in files for test in related_tests(file, changed)}
+    checks = find_tests(*CONSISTENCY_CHECKS) if any(map(is_source, files)) else set()
+    tests = dict.fromkeys([*sorted(changed), *sorted(related), *sorted(checks)])
+    return [test.relative_to(ROOT).as_posix() for test in tests]
 
 
-def start(*words):
+def start(words):
     print("+", *words, flush=True)
     return subprocess.Popen([sys.executable, "-m", *words], cwd=ROOT)
 
 
-def passes(tests):
-    """Run the checks. The plans run beside the tests."""
-    if start("ruff", "check", ".").wait() or start("ruff", "format", "--check", ".").wait():
+def all_pass(*commands):
+    """Run Python modules side by side. If one fails, interrupt the others."""
+    processes = [start(words) for words in commands]
+    try:
+        while True:
+            codes = {process.poll() for process in processes} - PASSED
+            if codes != {None}:
+                return not codes
+            time.sleep(0.1)
+    finally:
+        for process in processes:
+            # pytest needs SIGINT to stop its workers and their brokers
+            process.send_signal(signal.SIGINT if "pytest" in process.args else signal.SIGTERM)
+            process.wait()
+
+
+def passes(files):
+    if not all_pass(("ruff", "check", "."), ("ruff", "format", "--check", ".")):
         return False
-    with start("tests.simulation", "--replay", "single") as plans:
-        if tests:
-            code = start("pytest", "-x", "-n2", "-m", "not campaign", *tests).wait()
-            if code not in {pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED}:
-                plans.terminate()
-                return False
-        else:
-            print("no changed file has tests of its own")
-    return plans.returncode == 0
+    commands = []
+    if any(is_source(file) or file.is_relative_to("tests/simulation") for file in files):
+        commands.append(PLANS)
+    if tests := selection(files):
+        commands.append((*PYTEST, *tests))
+    else:
+        print("no changed file has tests of its own")
+    return all_pass(*commands)
 
 
 def main():
@@ -97,7 +164,7 @@ def main():
         files = changed_files(base)
     except (OSError, subprocess.CalledProcessError):
         parser.error(f"git cannot list the changes since {base}")
-    if not passes(selection(files)):
+    if not passes(files):
         sys.exit("the quick check has FAILED")
     print("the quick check has passed")
 
