@@ -1,8 +1,8 @@
 """An installed wheel works on this operating system.
 
-`.ci/windows` runs this file alone under Wine, and the GitHub workflow on Windows and macOS. It
-needs pytest, pytest-timeout and trustme. If SHARED_BACKUPS names a directory, the backup test
-leaves its backup there, and also restores the backups of other systems.
+`.ci/windows` runs this file alone under Wine, `.ci/arm` under qemu, and the nightly workflow on
+Windows, macOS and Arm. It needs pytest, pytest-timeout and trustme. If SHARED_BACKUPS names a
+directory, the backup test leaves its backup there, and also restores the backups of other systems.
 """
 
 import asyncio
