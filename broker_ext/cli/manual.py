@@ -66,7 +66,7 @@ ALIASES: Final = {
 
 
 def show(name: str | None) -> None:
-    """Print a page, an example file, or the page that best matches a keyword.
+    """Print a page, an example file, the changelog, or the page that best matches a keyword.
 
     Without a name, list the pages. Raises CannotOperate if nothing matches.
     """
@@ -79,7 +79,7 @@ def show(name: str | None) -> None:
         return
     page = name.lower().removesuffix(".md")
     page = ALIASES.get(page, page)
-    if page in PAGES:
+    if page in PAGES or page == "changelog":
         _print(page)
         return
     matches = _search(name)
@@ -128,7 +128,14 @@ def _contents(section: str) -> str:
 
 
 def _read(page: str) -> str:
-    return (_DOCS / f"{page}.md").read_text(encoding="utf-8")
+    file = _changelog() if page == "changelog" else _DOCS / f"{page}.md"
+    return file.read_text(encoding="utf-8")
+
+
+def _changelog() -> Path:
+    """Return the changelog, which is in the package in a wheel, and at the root in a checkout."""
+    packaged = _DOCS.parent / "CHANGELOG.md"
+    return packaged if packaged.is_file() else _DOCS.parents[1] / "CHANGELOG.md"
 
 
 def _examples() -> dict[str, Path]:
