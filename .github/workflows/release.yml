@@ -1,8 +1,11 @@
-# Builds the package, the site and the image, and keeps them as artifacts of the run.
-# This workflow publishes nothing.
-name: Build a release
+# Checks and builds the release that a tag names. RELEASING.md has the procedure.
+# A run that is started by hand is a dry run, and publishes nothing.
+name: Release
 
-on: workflow_dispatch
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -16,7 +19,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.13"
-      - run: .ci/package
+      - run: .ci/release "$TAG"
+        env:
+          TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
       - uses: actions/upload-artifact@v4
         with:
           name: package
@@ -41,3 +46,22 @@ jobs:
           name: image
           path: amqtt-durable.tar
           if-no-files-found: error
+
+  checks:
+    needs: package # a wrong version fails there within seconds
+    uses: ./.github/workflows/nightly.yml
+
+  publish:
+    if: github.event_name == 'push' && vars.PUBLISH_TO_PYPI == 'true'
+    needs: [package, image, checks]
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: pypi
+    permissions:
+      id-token: write # trusted publishing, which needs no stored token
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: package
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@release/v1

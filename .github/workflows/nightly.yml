@@ -1,0 +1,93 @@
+# The checks that take too long for a pull request. release.yml also runs them.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include: # the versions that pyproject.toml declares
+          - { python: "3.11", campaigns: true }
+          - { python: "3.12", campaigns: true }
+          - { python: "3.13", campaigns: true }
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init --shm-size 4g # the tests keep their stores in /dev/shm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # upgrade tests run a released commit
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.campaigns
+        run: .ci/run
+      - if: ${{ !matrix.campaigns }}
+        run: |
+          .ci/programs
+          python3 -m venv .venv && . .venv/bin/activate && pip install '.[test]' && pytest
+
+  seeds:
+    runs-on: ubuntu-latest
+    timeout-minutes: 40
+    strategy:
+      fail-fast: false
+      matrix:
+        kind: [single, crowd, bridge, shards, cluster]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install '.[test]'
+      - run: python -m tests.simulation --kind ${{ matrix.kind }} --minutes 20
+
+  emulated:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows, arm]
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v4
+      # Without micromamba, .ci/windows skips its tests, as it does in the job `tests`.
+      - if: matrix.system == 'windows'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/${{ matrix.system }}
+
+  portable:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-latest, ubuntu-24.04-arm]
+        python: ["3.11", "3.13"]
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install . pytest pytest-timeout trustme
+      - run: cp interop/portable.py "$RUNNER_TEMP"
+      # outside the checkout, so that the installed package is imported
+      - run: python -m pytest --timeout 300 portable.py
+        working-directory: ${{ runner.temp }}

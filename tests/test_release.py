@@ -1,0 +1,46 @@
+"""A release has one version everywhere, and includes its changelog."""
+
+import re
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from broker_ext.cli import app
+
+ROOT = Path(__file__).parents[1]
+
+
+@pytest.mark.parametrize(
+    ("changelog", "tag", "reason"),
+    [
+        ("## 1.2.0\n", "v1.3.0", "the first entry of CHANGELOG.md is '1.2.0'"),
+        ("## Unreleased\n\n## 1.3.0\n", "", "the first entry of CHANGELOG.md is 'Unreleased'"),
+        ("## 1.3.0\n", "v1.3.1", "the tag must be v1.3.0, not v1.3.1"),
+    ],
+)
+def test_versions_that_differ_stop_the_release(tmp_path, changelog, tag, reason):
+    (tmp_path / ".ci").mkdir()
+    script = shutil.copy(ROOT / ".ci" / "release", tmp_path / ".ci")
+    (tmp_path / "pyproject.toml").write_text('[project]\nversion = "1.3.0"\n')
+    (tmp_path / "CHANGELOG.md").write_text(f"# Changelog\n\n{changelog}")
+    ended = subprocess.run([script, tag], capture_output=True, text=True, check=False)
+    assert ended.returncode == 1
+    assert reason in ended.stderr
+
+
+@pytest.mark.parametrize("name", ["changelog", "CHANGELOG.md"])
+def test_docs_prints_the_changelog(name):
+    printed = CliRunner().invoke(app, ["docs", name]).output
+    assert printed == (ROOT / "CHANGELOG.md").read_text("utf-8")
+
+
+def test_the_image_is_built_from_every_file_that_the_wheel_includes():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    wheel = project["tool"]["hatch"]["build"]["targets"]["wheel"]
+    containerfile = (ROOT / "interop" / "deploy" / "Containerfile").read_text("utf-8")
+    copied = " ".join(re.findall(r"^COPY (.*) \S+$", containerfile, re.MULTILINE)).split()
+    assert {*wheel["packages"], *wheel["force-include"]} <= set(copied)
