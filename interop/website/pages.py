@@ -20,13 +20,14 @@ MANUAL = ROOT / "broker_ext" / "docs"
 RENAMED = {
     ROOT / "README.md": "index.md",
     ROOT / "CHANGELOG.md": "changelog.md",
+    ROOT / ".github" / "CONTRIBUTING.md": "contributing.md",
     ROOT / "DESIGN.md": "design.md",
     ROOT / "tests" / "README.md": "test-suite.md",
 }
 NAVIGATION = {
     **SECTIONS,
     "Reference": (*SECTIONS["Reference"], "command-line", "python-api"),
-    "Project": ("changelog", "design", "test-suite"),
+    "Project": ("changelog", "contributing", "design", "test-suite"),
 }
 
 _CODE_OR_LINK = re.compile(r"```.*?```|\]\((?P<path>[\w./-]+)(?=[#)])", re.DOTALL)
