@@ -229,7 +229,7 @@ class HistoryLimit:
         size = surplus(state.bytes, limits.bytes_max)
         with committer.deletions.pending():
             await committer.barrier()  # the store must know which messages were sent
-            dropped = await committer.delete(DropQos0(b"", messages, size))
+            dropped = (await committer.delete(DropQos0(b"", messages, size))).messages
             if dropped:
                 committer.deletions.note_qos0_drop(committer.head)
         self._metrics.drop(DropReason.RETENTION, dropped)

@@ -115,29 +115,33 @@ class SessionLimits:
 
     async def _bound(self, counted: CountedBacklog) -> None:
         """Recount a session's backlog, and drop QoS 0 messages or reset the session."""
-        while True:
-            owed = await self._consumers.recount(counted)
-            promised = owed.messages - owed.qos0_messages, owed.bytes - owed.qos0_bytes
-            if option := self._exceeded(*promised):
-                head = self._committer.head
-                await self._consumers.reset(counted.client_id, owed.oldest - 1, head, option)
-                return
-            if not await self._drop_qos0(counted.client_id, owed):
-                return
+        owed = await self._consumers.recount(counted)
+        promised = owed.messages - owed.qos0_messages, owed.bytes - owed.qos0_bytes
+        if option := self._exceeded(*promised):
+            head = self._committer.head
+            await self._consumers.reset(counted.client_id, owed.oldest - 1, head, option)
+        else:
+            await self._drop_qos0(counted.client_id, owed)
 
-    async def _drop_qos0(self, client_id: bytes, owed: ConsumerBacklog) -> bool:
+    async def _drop_qos0(self, client_id: bytes, owed: ConsumerBacklog) -> None:
+        """Drop the whole surplus of an offline session, in as many commits as that takes.
+
+        Counting a backlog costs time in proportion to the limit. The surplus is also proportional
+        to the limit, so the cost for each dropped message stays the same.
+        """
         messages = surplus(owed.messages, self._settings.max_held_messages)
         size = surplus(owed.bytes, self._settings.max_held_bytes)
         committer, sessions = self._committer, self._consumers.sessions
-        has_returned = client_id in sessions.owners or sessions.is_connecting(client_id)
-        # An online client could still receive messages that were counted as dropped.
-        if has_returned or not (messages or size):
-            return False
-        dropped = await committer.delete(DropQos0(client_id, messages, size))
-        if dropped:
+        while messages or size:
+            # An online client could still receive messages that were counted as dropped.
+            if client_id in sessions.owners or sessions.is_connecting(client_id):
+                return
+            dropped = await committer.delete(DropQos0(client_id, messages, size))
+            if not dropped.messages:
+                return
             committer.deletions.note_some(committer.head)
-        self._metrics.drop(DropReason.RETENTION, dropped)
-        return dropped > 0
+            self._metrics.drop(DropReason.RETENTION, dropped.messages)
+            messages, size = max(messages - dropped.messages, 0), max(size - dropped.bytes, 0)
 
     # ---------------------------------------------------------------------- deleted messages
 

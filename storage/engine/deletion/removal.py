@@ -29,7 +29,7 @@ from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Final, TypeAlias
 
-from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, DropQos0, Erase, Loss
+from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, DroppedQos0, DropQos0, Erase, Loss
 from storage.engine.consumers.records import (
     client_id_of,
     find,
@@ -420,7 +420,9 @@ def erase(txn: WriteTxn, writer: WriterState, op: Erase) -> int:
     return before - writer.counters.messages
 
 
-def drop_qos0(txn: WriteTxn, writer: WriterState, op: DropQos0, *, by_count: bool = False) -> int:
+def drop_qos0(
+    txn: WriteTxn, writer: WriterState, op: DropQos0, *, by_count: bool = False
+) -> DroppedQos0:
     """See storage.api.DropQos0.
 
     by_count: rank the filters only by their number of messages, as store formats up to 15 did.
@@ -434,11 +436,11 @@ def drop_qos0(txn: WriteTxn, writer: WriterState, op: DropQos0, *, by_count: boo
         # because the largest backlogs may contain no QoS 0.
         fullest = _fullest(txn, Measure.BYTES) | fullest
     queued = chain.from_iterable(_queued_qos0(txn, filter_id, 0) for filter_id in fullest)
-    offsets = _enough(queued, op)
+    offsets, size = _enough(queued, op)
     sent = removal.sent_qos0(offsets)
     removal.erase(offsets, is_loss=False)
     removal.close()
-    return max(before - writer.counters.messages - sent, 0)
+    return DroppedQos0(max(before - writer.counters.messages - sent, 0), size)
 
 
 def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
@@ -446,17 +448,17 @@ def _fullest(txn: WriteTxn, measure: Measure) -> dict[int, int]:
     return {filter_id: size for size, filter_id in islice(index.ranked(txn, measure), DROP_MAX)}
 
 
-def _drop_qos0_of_session(txn: WriteTxn, writer: WriterState, op: DropQos0) -> int:
+def _drop_qos0_of_session(txn: WriteTxn, writer: WriterState, op: DropQos0) -> DroppedQos0:
     if (record := find(txn, op.client_id)) is None:
-        return 0
+        return DroppedQos0()
     cursor = progress_of(txn, writer.journal, record).cursor
     starts = {
         filter_state: max(start_of(sub, cursor), record.qos0_after)
         for filter_state, sub in writer.filter_states.of(subscriptions_of(txn, record.id))
     }
-    offsets = _enough(merge(*(_queued_qos0(txn, one.id, starts[one]) for one in starts)), op)
+    offsets, size = _enough(merge(*(_queued_qos0(txn, one.id, starts[one]) for one in starts)), op)
     if not offsets:
-        return 0
+        return DroppedQos0()
     record.qos0_after = offsets[-1]
     writer.acquired.pop(record.id, None)
     txn.put(Space.CONSUMER, U64.pack(record.id), record.pack())
@@ -466,12 +468,12 @@ def _drop_qos0_of_session(txn: WriteTxn, writer: WriterState, op: DropQos0) -> i
     if before - writer.counters.messages < len(offsets):
         for filter_state in starts:
             CompactionTask.RELEASE.add(txn, filter_state.id)
-    return len(offsets)
+    return DroppedQos0(len(offsets), size)
 
 
-def _enough(entries: Iterable[IndexEntry], op: DropQos0) -> list[int]:
-    """Return the offsets of the first entries, until the operation's target or a limit is
-    reached."""
+def _enough(entries: Iterable[IndexEntry], op: DropQos0) -> tuple[list[int], int]:
+    """Return the offsets and the total size of the first entries, until the operation's target or a
+    limit is reached."""
     sizes: dict[int, int] = {}
     blocks: set[int] = set()
     size = 0
@@ -483,7 +485,7 @@ def _enough(entries: Iterable[IndexEntry], op: DropQos0) -> list[int]:
             break
         size += 0 if entry.offset in sizes else entry.bytes
         sizes[entry.offset] = entry.bytes
-    return sorted(sizes)
+    return sorted(sizes), size
 
 
 def _queued_qos0(txn: WriteTxn, filter_id: int, after: int) -> Iterator[IndexEntry]:

@@ -274,3 +274,21 @@ async def test_qos0_is_dropped_from_the_backlog_that_fills_the_limit(backend, li
         assert (await broker.store.log()).messages < 57
         assert (await broker.store.backlog(spared)).messages == count
         assert not broker.core.metrics.resets
+
+
+@pytest.mark.parametrize(("option", "limit"), [("messages", 320), ("bytes", 40_000)])
+async def test_one_count_of_a_backlog_drops_its_whole_surplus(backend, monkeypatch, option, limit):
+    monkeypatch.setattr("storage.engine.deletion.removal.DROP_MAX", 4)
+    async with running(backend, **{f"max_held_{option}": limit}) as broker:
+        await broker.offline_session(b"abandoned", b"#")
+        publisher = await broker.connect(b"publisher", clean=True)
+        await publisher.deliver(b"t", *[bytes(1000)] * 20, *[bytes(100)] * 380, qos=0)
+        await publisher.quiet()
+        counts, backlogs = [], broker.store.backlogs
+        monkeypatch.setattr(
+            broker.store, "backlogs", lambda *args: counts.append(args) or backlogs(*args)
+        )
+        await prune(broker)
+        assert len(counts) == 2  # the search, and the check before the first drop
+        kept = getattr(await broker.store.backlog(b"abandoned"), option)
+        assert 0.9 * limit < kept <= limit * 15 / 16

@@ -216,7 +216,7 @@ async def test_the_oldest_qos0_messages_are_dropped_and_no_others(db, client_id)
     await offline_session(db, b"dev", b"t")
     await db.append(*(message(b"t")._replace(qos=n % 2) for n in range(1, 9)))
     await compact(db)
-    assert await db.do(DropQos0(client_id, 3, 0)) == 3
+    assert (await db.do(DropQos0(client_id, 3, 0))).messages == 3
     assert await offsets(db) == [1, 3, 5, 7, 8]
     assert (await db.snapshot(b"dev")).loss is None
 

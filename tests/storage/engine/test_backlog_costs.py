@@ -230,9 +230,9 @@ async def test_dropping_qos0_reads_and_rewrites_little_of_a_long_backlog(
     await compact(db)
     monkeypatch.setattr(removal, "DROP_BLOCKS_MAX", 3)
     count_calls(monkeypatch, calls, IndexRow, "unpack")
-    assert await db.do(DropQos0(client_id, 100, 0)) == 3
+    assert (await db.do(DropQos0(client_id, 100, 0))).messages == 3
     assert calls["unpack"] < 10
-    assert await db.do(DropQos0(client_id, 100, 0)) == 2
+    assert (await db.do(DropQos0(client_id, 100, 0))).messages == 2
 
 
 async def test_a_fleet_under_keep_latest_looks_up_each_topic_once(db, calls, monkeypatch):
