@@ -376,7 +376,9 @@ class Group:
             if inflight.has_expired(self.committer.clock.now_ms()):
                 self._drop(inflight, DropReason.EXPIRED)
                 continue
-            member, fits, denied = self._choose(entry, inflight.forbidden)
+            member, fits, denied = self._choose(
+                entry, inflight.forbidden, is_stored=inflight.offset > 0
+            )
             if member is not None:
                 self.unassigned.remove(inflight)
                 self.assign(inflight, entry, member)
@@ -394,21 +396,24 @@ class Group:
                 self._too_large(entry, inflight)
 
     def _choose(
-        self, entry: Entry, denied: tuple[Member, ...] = ()
+        self, entry: Entry, denied: tuple[Member, ...] = (), *, is_stored: bool
     ) -> tuple[Member | None, bool, tuple[Member, ...]]:
         """Return the result of ``MemberBalancer.choose``, and the members that are denied.
 
-        After a crash, a QoS 2 message stays with the member for which the message was claimed. So
-        the ACL is checked before the claim, and not only when the message is sent.
+        The ACL is checked here, and not only when the message is sent. Otherwise later messages of
+        the topic would overtake the message on its way back from a denied member. And after a
+        crash, a QoS 2 message would stay with the denied member for which it was claimed.
+
+        is_stored: the message can be withheld for an offline member.
         """
         first, fits = self.balancer.choose(entry, denied)
-        if first is None or entry.qos < QOS or not self.router.checks_acl:
+        if first is None or not self.router.checks_acl:
             return first, fits, denied
         member: Member | None = first
         while member is not None and member.client.peer.is_denied(entry.topic):
             denied += (member,)
             member, fits = self.balancer.choose(entry, denied)
-        if fits or self._is_for_offline_member(entry):
+        if fits or (is_stored and self._is_for_offline_member(entry)):
             return member, fits, denied
         return first, True, denied  # nobody can receive the message; the member reports the denial
 
@@ -442,7 +447,7 @@ class Group:
     def _assign_new(self, entry: Entry) -> bool:
         """Assign a message of the history. Returns False if no member has send quota."""
         entry = self.groups.as_published(entry)
-        member, fits, denied = self._choose(entry)
+        member, fits, denied = self._choose(entry, is_stored=True)
         if member is not None:
             self.assign(GroupDelivery(self, entry.offset, entry), entry, member)
         elif denied or (not fits and self._awaits_member):
@@ -479,7 +484,7 @@ class Group:
             self._queue(entry, waits=waits)
             self.use_quota()
             return
-        member, fits = self.balancer.choose(entry)
+        member, fits, _ = self._choose(entry, is_stored=False)
         if member is not None:
             self.assign(self._new_delivery(entry, waits=waits), entry, member)
         elif not fits:

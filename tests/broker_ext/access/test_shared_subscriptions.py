@@ -211,3 +211,20 @@ async def test_only_shards_ask_a_plugin_who_may_receive_wildcards(options, user,
     view = SessionView()
     view.identify(user)
     assert await plugins.topics.ask_subscribe(view, JOBS) is may_join
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize("clean", [False, True])
+async def test_a_topic_that_only_one_member_may_read_stays_in_order(qos, clean):
+    write("passwd", users("worker", "helper"))
+    write("acl", WORKER + "user helper\ntopic read jobs/#\ntopic deny jobs/payroll\n")
+    async with deployed(access=ACCESS, max_inflight=5) as broker:
+        worker = await broker.login(b"worker", clean=clean)
+        helper = await broker.login(b"helper", clean=clean)
+        for member in (worker, helper):
+            await member.subscribe((JOBS, 2))
+        sender = await broker.login(b"worker", client_id=b"sender")
+        numbers = [b"%d" % number for number in range(20)]
+        await sender.deliver(b"jobs/payroll", *numbers, qos=qos)
+        assert await worker.payloads(20) == numbers
+        await helper.quiet()
