@@ -1,6 +1,7 @@
 """Reads a broker's YAML file, and refuses mistakes that PyYAML would silently accept.
 
-Examples are duplicate keys, and values that YAML reads as octal or base 60 numbers.
+Examples are duplicate keys, and values that YAML reads as octal or base 60 numbers. A file that
+is nested too deeply, or whose aliases expand too far, is refused before anything walks its values.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +20,13 @@ from broker_ext.config.text_files import read_text
 from broker_ext.config.validation import shown
 
 log = logging.getLogger("amqtt_durable")
+
+DEPTH_MAX: Final = 64
+"""How deeply lists and mappings may be nested. The plugin's own options need less than ten."""
+REPEATED_MAX: Final = 250_000
+"""How many values all aliases together may stand for."""
+VALUE_CHARACTERS: Final = 100
+"""A long text counts as one more value for each of this many characters."""
 
 _NUMBER_TAGS: Final = ("tag:yaml.org,2002:int", "tag:yaml.org,2002:float")
 _TEXT_TAG: Final = "tag:yaml.org,2002:str"
@@ -48,8 +57,11 @@ def read_config(
     """
     text = read_text(file)
     try:
+        _check_extent(text, loader)
         root = yaml.compose(text, loader)
         loaded = yaml.load(text, loader)  # noqa: S506 - FullLoader only where amqtt has used it
+    except _TooLargeError as error:
+        raise ValueError(f"{file}:{error}") from None
     except yaml.MarkedYAMLError as error:  # its text quotes the line, which may hold a secret
         line = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
         hint = _QUOTES_HINT if _fails_at_a_reference(text, error.problem_mark) else ""
@@ -92,6 +104,56 @@ def our_options(config: dict[str, Any]) -> dict[str, Any]:
     return {}
 
 
+class _TooLargeError(Exception):
+    """The YAML exceeds a limit. The text is a line number, a colon and the problem."""
+
+
+@dataclass(slots=True)
+class _Extent:
+    """The size of a node, with its aliases expanded.
+
+    values: how many scalars, lists and mappings the node consists of.
+    depth: how many levels of lists and mappings the node has.
+    """
+
+    values: int
+    depth: int
+
+
+def _check_extent(text: str, loader: type[yaml.SafeLoader | yaml.FullLoader]) -> None:
+    """Raise _TooLargeError for YAML that would exhaust the stack, the memory or the CPU.
+
+    Nine aliases of a list with nine aliases of a list, and so on, reach millions of values in a few
+    lines. The parser's events reveal this without recursion, and without expanding an alias.
+    """
+    anchors: dict[str | None, _Extent] = {}
+    parents = [_Extent(0, 0)]
+    repeated = 0
+    for event in yaml.parse(text, loader):
+        line = event.start_mark.line + 1
+        if isinstance(event, yaml.CollectionStartEvent):
+            anchors[event.anchor] = _Extent(1, 1)
+            parents.append(anchors[event.anchor])
+            child = _Extent(0, 0)
+        elif isinstance(event, yaml.CollectionEndEvent):
+            child = parents.pop()
+        elif isinstance(event, yaml.ScalarEvent):
+            child = anchors[event.anchor] = _Extent(1 + len(event.value) // VALUE_CHARACTERS, 0)
+        elif isinstance(event, yaml.AliasEvent) and event.anchor in anchors:
+            child = anchors[event.anchor]
+            repeated += child.values
+            if any(child is parent for parent in parents):
+                raise _TooLargeError(f"{line}: an alias refers to a section that contains it")
+        else:
+            continue
+        if repeated > REPEATED_MAX:
+            raise _TooLargeError(f"{line}: aliases repeat more than {REPEATED_MAX:,} values")
+        if len(parents) - 1 + child.depth > DEPTH_MAX:
+            raise _TooLargeError(f"{line}: the values are nested more than {DEPTH_MAX} levels deep")
+        parents[-1].values += child.values
+        parents[-1].depth = max(parents[-1].depth, child.depth + 1)
+
+
 def _fails_at_a_reference(text: str, mark: Any) -> bool:
     return mark is not None and mark.index > 0 and text.startswith("${", mark.index - 1)
 
@@ -106,7 +168,7 @@ def _values_with_references(root: yaml.Node) -> list[tuple[yaml.Node, yaml.Scala
             if isinstance(node, yaml.ScalarNode):
                 if node.tag == _TEXT_TAG and "${" in node.value:
                     found.append((parent, node))
-            elif node not in visited:  # aliases can make cycles
+            elif node not in visited:  # aliases share a node
                 visited.add(node)
                 collections.append(node)
     return found
@@ -152,7 +214,7 @@ class _Checker:
     def __init__(self, file: Path, *, is_expanded: bool = False) -> None:
         self._is_expanded = is_expanded
         self._file = file
-        self._visited: set[yaml.Node] = set()  # aliases can make cycles
+        self._visited: set[yaml.Node] = set()  # aliases share a node
 
     def check(self, node: yaml.Node, option: str, *, checks_numbers: bool) -> None:
         if node in self._visited:
