@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from broker_ext.admin import responses
 from broker_ext.broker import Broker
 from broker_ext.history.resume import is_blank
-from storage.api import Consumer, is_client
+from storage.api import UNCLAIMED, Consumer, is_client
 from storage.api.errors import RecordDamaged
 
 RECORDS_MAX: Final = 5000
@@ -66,7 +66,7 @@ class SessionScan:
             limit = READ_MAX
 
     async def _is_session(self, record: Consumer) -> bool:
-        if record.notice.is_reset:
+        if record.notice.is_reset and not _is_unused(record):
             self.budget -= SNAPSHOT_COST
         return await is_session(self.broker, record)
 
@@ -80,11 +80,18 @@ async def is_session(broker: Broker, record: Consumer) -> bool:
         return False
     if not record.notice.is_reset or record.client_id in broker.registry.owners:
         return True
+    if _is_unused(record):
+        return False
     try:
         snapshot = await broker.store.snapshot(record.client_id)
     except RecordDamaged:
         return True  # a damaged row exists, so the record is not empty
     return snapshot is not None and not is_blank(snapshot)
+
+
+def _is_unused(record: Consumer) -> bool:
+    """Return whether no connection has ever acquired a record, so the record must be empty."""
+    return record.user == UNCLAIMED and not any(record.incarnation)
 
 
 @dataclass(slots=True)

@@ -44,7 +44,9 @@ class Updates:
         self._operations = operations
         self._clock = operations.clock
         self._parts = {
-            name: CachedAnswer(self._clock, partial(self._call, *call))
+            name: CachedAnswer(
+                self._clock, partial(self._first_rows if name == "sessions" else self._call, *call)
+            )
             for name, call in SHOWN.items()
         }
         self._state: dict[str, Any] = {}
@@ -103,6 +105,17 @@ class Updates:
             self._answering = answering
             for part in self._parts.values():
                 part.outdate()
+
+    async def _first_rows(self, operation: str, arguments: dict[str, Any]) -> Any:
+        """Join pages until they have ``limit`` rows. The ids of deleted sessions can fill pages."""
+        rows: list[Any] = []
+        asked = arguments
+        while (page := await self._call(operation, asked)) is not None:
+            rows += page[operation]
+            asked = {"after": page["next"], "limit": arguments["limit"] - len(rows)}
+            if not page["next"] or asked["limit"] <= 0:
+                return {**page, operation: rows}
+        return None
 
     async def _call(self, operation: str, arguments: dict[str, Any]) -> Any:
         _, answer = await self._operations.answer(

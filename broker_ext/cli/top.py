@@ -27,6 +27,8 @@ from broker_ext.cli.tables import Table, wrapped
 from broker_ext.system.terminal import keyboard
 
 ROWS_MAX: Final = 100
+PAGES_MAX: Final = 20
+"""How many pages of sessions one frame requests. Each page passes up to 5,000 client ids."""
 
 
 def run(data: Path, *, is_once: bool, pause_s: float) -> None:
@@ -87,7 +89,7 @@ def _frame(
     ]
     lines += [Text(), *_shard_lines(data, console.width)]
     limit = min(max(console.height - len(lines) - 1, 1), ROWS_MAX)
-    sessions = call(data, "sessions", limit=limit)["sessions"]
+    sessions = _first_sessions(data, limit)
     rows = [views.cells(session) for session in sessions]
     table = Table(views.COLUMNS, rows, console.width)
     lines += [Text(line, "bold") for line in table.heading()]
@@ -95,6 +97,18 @@ def _frame(
         style = "red" if views.is_at_risk(session) else "yellow" if session["problems"] else ""
         lines += [Text(line, style) for line in table.lines(cells, views.notes(session))]
     return Group(*lines)
+
+
+def _first_sessions(data: Path, limit: int) -> list[Any]:
+    """Return the first rows of the session list. The ids of deleted sessions can fill pages."""
+    rows: list[Any] = []
+    after = ""
+    for _ in range(PAGES_MAX):
+        page = call(data, "sessions", after=after, limit=limit - len(rows))
+        rows += page["sessions"]
+        if len(rows) >= limit or not (after := page["next"]):
+            break
+    return rows
 
 
 def _shard_lines(data: Path, width: int) -> list[Text]:

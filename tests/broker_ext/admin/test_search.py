@@ -5,8 +5,12 @@ from __future__ import annotations
 import pytest
 
 from broker_ext.admin import session_scan
+from broker_ext.admin.catalog import OPERATIONS
+from broker_ext.admin.operations import Operations
 from broker_ext.admin.session_scan import session_counts
 from broker_ext.admin.sessions import session, sessions
+from broker_ext.admin.updates import Updates
+from tests.broker_ext.admin.control_socket import command, controlled
 
 
 async def found(broker, limit=100, **query):
@@ -98,3 +102,30 @@ async def test_a_session_has_the_address_of_its_last_connection(broker):
     assert (await session(broker.core, client_id="device"))["address"] == address
     await broker.restart()
     assert (await session(broker.core, client_id="device"))["address"] == ""
+
+
+@pytest.mark.unix_socket
+async def test_the_dashboard_and_top_list_the_sessions_behind_pages_of_deleted_ids(
+    broker, records_read, tmp_path
+):
+    for number in range(40):
+        await broker.offline_session(b"app-%d" % number, b"news")
+        await broker.core.forget(b"app-%d" % number)
+    names = ["aaa", "dev-1", "dev-2"]
+    for name in names:
+        await broker.offline_session(name.encode(), b"cmd")
+    async with controlled(broker, tmp_path):
+        top = (await command(tmp_path, "top", "--once")).output
+    assert [name for name in names if name in top] == names
+    updates = Updates(Operations(broker.core, OPERATIONS))
+    page = await anext(one["sessions"] async for one in updates.stream() if "sessions" in one)
+    await updates.stop()
+    assert ([row["client_id"] for row in page["sessions"]], page["next"]) == (names, "")
+
+
+async def test_a_deleted_id_costs_a_search_no_more_than_a_session(broker, records_read):
+    for number in range(5):
+        await broker.offline_session(b"app-%d" % number, b"news")
+        await broker.core.forget(b"app-%d" % number)
+    await broker.offline_session(b"dev", b"cmd")
+    assert [row["client_id"] for row in (await sessions(broker.core))["sessions"]][-1:] == ["dev"]
