@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
 from storage.api.expiry import APPLIED_EXPIRY, NEVER_S, ChangeExpiry
 from storage.commit.committer import Committer
+
+log = logging.getLogger("amqtt_durable")
 
 CHANGE_MAX: Final = 500
 """How many consumers one transaction examines."""
@@ -19,6 +22,11 @@ class ExpiryOption:
         self._option_s = NEVER_S if interval_s is None else interval_s
         # an interval of 0 would delete every session at the start
         self._is_due = interval_s != 0
+        if interval_s == 0:
+            log.warning(
+                "session_expiry_interval is 0, so every session ends with its connection and no "
+                "messages are queued for it; for sessions that never expire, remove the option"
+            )
 
     async def apply(self) -> None:
         """Give the stored sessions this interval, unless they have it already.
