@@ -105,9 +105,8 @@ async def test_a_session_has_the_address_of_its_last_connection(broker):
 
 
 @pytest.mark.unix_socket
-async def test_the_dashboard_and_top_list_the_sessions_behind_pages_of_deleted_ids(
-    broker, records_read, tmp_path
-):
+@pytest.mark.usefixtures("records_read")
+async def test_the_dashboard_and_top_list_sessions_behind_pages_of_deleted_ids(broker, tmp_path):
     for number in range(40):
         await broker.offline_session(b"app-%d" % number, b"news")
         await broker.core.forget(b"app-%d" % number)
@@ -123,7 +122,8 @@ async def test_the_dashboard_and_top_list_the_sessions_behind_pages_of_deleted_i
     assert ([row["client_id"] for row in page["sessions"]], page["next"]) == (names, "")
 
 
-async def test_a_deleted_id_costs_a_search_no_more_than_a_session(broker, records_read):
+@pytest.mark.usefixtures("records_read")
+async def test_a_deleted_id_costs_a_search_no_more_than_a_session(broker):
     for number in range(5):
         await broker.offline_session(b"app-%d" % number, b"news")
         await broker.core.forget(b"app-%d" % number)
