@@ -12,7 +12,7 @@ from collections import deque
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD
+from broker_ext.wire import PUBACK_HEAD, PUBREC_HEAD, two_bytes
 
 BREAKS_MAX: Final = 8
 TIMEOUT_S: Final = 60.0
@@ -135,4 +135,4 @@ class Downloads:
         self._has_answered_ahead = download is not None
         if download is None:
             return b""
-        return (PUBACK_HEAD if download.qos == 1 else PUBREC_HEAD) + PACKET_ID[download.packet_id]
+        return (PUBACK_HEAD if download.qos == 1 else PUBREC_HEAD) + two_bytes(download.packet_id)

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
-from broker_ext.wire import PACKET_ID, PUBREL_HEAD
+from broker_ext.wire import PUBREL_HEAD, two_bytes
 
 RELEASES_MAX: Final = 4096
 """The limit of PUBRELs in flight. Releasing all packet ids takes 16 round trips."""
@@ -67,7 +67,7 @@ class IdRelease:
         self.awaited = set(islice(self._ids.unreleased, RELEASES_MAX))
         if self.awaited:
             self._ids.failures += 1  # reset by the first PUBCOMP
-            self._write(b"".join(PUBREL_HEAD + PACKET_ID[one] for one in sorted(self.awaited)))
+            self._write(b"".join(PUBREL_HEAD + two_bytes(one) for one in sorted(self.awaited)))
 
     def completed(self, packet_id: int) -> None:
         """Handle a PUBCOMP, and send the next PUBRELs once the current round is complete."""

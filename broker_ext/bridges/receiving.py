@@ -18,7 +18,7 @@ from broker_ext.bridges.parts import BridgeParts
 from broker_ext.bridges.reading import RefusedPublish
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.session import Session
-from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Property, Publish
+from broker_ext.wire import PUBACK_HEAD, PUBREC_HEAD, Property, Publish, two_bytes
 from storage.api import RETAINED, Entry
 from storage.api.outbox import Failure
 
@@ -233,4 +233,4 @@ class BridgeReceiver:
     def _acknowledge(self, packet: Publish | RefusedPublish) -> None:
         if packet.packet_id:
             head = PUBACK_HEAD if packet.qos == 1 else PUBREC_HEAD
-            self._publisher.answer(head + PACKET_ID[packet.packet_id])
+            self._publisher.answer(head + two_bytes(packet.packet_id))

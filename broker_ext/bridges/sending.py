@@ -28,7 +28,6 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
     FOUR,
-    PACKET_ID,
     Property,
     Puback,
     Pubcomp,
@@ -37,6 +36,7 @@ from broker_ext.wire import (
     UnencodablePacket,
     properties_field,
     publish_head,
+    two_bytes,
 )
 from storage.api import RECEIVED, RETAINED, Entry
 from storage.api.outbox import Failure
@@ -226,7 +226,7 @@ class BridgeSender:
         if topic is None or entry.origin == self._options.session_id:
             self._give_up(message, Failure.REJECTED, "no pattern sends it")
             return False
-        body = PACKET_ID[message.packet_id] if message.packet_id else b""
+        body = two_bytes(message.packet_id) if message.packet_id else b""
         if self._options.version == 5:
             properties = entry.properties
             if entry.expires_ms:  # send the remaining lifetime [MQTT5-3.3.2-6]

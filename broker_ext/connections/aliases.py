@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from broker_ext.wire import PACKET_ID, MalformedPacket, Property, ProtocolError, Reason
+from broker_ext.wire import MalformedPacket, Property, ProtocolError, Reason, two_bytes
 
 ALIASES_MAX: Final = 64
 """The most aliases that the broker uses for one client, however many the client permits (P12)."""
@@ -75,7 +75,7 @@ class Aliases:
             alias = found[0]
             topics[topic] = (alias, self._sent)
             topics.move_to_end(topic)
-            return b"", _ALIAS + PACKET_ID[alias]
+            return b"", _ALIAS + two_bytes(alias)
         if len(topic) < TOPIC_BYTES_MIN or not self._alias_maximum:
             return topic, b""
         if len(topics) < self._alias_maximum:
@@ -87,4 +87,4 @@ class Aliases:
                 return topic, b""
             del topics[oldest]
         topics[topic] = (alias, self._sent)
-        return topic, _ALIAS + PACKET_ID[alias]
+        return topic, _ALIAS + two_bytes(alias)

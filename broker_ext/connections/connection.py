@@ -46,7 +46,6 @@ from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import (
-    PACKET_ID,
     Connack,
     Connect,
     Decoder,
@@ -59,6 +58,7 @@ from broker_ext.wire import (
     encode,
     publish_head,
     return_code,
+    two_bytes,
     valid_reason,
 )
 from broker_ext.wire.kinds import CONNACK
@@ -406,7 +406,7 @@ class Connection(asyncio.Protocol):
         payload = entry.payload
         if self.first_message is None and qos:
             self.first_message = FirstMessage(topic, len(payload), entry.offset, packet_id)
-        fields = PACKET_ID[packet_id] if qos else b""
+        fields = two_bytes(packet_id) if qos else b""
         if self.mqtt5 is not None:
             now_ms = self.registry.committer.clock.now_ms() if entry.expires_ms else 0
             topic, properties = self.mqtt5.head_and_properties(entry, identifiers, now_ms)

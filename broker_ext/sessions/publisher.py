@@ -11,7 +11,6 @@ import asyncio
 
 from broker_ext.sessions.client import Client
 from broker_ext.wire import (
-    PACKET_ID,
     PUBACK_HEAD,
     PUBCOMP_HEAD,
     PUBREC_HEAD,
@@ -20,6 +19,7 @@ from broker_ext.wire import (
     Pubrec,
     Reason,
     encode,
+    two_bytes,
 )
 from storage.api import Snapshot
 
@@ -116,7 +116,7 @@ class Publisher:
             data = (
                 encode_answer(1, packet_id, reason)
                 if reason
-                else PUBACK_HEAD + PACKET_ID[packet_id]
+                else PUBACK_HEAD + two_bytes(packet_id)
             )
             self.peer.acknowledge(data, stored=stored)
             return
@@ -126,7 +126,7 @@ class Publisher:
                 fingerprint = self.fingerprints.of(packet_id, topic, payload)
                 self.record.receive_inbound(packet_id, fingerprint)
                 stored = True
-        data = encode_answer(2, packet_id, reason) if reason else PUBREC_HEAD + PACKET_ID[packet_id]
+        data = encode_answer(2, packet_id, reason) if reason else PUBREC_HEAD + two_bytes(packet_id)
         self.peer.acknowledge(data, stored=stored)
 
     def unstored_retained(self) -> asyncio.Future[None] | None:
@@ -186,4 +186,4 @@ class Publisher:
             if self.record is not None:
                 self.record.release_inbound(packet_id)
                 stored = True
-        self.peer.acknowledge(PUBCOMP_HEAD + PACKET_ID[packet_id], stored=stored)
+        self.peer.acknowledge(PUBCOMP_HEAD + two_bytes(packet_id), stored=stored)

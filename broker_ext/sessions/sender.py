@@ -35,7 +35,7 @@ from broker_ext.history.record import FETCH_MAX
 from broker_ext.metrics.counters import DropReason
 from broker_ext.routing.options import Options
 from broker_ext.sessions.client import ONLINE, Client
-from broker_ext.wire import PACKET_ID, PUBREL_HEAD, variable_length
+from broker_ext.wire import PUBREL_HEAD, two_bytes, variable_length
 from storage.api import AT_MOST_ONCE, RETAINED, RETAINED_COPY, Entry, is_client
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import DeadLetter, Failure
@@ -306,7 +306,7 @@ class Sender:
 
     def pubrel(self, packet_id: int) -> None:
         self._has_moved = True
-        self._client.peer.write(PUBREL_HEAD + PACKET_ID[packet_id])
+        self._client.peer.write(PUBREL_HEAD + two_bytes(packet_id))
 
     # ------------------------------------------------------------------------------ QoS 0
 

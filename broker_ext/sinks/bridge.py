@@ -32,7 +32,6 @@ from broker_ext.sessions.connack import IS_BRIDGE
 from broker_ext.sinks.dispatcher import Outgoing, SendResult
 from broker_ext.wire import (
     FOUR,
-    PACKET_ID,
     PUBREL_HEAD,
     Connect,
     Packet,
@@ -45,6 +44,7 @@ from broker_ext.wire import (
     UnencodablePacket,
     properties_field,
     publish_head,
+    two_bytes,
 )
 from storage.api import RETAINED
 from storage.api.outbox import Failure
@@ -282,7 +282,7 @@ class BridgeSinkSender:
     def _packet(self, inflight: _BridgeMessage) -> bytes:
         """Encode the PUBLISH of a message, or its PUBREL. Raises UnencodablePacket."""
         if inflight.is_received:
-            return PUBREL_HEAD + PACKET_ID[inflight.packet_id]
+            return PUBREL_HEAD + two_bytes(inflight.packet_id)
         settings, message = self._settings, inflight.outgoing.message
         if not inflight.is_resent:
             inflight.packet_id = self._free_id()
@@ -297,7 +297,7 @@ class BridgeSinkSender:
         qos = min(message.qos or 1, self._limits.qos_max)
         first = 0x30 | inflight.is_resent << 3 | qos << 1 | is_retained
         topic = settings.topic_prefix.encode() + message.topic
-        data = publish_head(first, topic, 2 + len(rest)) + PACKET_ID[inflight.packet_id] + rest
+        data = publish_head(first, topic, 2 + len(rest)) + two_bytes(inflight.packet_id) + rest
         if 0 < self._limits.packet_bytes_max < len(data):
             raise UnencodablePacket("it exceeds the remote broker's Maximum Packet Size")
         return data
@@ -319,7 +319,7 @@ class BridgeSinkSender:
         is_known = inflight.is_resent and packet.reason == Reason.PACKET_IDENTIFIER_IN_USE
         if isinstance(packet, Pubrec) and (packet.reason < 0x80 or is_known):
             inflight.is_received = True
-            self._write(PUBREL_HEAD + PACKET_ID[packet.packet_id])
+            self._write(PUBREL_HEAD + two_bytes(packet.packet_id))
             return
         del self._in_flight[packet.packet_id]
         self._losses = 0

@@ -3,14 +3,15 @@
 Invalid input raises MalformedPacket, and a value that is out of range raises UnencodablePacket.
 """
 
+from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
 from broker_ext.wire.errors import MalformedPacket, ProtocolError, UnencodablePacket
 from broker_ext.wire.names import check_text
 
-PACKET_ID: Final[tuple[bytes, ...]] = tuple(map(Struct(">H").pack, range(65_536)))
-"""Every two byte number, big-endian: an acknowledgement is `PUBACK_HEAD + PACKET_ID[id]`."""
+two_bytes: Final[Callable[[int], bytes]] = Struct(">H").pack
+"""Encodes a number that is known to fit, big-endian: a PUBACK is `PUBACK_HEAD + two_bytes(id)`."""
 
 BYTE: Final[tuple[bytes, ...]] = tuple(bytes((number,)) for number in range(256))
 """Every byte; below 128 it is also that number as a Variable Byte Integer."""
@@ -134,7 +135,7 @@ def two(number: int) -> bytes:
     """Return a Two Byte Integer."""
     if not 0 <= number <= 65_535:
         raise UnencodablePacket(f"{number} does not fit into two bytes")
-    return PACKET_ID[number]
+    return two_bytes(number)
 
 
 def four(number: int) -> bytes:
@@ -148,11 +149,11 @@ def packet_id(number: int) -> bytes:
     """Return a packet identifier, 1..65535 [MQTT-2.3.1-1]."""
     if not 1 <= number <= 65_535:
         raise UnencodablePacket(f"{number} is no packet identifier")
-    return PACKET_ID[number]
+    return two_bytes(number)
 
 
 def binary(data: bytes) -> bytes:
     """Return binary data or an encoded string with its two byte length before it."""
     if len(data) > 65_535:
         raise UnencodablePacket("a field is longer than 65535 bytes")
-    return PACKET_ID[len(data)] + data
+    return two_bytes(len(data)) + data

@@ -11,7 +11,6 @@ from typing import Final
 
 from broker_ext.wire import (
     DISCONNECT,
-    PACKET_ID,
     PUBACK_HEAD,
     PUBCOMP_HEAD,
     PUBREC_HEAD,
@@ -23,6 +22,7 @@ from broker_ext.wire import (
     Subscribe,
     SubscribeFilter,
     encode,
+    two_bytes,
 )
 from interop.bench.packets import PACKET_IDS, BadStream, Got, Shape, acks_of
 
@@ -212,7 +212,7 @@ def publish(
         ended = time.monotonic()
         latencies += [ended - sent_at[i] for first, _, i in acks if first == done]
         if done == 0x70:
-            link.send(b"".join(PUBREL_HEAD + PACKET_ID[i] for first, _, i in acks if first == 0x50))
+            link.send(b"".join(PUBREL_HEAD + two_bytes(i) for first, _, i in acks if first == 0x50))
     return Published(sent, len(latencies), began, ended, sorted(latencies))
 
 
@@ -309,7 +309,7 @@ class _Qos1:
 
     def feed(self, data: bytes) -> tuple[list[Got], bytes]:
         got, self._rest = self._shape.read(self._rest + data)
-        return got, b"".join([PUBACK_HEAD + PACKET_ID[g.packet_id] for g in got])
+        return got, b"".join([PUBACK_HEAD + two_bytes(g.packet_id) for g in got])
 
 
 class _Qos2:
@@ -329,7 +329,7 @@ class _Qos2:
         answer: list[bytes] = []
         for packet in self._decoder.feed(data):
             if isinstance(packet, Publish):
-                answer.append(PUBREC_HEAD + PACKET_ID[packet.packet_id])
+                answer.append(PUBREC_HEAD + two_bytes(packet.packet_id))
                 if packet.packet_id in self._in_flight:
                     continue  # sent again within its handshake: no second delivery
                 self._in_flight.add(packet.packet_id)
@@ -338,7 +338,7 @@ class _Qos2:
                 got.append(Got(0x30 | packet.flags, packet.packet_id, sequence, stamp_us))
             elif isinstance(packet, Pubrel):
                 self._in_flight.discard(packet.packet_id)
-                answer.append(PUBCOMP_HEAD + PACKET_ID[packet.packet_id])
+                answer.append(PUBCOMP_HEAD + two_bytes(packet.packet_id))
             else:
                 raise BadStream(type(packet).__name__)
         if self._decoder.error is not None:

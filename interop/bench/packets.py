@@ -8,7 +8,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
-from broker_ext.wire import PACKET_ID, publish_head
+from broker_ext.wire import publish_head, two_bytes
 
 PACKET_IDS: Final = 65_535
 PAYLOAD_BYTES_MIN: Final = 16
@@ -50,7 +50,7 @@ class Shape:
 
     def packet(self, sequence: int, stamp_us: int = 0) -> bytes:
         """Write a PUBLISH; its packet id follows from its sequence number."""
-        packet_id = PACKET_ID[sequence % PACKET_IDS + 1]
+        packet_id = two_bytes(sequence % PACKET_IDS + 1)
         return b"".join((self._head, packet_id, self.payload(sequence, stamp_us)))
 
     def payload(self, sequence: int, stamp_us: int = 0) -> bytes:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
-from broker_ext.wire import PACKET_ID, PUBACK_HEAD
+from broker_ext.wire import PUBACK_HEAD, two_bytes
 from interop.bench.brokers import Broker
 from interop.bench.client import (
     HOST,
@@ -350,7 +350,7 @@ def _read(sock: socket.socket, client: _Client, shape: Shape) -> list[int]:
     got, rest = shape.read(bytes(client.data))
     client.data[:] = rest
     if got:
-        sock.send(b"".join([PUBACK_HEAD + PACKET_ID[g.packet_id] for g in got]))
+        sock.send(b"".join([PUBACK_HEAD + two_bytes(g.packet_id) for g in got]))
     return [g.sequence for g in got]
 
 

@@ -19,7 +19,7 @@ from broker_ext.sessions.publisher import Publisher, encode_answer
 from broker_ext.shards.log.dates import shift_ms
 from broker_ext.shards.log.records import LoggedMessage
 from broker_ext.shards.log.writer import PendingRecord, SharedLogWriter
-from broker_ext.wire import PACKET_ID, PUBACK_HEAD, PUBREC_HEAD, Publish, Reason
+from broker_ext.wire import PUBACK_HEAD, PUBREC_HEAD, Publish, Reason, two_bytes
 from storage.api import RETAINED, Snapshot
 
 
@@ -59,7 +59,7 @@ class ShardPublisher(Publisher):
         properties: bytes = b"",
     ) -> None:
         if qos == 2 and packet_id in self.inbound:  # a repetition [MQTT-4.3.3-2]
-            self._answer_in_order(self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id])
+            self._answer_in_order(self._send_after_commit, PUBREC_HEAD + two_bytes(packet_id))
             return
         if not self._takes(topic) or (
             retain and qos and self._is_refused(topic, payload, properties)
@@ -80,14 +80,14 @@ class ShardPublisher(Publisher):
             return
         self._answering = unwritten
         if qos == 1:
-            unwritten.answers.append((self._send, PUBACK_HEAD + PACKET_ID[packet_id]))
+            unwritten.answers.append((self._send, PUBACK_HEAD + two_bytes(packet_id)))
             return
         self.inbound.add(packet_id)
         if (record := self.record) is not None:
             owner = self.client_id, record.consumer_id, record.incarnation
             unwritten.contents.packet_ids.append((*owner, packet_id))
             unwritten.contents.fingerprints.append(self.fingerprints.of(packet_id, topic, payload))
-        unwritten.answers.append((self._send_after_commit, PUBREC_HEAD + PACKET_ID[packet_id]))
+        unwritten.answers.append((self._send_after_commit, PUBREC_HEAD + two_bytes(packet_id)))
 
     def _is_refused(self, topic: bytes, payload: bytes, properties: bytes) -> bool:
         """Return whether to refuse a retained message over the limit, which needs MQTT 5."""
@@ -104,7 +104,7 @@ class ShardPublisher(Publisher):
             return
         self.router.metrics.drop(DropReason.PUBLISH_DENIED)
         if qos:
-            self.answer((PUBACK_HEAD if qos == 1 else PUBREC_HEAD) + PACKET_ID[packet_id])
+            self.answer((PUBACK_HEAD if qos == 1 else PUBREC_HEAD) + two_bytes(packet_id))
 
     def unstored_retained(self) -> asyncio.Future[None] | None:
         record = self._last_retained

@@ -13,7 +13,7 @@ from collections.abc import Collection
 from functools import cache
 from typing import Final
 
-from broker_ext.wire import DISCONNECT, PACKET_ID, PUBACK_HEAD, Connect, encode, publish_head
+from broker_ext.wire import DISCONNECT, PUBACK_HEAD, Connect, encode, publish_head, two_bytes
 from interop.bench.client import HOST, USER, Lost, subscribe_packet
 from interop.bench.packets import PACKET_IDS
 
@@ -32,7 +32,7 @@ def _noise(size: int) -> memoryview:
 
 
 def _packet_id(number: int) -> bytes:
-    return PACKET_ID[number % PACKET_IDS + 1]
+    return two_bytes(number % PACKET_IDS + 1)
 
 
 class BulkClient:

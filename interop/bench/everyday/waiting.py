@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from functools import partial
 from typing import Final, TypeAlias
 
-from broker_ext.wire import PACKET_ID, PUBCOMP_HEAD, PUBREC_HEAD, PUBREL_HEAD
+from broker_ext.wire import PUBCOMP_HEAD, PUBREC_HEAD, PUBREL_HEAD, two_bytes
 from interop.bench.brokers import Broker, fresh, kind_of_store, of_checkout
 from interop.bench.client import HOST, Link, make_sessions
 from interop.bench.everyday.traffic import publish_randomly
@@ -54,13 +54,13 @@ def _qos2(broker: Broker, _: Fleet) -> Iterator[Round]:
 
     def one_round() -> None:
         meter.send(shape.packet(0))
-        expect(meter, PUBREC_HEAD + PACKET_ID[1])
-        meter.send(PUBREL_HEAD + PACKET_ID[1])
+        expect(meter, PUBREC_HEAD + two_bytes(1))
+        meter.send(PUBREL_HEAD + two_bytes(1))
         (message,), _ = shape.read(backend.take(shape.packet_bytes))
-        backend.send(PUBREC_HEAD + PACKET_ID[message.packet_id])
-        expect(backend, PUBREL_HEAD + PACKET_ID[message.packet_id])
-        backend.send(PUBCOMP_HEAD + PACKET_ID[message.packet_id])
-        expect(meter, PUBCOMP_HEAD + PACKET_ID[1])
+        backend.send(PUBREC_HEAD + two_bytes(message.packet_id))
+        expect(backend, PUBREL_HEAD + two_bytes(message.packet_id))
+        backend.send(PUBCOMP_HEAD + two_bytes(message.packet_id))
+        expect(meter, PUBCOMP_HEAD + two_bytes(1))
 
     with meter.sock, backend.sock:
         yield one_round

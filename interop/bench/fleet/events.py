@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from typing import Any, Final, NamedTuple
 
-from broker_ext.wire import PACKET_ID, PUBACK_HEAD, Decoder, Publish
+from broker_ext.wire import PUBACK_HEAD, Decoder, Publish, two_bytes
 from interop.bench.brokers import Kind, fresh, kind_of_store
 from interop.bench.client import Lost
 from interop.bench.fleet.load import Client, Fleet, raise_file_limit
@@ -55,7 +55,7 @@ class _Listener(Client):
         self.events += len(ids)
         self.answers_due -= len(packets) - len(ids)
         self._fleet.answers_due -= len(packets) - len(ids)
-        self._socket.sendall(b"".join(PUBACK_HEAD + PACKET_ID[one] for one in ids))
+        self._socket.sendall(b"".join(PUBACK_HEAD + two_bytes(one) for one in ids))
 
 
 class _Run:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import Final, cast
 
-from broker_ext.wire import DISCONNECT, PACKET_ID, PUBACK_HEAD, Connect, encode, publish_head
+from broker_ext.wire import DISCONNECT, PUBACK_HEAD, Connect, encode, publish_head, two_bytes
 from interop.bench.client import HOST, USER, Lost, subscribe_packet
 from interop.bench.packets import PACKET_IDS
 
@@ -92,7 +92,7 @@ class Client:
         head = publish_head(0x30 | qos << 1 | retain, topic, 2 * qos + PAYLOAD_BYTES)
         stamp = _STAMP.pack(device, fleet.published, time.monotonic())
         noise = os.urandom(PAYLOAD_BYTES - _STAMP.size)
-        packet_id = PACKET_ID[self._sent % PACKET_IDS + 1] if qos else b""
+        packet_id = two_bytes(self._sent % PACKET_IDS + 1) if qos else b""
         self._ask(head + packet_id + stamp + noise, answers=qos)
 
     def read(self) -> None:

@@ -5,7 +5,6 @@ import tracemalloc
 import pytest
 
 from broker_ext.wire import (
-    PACKET_ID,
     PUBACK_HEAD,
     Auth,
     Connack,
@@ -20,6 +19,7 @@ from broker_ext.wire import (
     UnencodablePacket,
     encode,
     publish_head,
+    two_bytes,
     valid_filter,
     variable_length,
 )
@@ -200,12 +200,12 @@ def test_qos_retain_and_dup_are_read_from_the_publish_flags() -> None:
 @pytest.mark.parametrize("payload_bytes", [0, 100, 120, 121, 200, 16_379, 70_000, 2_097_150])
 def test_publish_head_agrees_with_encode(payload_bytes: int) -> None:
     payload = bytes(payload_bytes)
-    raw = publish_head(0x32, b"a/b", 2 + payload_bytes) + PACKET_ID[7] + payload
+    raw = publish_head(0x32, b"a/b", 2 + payload_bytes) + two_bytes(7) + payload
     assert raw == encode(Publish(2, b"a/b", 7, payload))
 
 
 def test_puback_constants_and_connack_have_the_specified_bytes() -> None:
-    assert PUBACK_HEAD + PACKET_ID[515] == b"\x40\x02\x02\x03"
+    assert PUBACK_HEAD + two_bytes(515) == b"\x40\x02\x02\x03"
     assert encode(Connack(True)) == b"\x20\x02\x01\x00"
     assert encode(Connack(False, 5)) == b"\x20\x02\x00\x05"
 
