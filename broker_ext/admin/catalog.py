@@ -19,6 +19,7 @@ from broker_ext.admin import (
     outbox,
     overview,
     rekey,
+    session_changes,
     sessions,
     shards,
     users,
@@ -51,8 +52,8 @@ _DECLARED: Final = (
     Declaration(session_counts, all_sessions.session_counts),
     Declaration(problems, all_sessions.problems),
     Declaration(sessions.kick, all_sessions.kick, writes=True),
-    Declaration(sessions.assign, all_sessions.assign, writes=True),
-    Declaration(sessions.forget, all_sessions.forget, writes=True),
+    Declaration(session_changes.assign, all_sessions.assign, writes=True),
+    Declaration(session_changes.forget, all_sessions.forget, writes=True),
     # users
     _on_users(users.users, partial(on_any_shard, "users"), is_private=True),
     _on_users(users.user_add, partial(on_any_shard, "user_add"), writes=True),

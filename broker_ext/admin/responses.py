@@ -470,10 +470,23 @@ class LossReport(Partial):
     dropped: dict[str, int]
 
 
+class ChangedSession(TypedDict):
+    """A session as it was before it was deleted or assigned.
+
+    waits: The number of queued and in-flight messages.
+    """
+
+    client_id: str
+    user: str
+    connected: bool
+    waits: int
+
+
 class Assigned(TypedDict):
     """How many sessions were assigned to the user. Repeat the request until next is null."""
 
     assigned: int
+    sessions: list[ChangedSession]
     next: str | None
 
 
@@ -487,6 +500,7 @@ class Forgotten(TypedDict):
     """How many sessions were deleted. Repeat the request until next is null."""
 
     forgotten: int
+    sessions: list[ChangedSession]
     next: str | None
 
 

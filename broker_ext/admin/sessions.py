@@ -1,4 +1,4 @@
-"""Operations on sessions: listing and describing them, and `kick`, `forget` and `assign`.
+"""Operations on sessions: listing and describing them, and `kick`.
 
 A session's description predicts whether the session would resume. The prediction uses the same code
 as a real CONNECT (``broker_ext.history.resume``).
@@ -6,13 +6,12 @@ as a real CONNECT (``broker_ext.history.resume``).
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import Awaitable, Iterable, Mapping
-from typing import Final, Literal, Protocol, TypedDict
+from collections.abc import Mapping
+from typing import Final, Literal, TypedDict
 
 from broker_ext.admin import compat, responses
-from broker_ext.admin.arguments import PAGE_MAX, Unsigned, name_of
+from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today, session_usage
@@ -24,28 +23,23 @@ from broker_ext.connections.connection import Connection
 from broker_ext.history.resume import DELETION_TEXTS, Verdict, is_blank, verdict
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private_copies import plain_topic
-from broker_ext.sessions.client_id_lock import LockTimeoutError
 from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Reason
-from broker_ext.wire.home import INLINE
 from storage.api import (
     RECEIVED,
     RETAINED_COPY,
     SESSION_GONE,
     UNCLAIMED,
     UNSENT,
-    Consumer,
     Delivery,
     Notice,
     Pending,
     Snapshot,
-    Store,
     is_client,
 )
 from storage.api.errors import EntryDamaged, EntryGone
 from storage.engine.owed import began
-from storage.system.clock import Clock
 
 LISTED_MAX: Final = 100
 """The most topics, in-flight messages and events that are listed for one session."""
@@ -55,10 +49,6 @@ OFFSETS_MAX: Final = 20
 KICKED: Final = CloseReason(CloseKind.KICKED, reason=Reason.ADMINISTRATIVE_ACTION)
 """An operator closed the connection; its will is published, as for every other close by the
 server [MQTT-3.1.2-8]."""
-
-CHANGED_MAX: Final = 100
-"""The most sessions that one request deletes or assigns."""
-USER_BYTES_MAX: Final = 65_535
 
 LOST: Final = {
     409: "the database generation changed",
@@ -89,24 +79,6 @@ class PlacedPage(TypedDict):
 
     sessions: list[PlacedSession]
     next: str
-
-
-class SessionSource(Protocol):
-    """A running broker, or a store that the command line has opened."""
-
-    store: Store
-    clock: Clock
-
-    async def forget(self, client_id: bytes) -> bool:
-        """Delete a session, online or offline. Returns whether there was one.
-
-        Raises StoreError, LockTimeoutError.
-        """
-        ...
-
-    async def assign(self, client_id: bytes, user: bytes) -> bool:
-        """Give a session to a user. Returns and raises as ``forget``."""
-        ...
 
 
 async def sessions(
@@ -204,103 +176,6 @@ async def kick(broker: Broker, *, client_id: str) -> responses.Kicked:
     if session is not None:
         session.peer.finish(KICKED)
     return {"kicked": session is not None}
-
-
-async def forget(
-    source: SessionSource,
-    *,
-    client_id: str | None = None,
-    user: str | None = None,
-    older_than_ms: Unsigned | None = None,
-    all_sessions: bool = False,
-    after: str | None = None,
-) -> responses.Forgotten:
-    """Delete the sessions that meet all given conditions. At least one condition is required.
-
-    client_id: The session has this client id. Nothing else selects an inline subscription.
-    user: The sessions belong to this user; "" is the anonymous user, and null means any user.
-    older_than_ms: The sessions have been offline for at least so long. Alone, 0 selects all offline
-        sessions. Beside client_id or user, 0 is no condition.
-    all_sessions: Selects every persistent session, and excludes the other conditions.
-    """
-    is_named = client_id is not None or user is not None
-    if all_sessions == (is_named or older_than_ms is not None):
-        raise OperationRefused(
-            400, "choose sessions by client_id, user and older_than_ms, or else by all_sessions"
-        )
-    # Up to 0.6.0, `forget --user` sent 0 for a missing `--older-than`.
-    offline_ms = None if is_named and not older_than_ms else older_than_ms
-    names, more = await _select(source, client_id, user, after, offline_ms)
-    return {"forgotten": await _count(map(source.forget, names)), "next": more}
-
-
-async def assign(
-    source: SessionSource,
-    *,
-    user: str,
-    client_id: str | None = None,
-    from_user: str | None = None,
-    all_sessions: bool = False,
-    after: str | None = None,
-) -> responses.Assigned:
-    """Hand persistent sessions to a user, with their subscriptions and backlogs.
-
-    Choose them by one of client_id, from_user ("" = anonymous) and all_sessions. Only client_id
-    selects an inline subscription.
-
-    user: The new owner. With "", each session passes to the first user who connects.
-    """
-    if [client_id is not None, from_user is not None, all_sessions].count(True) != 1:
-        raise OperationRefused(400, "give exactly one of client_id, from_user and all_sessions")
-    owner = name_of(user)
-    if len(owner) > USER_BYTES_MAX or b"\x00" in owner:
-        raise OperationRefused(400, "that is not a valid MQTT user name")
-    names, more = await _select(source, client_id, from_user, after)
-    return {"assigned": await _count(source.assign(name, owner) for name in names), "next": more}
-
-
-async def _select(
-    source: SessionSource,
-    client_id: str | None,
-    user: str | None,
-    after: str | None,
-    offline_ms: int | None = None,
-) -> tuple[list[bytes], str | None]:
-    """Return one session or a page of sessions, and where the next page begins.
-
-    user: The sessions belong to this user; None means any user.
-    offline_ms: The sessions have been offline for at least so long; None includes online sessions.
-    """
-    owner = None if user is None else name_of(user)
-
-    def matches(consumer: Consumer) -> bool:
-        return owner in {None, consumer.user} and (
-            offline_ms is None or 0 < consumer.detached_ms <= source.clock.now_ms() - offline_ms
-        )
-
-    if client_id is not None:
-        name = name_of(client_id)
-        if not is_client(name):
-            return [], None
-        if owner is None and offline_ms is None:
-            return [name], None  # may be a clean session, which is not stored
-        snapshot = await source.store.snapshot(name)
-        return [name] if snapshot is not None and matches(snapshot.consumer) else [], None
-    page = await source.store.consumers(None if after is None else name_of(after), CHANGED_MAX)
-    chosen = [
-        one.client_id
-        for one in page
-        if is_client(one.client_id) and not one.client_id.startswith(INLINE) and matches(one)
-    ]
-    return chosen, text_of(page[-1].client_id) if len(page) == CHANGED_MAX else None
-
-
-async def _count(changes: Iterable[Awaitable[bool]]) -> int:
-    """Run changes concurrently, so that they share commits, and count the changed sessions."""
-    try:
-        return sum(await asyncio.gather(*changes))
-    except LockTimeoutError:
-        raise OperationRefused(409, "a session is busy connecting; try again") from None
 
 
 async def _stored(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import typer
 
@@ -17,8 +17,15 @@ from broker_ext.cli.broker_or_store import BrokerOrStore, at_broker_or_store
 from broker_ext.cli.compat import UnmaskOption
 from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption, duration
 from broker_ext.cli.printing import print_json, readable, warn_if_incomplete
+from broker_ext.cli.tables import print_table
 
 app = typer.Typer()
+
+CHANGED: Final = ("client id", "user", "state", "backlog")
+
+DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="List the sessions and backlogs, and change nothing.")
+]
 
 
 @app.command()
@@ -170,6 +177,7 @@ def forget(
     all_sessions: Annotated[
         bool, typer.Option("--all", help="Delete all persistent sessions, online or offline.")
     ] = False,
+    dry_run: DryRunOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Delete sessions with their backlogs.
@@ -190,7 +198,8 @@ def forget(
         which["older_than_ms"] = max(older_than, 1)  # beside a user, 0 would be no condition
     if all_sessions:
         which["all_sessions"] = True
-    _change_all(partial(target.ask, "forget", **which), "forgotten", "deleted", as_json=as_json)
+    ask = partial(target.ask, "forget", **which)
+    _change_all(ask, "forgotten", "deleted", is_dry=dry_run, as_json=as_json)
 
 
 @app.command()
@@ -219,6 +228,7 @@ def assign(
         ),
     ] = None,
     all_sessions: Annotated[bool, typer.Option("--all", help="Assign all sessions.")] = False,
+    dry_run: DryRunOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Transfer persistent sessions to another user.
@@ -240,7 +250,7 @@ def assign(
         all_sessions=all_sessions,
     )
     done = f"assigned to {readable(to) or 'the anonymous user'}"
-    _change_all(ask, "assigned", done, as_json=as_json)
+    _change_all(ask, "assigned", done, is_dry=dry_run, as_json=as_json)
 
 
 def _user_name(name: str | None, flag: str, instead: str, *, is_anonymous: bool) -> str | None:
@@ -255,16 +265,34 @@ def _user_name(name: str | None, flag: str, instead: str, *, is_anonymous: bool)
     return "" if is_anonymous else name
 
 
-def _change_all(ask: Callable[..., dict[str, Any]], key: str, done: str, *, as_json: bool) -> None:
-    """Repeat an operation to its last page, and print the sum of ``key``."""
-    page = ask()
-    changed = page[key]
-    while page["next"] is not None:
-        page = ask(after=page["next"])
-        changed += page[key]
+def _change_all(
+    ask: Callable[..., dict[str, Any]], key: str, done: str, *, is_dry: bool, as_json: bool
+) -> None:
+    """Repeat an operation to its last page, and print the sessions and the sum of ``key``."""
+    if is_dry:  # a broker that still runs 0.6.0 refuses this argument
+        ask = partial(ask, dry_run=True)
+    count, after = 0, None
+    changed: list[dict[str, Any]] = []
+    try:
+        while True:
+            page = ask(after=after)
+            count += page[key]
+            changed += page.get("sessions", ())
+            if (after := page["next"]) is None:
+                break
+    finally:  # if a page fails, the earlier pages are changed all the same
+        if changed and not as_json:
+            print_table(CHANGED, [_changed_cells(one) for one in changed])
     if as_json:
-        print_json({key: changed})
+        print_json({key: count, "dry_run": True, "sessions": changed} if is_dry else {key: count})
     else:
-        typer.echo(f"{changed} session{'' if changed == 1 else 's'} {done}")
-    if not changed:
+        outcome = f"would be {done}" if is_dry else done
+        typer.echo(f"{count} session{'' if count == 1 else 's'} {outcome}")
+    if not count:
         raise typer.Exit(1)
+
+
+def _changed_cells(session: dict[str, Any]) -> tuple[str, ...]:
+    state = "online" if session["connected"] else "offline"
+    user = readable(session["user"]) or "-"
+    return readable(session["client_id"]), user, state, f"{session['waits']:,}"

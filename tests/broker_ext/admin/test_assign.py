@@ -20,13 +20,13 @@ OWNERS = {b"a": b"", b"b": b"bob", b"c": b""}
 async def test_chosen_sessions_move_with_their_backlogs(
     broker, tmp_path, monkeypatch, choice, moved
 ):
-    monkeypatch.setattr("broker_ext.admin.sessions.CHANGED_MAX", 2)
+    monkeypatch.setattr("broker_ext.admin.session_changes.CHANGED_MAX", 2)
     for name, user in OWNERS.items():
         await (await broker.subscriber(name, b"t", user=user)).disconnect()
     await publish(broker, b"queued", topic=b"t")
     async with controlled(broker, tmp_path):
         done = await command(tmp_path, "assign", *choice, "--to", "alice")
-    assert (done.exit_code, done.output.split()[0]) == (0, str(len(moved)))
+    assert (done.exit_code, done.output.splitlines()[-1].split()[0]) == (0, str(len(moved)))
     for name, user in (OWNERS | dict.fromkeys(moved, b"alice")).items():
         assert await broker.store.owner(name) == user
         client = await broker.connect(name, user=user)
@@ -51,7 +51,7 @@ async def test_a_session_moves_while_the_broker_is_stopped(tmp_path):
         await broker.stop()
         done = await command(folder, "assign", "b", "--to", "alice")
         await broker.start()
-        assert done.output == "1 session assigned to alice\n"
+        assert done.output.endswith("1 session assigned to alice\n")
         assert await broker.store.owner(b"b") == b"alice"
 
 

@@ -1,10 +1,13 @@
 """Which sessions `forget` selects, as a command and as a route."""
 
+import json
+
 import pytest
 
 from broker_ext.history.resume import is_blank
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.sinks.steps import publish
 
 INLINE = "$inline/warehouse"
 CLIENTS = {"ann-online", "ann-offline", "anonymous-online", "anonymous-offline"}
@@ -78,3 +81,50 @@ async def test_an_unclear_choice_deletes_nothing(fleet, tmp_path):
         for words in (["--user", ""], ["--user", "ann", "--anonymous"], ["--all", "--anonymous"]):
             assert (await command(tmp_path, "forget", *words)).exit_code == 2
     assert await deleted(fleet) == set()
+
+
+@pytest.mark.parametrize("words", [["forget"], ["assign", "--to", "bob"]])
+@pytest.mark.parametrize("choice", ["--all", "ann-offline", "clean", "gone", "nobody"])
+async def test_a_dry_run_changes_nothing_and_predicts_the_change(
+    fleet, tmp_path, monkeypatch, words, choice
+):
+    monkeypatch.setattr("broker_ext.admin.session_changes.CHANGED_MAX", 2)
+    await fleet.offline_session(b"gone", b"t")
+    await fleet.core.forget(b"gone")
+    await fleet.connect(b"clean", clean=True)
+    async with controlled(fleet, tmp_path):
+        dry = await command(tmp_path, *words, choice, "--dry-run")
+        assert await deleted(fleet) == set()
+        assert await fleet.store.owner(b"ann-offline") == b"ann"
+        assert {b"clean", b"ann-online"} <= fleet.core.registry.owners.keys()
+        real = await command(tmp_path, *words, choice)
+    assert "would be" in dry.stdout
+    assert (dry.exit_code, dry.stdout.replace("would be ", "")) == (real.exit_code, real.stdout)
+
+
+async def test_the_sessions_are_printed_with_their_backlogs(fleet, tmp_path):
+    await publish(fleet, b"1", b"2", topic=b"t")
+    async with controlled(fleet, tmp_path):
+        dry = await command(tmp_path, "forget", "ann-offline", "--dry-run", "--json")
+        real = await command(tmp_path, "forget", "--user", "ann")
+    row = {"client_id": "ann-offline", "user": "ann", "connected": False, "waits": 2}
+    assert json.loads(dry.stdout) == {"forgotten": 1, "dry_run": True, "sessions": [row]}
+    assert [line.split() for line in real.stdout.splitlines()[-3:]] == [
+        ["ann-offline", "ann", "offline", "2"],
+        ["ann-online", "ann", "online", "2"],
+        ["2", "sessions", "deleted"],
+    ]
+
+
+async def test_a_client_that_returns_during_the_count_is_spared(fleet, tmp_path, monkeypatch):
+    count = fleet.store.backlogs
+
+    async def count_slowly(*arguments):
+        monkeypatch.undo()
+        await fleet.connect(b"ann-offline", user=b"ann")
+        return await count(*arguments)
+
+    monkeypatch.setattr(fleet.store, "backlogs", count_slowly)
+    async with controlled(fleet, tmp_path):
+        await command(tmp_path, "forget", "--older-than", "1s")
+    assert await deleted(fleet) == {"anonymous-offline"}

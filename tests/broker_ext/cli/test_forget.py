@@ -21,7 +21,7 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
         for name in ("a", "b", "c"):
             Device(port, name).connect().subscribe("t").disconnect()
         gone = run("forget", "a", *data)
-        assert (gone.code, gone.out) == (0, "1 session deleted\n"), gone
+        assert (gone.code, gone.out.splitlines()[-1]) == (0, "1 session deleted"), gone
         gone = run("forget", "a", "--json", *data)
         assert (gone.code, json.loads(gone.out)) == (1, {"forgotten": 0})
         assert Device(port, "a").connect().session_present is False
@@ -49,7 +49,7 @@ def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: s
         broker.signal(signal.SIGTERM)
     # The records of a and b hold only the notice of their reset, and do not count as sessions.
     gone = run("forget", "--anonymous", "--older-than", "0d", *data)
-    assert (gone.code, gone.out) == (0, "2 sessions deleted\n"), "the sessions of c and watcher"
+    assert (gone.code, gone.out.splitlines()[-1]) == (0, "2 sessions deleted"), "c and watcher"
 
 
 @pytest.mark.parametrize("arguments", [[], ["a", "--user", "ann"], ["a", "--older-than", "3d"]])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker_ext.admin.sessions import forget
+from broker_ext.admin.session_changes import forget
 from broker_ext.wire import Disconnect, Properties, Puback
 from broker_ext.wire.properties import Property
 from tests.support.mqtt import Broker, will

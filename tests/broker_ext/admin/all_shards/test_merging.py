@@ -73,7 +73,7 @@ async def test_an_operation_about_one_client_goes_to_its_shard(fleet):
 
 
 async def test_a_change_of_many_sessions_goes_through_all_shards(fleet, monkeypatch):
-    monkeypatch.setattr("broker_ext.admin.sessions.CHANGED_MAX", 2)
+    monkeypatch.setattr("broker_ext.admin.session_changes.CHANGED_MAX", 2)
     for shard, broker in enumerate(fleet.brokers):
         for name in ids_on(shard, 2 + shard):
             await broker.offline_session(name, b"a")

@@ -84,4 +84,5 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
         broker.wait_for(lambda: command("shards").exit_code == 0)
         broker.wait_for(lambda: call(data, "session", client_id=devices[1])["waits"] == 2)
         assert broker.stop() == 0
-    assert command("forget", "--anonymous", "--key-file", keys).stdout == "3 sessions deleted\n"
+    forgotten = command("forget", "--anonymous", "--key-file", keys)
+    assert forgotten.stdout.endswith("3 sessions deleted\n")

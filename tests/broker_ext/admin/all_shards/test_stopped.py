@@ -37,8 +37,9 @@ async def test_a_command_covers_the_stores_of_all_shards_and_creates_no_store(tm
     assert [one["id"] for one in letters] == [NUMBERS_PER_SHARD * shard + 1 for shard in range(3)]
     assert "t/2" in (await command(tmp_path, "outbox", "show", str(letters[2]["id"]))).stdout
     assigned = await command(tmp_path, "assign", "--all", "--to", "alice")
-    assert assigned.stdout == "3 sessions assigned to alice\n"
-    assert (await command(tmp_path, "forget", id_on(1).decode())).stdout == "1 session deleted\n"
+    assert assigned.stdout.endswith("3 sessions assigned to alice\n")
+    forgotten = await command(tmp_path, "forget", id_on(1).decode())
+    assert forgotten.stdout.endswith("1 session deleted\n")
     assert set(tmp_path.iterdir()) == before
 
 
@@ -50,7 +51,7 @@ async def test_a_store_that_cannot_be_opened_is_named_and_nothing_changes(tmp_pa
     await held.close()
     assert (refused.exit_code, "shard-2" in refused.stderr) == (1, True)
     assigned = await command(tmp_path, "assign", "--all", "--to", "alice")
-    assert assigned.stdout == "3 sessions assigned to alice\n"
+    assert assigned.stdout.endswith("3 sessions assigned to alice\n")
 
 
 @pytest.mark.parametrize("line", ["forget dev", "rekey"])
