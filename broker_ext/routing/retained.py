@@ -2,7 +2,7 @@
 
 The messages are stored, and are also kept in memory, because each new subscription searches them.
 The configuration limits their number and size. A message that exceeds a limit is not retained; this
-is counted, and logged once. Such a message still removes the topic's previous message, or
+is counted, and logged once an hour. Such a message still removes the topic's previous message, or
 subscribers would mistake an outdated value for the latest. An expired message is no longer sent,
 and is deleted within a second [MQTT5-3.3.2-5].
 """
@@ -10,6 +10,7 @@ and is deleted within a second [MQTT5-3.3.2-5].
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from heapq import heapify, heappop, heappush
@@ -29,6 +30,8 @@ BOOT_BITS: Final = 40
 """A message's number consists of the database's boot count, followed by a counter of this width."""
 EXPIRE_MAX: Final = 1000
 """The maximum number of expired messages that one call deletes."""
+WARNING_INTERVAL_S: Final = 3600.0
+"""The shortest time between two warnings that a limit is reached."""
 
 
 SEARCH_PAUSE_S: Final = 0.005
@@ -101,7 +104,7 @@ class RetainedStore:
         self.newest = self.base
         """Number of the newest message."""
         self._deadlines: list[tuple[int, bytes]] = []  # a heap, which may include replaced messages
-        self._full_logged = False
+        self._next_warning_s = -math.inf
         self._behind_previews: dict[bytes, Entry | None] = {}
         """The stored message of each topic that currently has a ``preview``."""
         self._uncommitted_deletions: dict[bytes, Retain] = {}
@@ -221,7 +224,8 @@ class RetainedStore:
         elif self._has_capacity(growth, old):
             self._set(message, growth)
         else:
-            self._refuse()
+            self.metrics.drop(DropReason.RETAINED_FULL)
+            self.warn_full()
             return self.keep(topic, b"", 0)
         op, done = Retain(message), None
         if not payload:
@@ -284,20 +288,23 @@ class RetainedStore:
     def _has_capacity(self, growth: int, old: Entry | None) -> bool:
         is_count_allowed = old is not None or len(self) < self.messages_max
         if is_count_allowed and self.bytes + growth <= self.bytes_max:
-            self._full_logged = False
             return True
         return old is not None and growth <= 0  # allowed even after a limit was lowered
 
-    def _refuse(self) -> None:
-        self.metrics.drop(DropReason.RETAINED_FULL)
-        if not self._full_logged:
-            self._full_logged = True
-            log.warning(
-                "retained messages are full (%d messages, %d bytes): new ones are delivered but "
-                "not retained; raise max_retained_messages or max_retained_bytes",
-                len(self),
-                self.bytes,
-            )
+    def warn_full(self) -> None:
+        """Log that a message exceeded a limit, unless that was logged recently."""
+        now_s = self.committer.clock.monotonic()
+        if now_s < self._next_warning_s:
+            return
+        # An operator who has disabled retained messages needs no reminder.
+        self._next_warning_s = now_s + WARNING_INTERVAL_S if self.messages_max else math.inf
+        log.warning(
+            "retained messages are full (%d messages, %d bytes): new ones are refused with MQTT 5, "
+            "and otherwise delivered but not retained; raise max_retained_messages or "
+            "max_retained_bytes",
+            len(self),
+            self.bytes,
+        )
 
     def _set(self, message: Entry, growth: int) -> None:
         """Put a message into memory.

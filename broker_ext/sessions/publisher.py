@@ -161,7 +161,10 @@ class Publisher:
             self.router.refuse(topic)
             return Reason.TOPIC_NAME_INVALID
         is_written = audience.log or retain or (qos == 2 and self.record is not None)
-        if (retain and not self.router.retained.takes(topic, payload, properties)) or (
+        exceeds_retained = retain and not self.router.retained.takes(topic, payload, properties)
+        if exceeds_retained:
+            self.router.retained.warn_full()
+        if exceeds_retained or (
             is_written and self.router.committer.full and not self.peer.awaiting
         ):
             self.router.metrics.refused_quota += 1
