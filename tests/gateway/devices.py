@@ -5,9 +5,7 @@ import re
 from contextlib import suppress
 
 from broker_ext.wire import (
-    Connack,
     Connect,
-    Decoder,
     Puback,
     Pubcomp,
     Publish,
@@ -16,9 +14,9 @@ from broker_ext.wire import (
     Suback,
     Subscribe,
     SubscribeFilter,
-    encode,
 )
 from tests.gateway.uplink import HOST
+from tests.support.link import Link
 
 WINDOW = 20
 PAYLOAD_BYTES = 100
@@ -31,7 +29,7 @@ class ResumingClient:
         self.resets = 0
         self.port = port
         self._client_id = re.sub(rb"\W", b"-", client_id)  # NATS refuses other characters
-        self._writer = None
+        self._link = None
         self._has_session = False
 
     async def run(self):
@@ -41,27 +39,17 @@ class ResumingClient:
             await asyncio.sleep(0.05)
 
     async def _connection(self):
-        reader, writer = await asyncio.open_connection(HOST, self.port)
-        decoder = Decoder(server=False)
-        writer.write(encode(Connect(4, self._client_id, clean_start=False)))
+        link = Link(*await asyncio.open_connection(HOST, self.port))
         try:
-            while data := await reader.read(65_536):
-                answers = []
-                for packet in decoder.feed(data):
-                    if type(packet) is not Connack:
-                        answers += self.handle(packet)
-                    elif not packet.reason:
-                        self.resets += self._has_session and not packet.session_present
-                        self._has_session, self._writer = True, writer
-                        answers += self.resume()
-                self.send(answers)
+            is_present = await link.connect(Connect(4, self._client_id, clean_start=False))
+            self.resets += self._has_session and not is_present
+            self._has_session, self._link = True, link
+            link.send(*self.resume())
+            while packets := await link.arrived():
+                link.send(*[answer for packet in packets for answer in self.handle(packet)])
         finally:
-            self._writer = None
-            writer.transport.abort()
-
-    def send(self, packets):
-        if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(b"".join(map(encode, packets)))
+            self._link = None
+            link.close()
 
     def resume(self):
         """Return the packets that follow a CONNACK."""
@@ -86,8 +74,8 @@ class Meter(ResumingClient):
 
     def allow(self, count):
         self._allowed = count
-        if self._writer is not None:
-            self.send(self._more())
+        if self._link is not None:
+            self._link.send(*self._more())
 
     def message(self, number):
         """Return the topic, the payload and RETAIN."""

@@ -1,10 +1,12 @@
 """Changes and deletes retained values on both brokers, and checks that both end with the latest."""
 
 import asyncio
+from contextlib import closing
 
-from broker_ext.wire import Connect, Decoder, Publish, Subscribe, SubscribeFilter, encode
+from broker_ext.wire import Connect, Publish, Subscribe, SubscribeFilter
 from tests.gateway.devices import Meter
 from tests.gateway.uplink import HOST
+from tests.support.link import Link
 
 TOPICS = 7
 DELETES_EACH = 5
@@ -98,18 +100,11 @@ class States:
 
 async def retained(port, prefix, filters):
     """Return the retained payloads that a new subscriber receives, by topic without the prefix."""
-    reader, writer = await asyncio.open_connection(HOST, port)
-    writer.write(encode(Connect(4, b"reader", clean_start=True)))
-    decoder, packets = Decoder(server=False), []
-    decoder.feed(await reader.read(4))
-    writer.write(encode(Subscribe(1, tuple(SubscribeFilter(prefix + one, 0) for one in filters))))
-    while not packets and (data := await reader.read(65_536)):  # the SUBACK may take long
-        packets += decoder.feed(data)
-    try:
-        while data := await asyncio.wait_for(reader.read(65_536), QUIET_S):
-            packets += decoder.feed(data)
-    except TimeoutError:
-        pass  # nothing marks the last retained message
-    writer.close()
+    with closing(Link(*await asyncio.open_connection(HOST, port))) as link:
+        await link.connect(Connect(4, b"reader", clean_start=True))
+        link.send(Subscribe(1, tuple(SubscribeFilter(prefix + one, 0) for one in filters)))
+        packets = [await link.next()]  # the SUBACK may take long
+        while (packet := await link.next(QUIET_S)) is not None:  # nothing marks the last message
+            packets.append(packet)
     publishes = (one for one in packets if type(one) is Publish and one.retain)
     return {one.topic.removeprefix(prefix): one.payload for one in publishes}

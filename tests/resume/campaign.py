@@ -11,17 +11,12 @@ import contextlib
 import itertools
 import random
 import shutil
-from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
 from broker_ext.wire import (
-    Connack,
     Connect,
-    Decoder,
-    Disconnect,
-    Packet,
     Puback,
     Pubcomp,
     Publish,
@@ -30,11 +25,10 @@ from broker_ext.wire import (
     Suback,
     Subscribe,
     SubscribeFilter,
-    encode,
 )
 from tests.resume.deployment import Deployment
-from tests.simulation.facts import Closed, Down, Got, Restored, Sent, Up
-from tests.simulation.recording import Recording
+from tests.simulation.facts import Down, Restored, Up
+from tests.simulation.recording import RecordedLink, Recording
 from tests.storage.engine.raw import Kind
 from tests.support.ports import HOST
 from tests.support.waiting import REPLY_TIMEOUT_S
@@ -53,69 +47,7 @@ Mode = Literal["reset", "resume"]
 _NUMBERS = itertools.count(1)
 
 
-class GoneError(Exception):
-    """The connection has closed, or could not be opened."""
-
-
 # -------------------------------------------------------------------------------------- clients
-
-
-class Link:
-    """One connection of a client, which records every packet that it sends and receives."""
-
-    def __init__(
-        self, facts: Recording, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        self._facts = facts
-        self._number = facts.new_link()
-        self._reader = reader
-        self._writer = writer
-        self._decoder = Decoder(server=False)
-        self._packets: deque[Packet] = deque()
-
-    @classmethod
-    async def open(cls, campaign: Campaign) -> Link:
-        try:
-            return cls(campaign.facts, *await asyncio.open_connection(HOST, campaign.port))
-        except OSError as error:
-            raise GoneError from error
-
-    def send(self, packet: Packet) -> None:
-        self._facts.add(Sent, self._number, packet)
-        self._writer.write(encode(packet, 4))
-
-    async def next(self, within_s: float) -> Packet | None:
-        """The next packet, None if none comes in time. Raises GoneError."""
-        while not self._packets:
-            try:
-                async with asyncio.timeout(within_s):
-                    data = await self._reader.read(65_536)
-            except TimeoutError:
-                return None
-            except OSError as error:
-                raise GoneError from error
-            if not data:
-                raise GoneError
-            self._packets.extend(self._decoder.feed(data))
-        self._facts.add(Got, self._number, self._packets[0])
-        return self._packets.popleft()
-
-    async def connected(self, client_id: bytes, *, clean: bool) -> bool:
-        """Send CONNECT, and return Session Present. Raises GoneError."""
-        self.send(Connect(4, client_id, clean, 0, None, None, None))
-        packet = await self.next(REPLY_TIMEOUT_S)
-        if type(packet) is not Connack or packet.reason:
-            raise GoneError
-        return packet.session_present
-
-    def abort(self) -> None:
-        self._facts.add(Closed, self._number, "reset")
-        self._writer.transport.abort()
-
-    def leave(self) -> None:
-        self.send(Disconnect())
-        self._facts.add(Closed, self._number, "closed")
-        self._writer.close()
 
 
 @dataclass
@@ -133,21 +65,21 @@ class RecordingClient:
 
     async def run(self) -> None:
         while not self.finished.is_set():
-            with contextlib.suppress(GoneError):
+            with contextlib.suppress(OSError):
                 await self.live()
             await asyncio.sleep(ROUND_S * self.rng.random() / 4)
 
     async def live(self) -> None:
         """Connect, subscribe if necessary, receive for a while, and disconnect."""
         wild = self.campaign.wild
-        link = await Link.open(self.campaign)
+        link = await self.campaign.dial()
         try:
             if wild and self.rng.random() < 0.1:  # lose the CONNACK
                 link.send(Connect(4, self.name.encode(), False, 0, None, None, None))
                 await asyncio.sleep(self.rng.random() * 0.01)
-                link.abort()
+                link.close()
                 return
-            present = await link.connected(self.name.encode(), clean=False)
+            present = await link.connect(Connect(4, self.name.encode(), False), REPLY_TIMEOUT_S)
             self.is_subscribed &= present
             if not self.is_subscribed or self.campaign.mode == "resume":
                 filters = (*FILTERS[self.name], MARKER)
@@ -158,9 +90,9 @@ class RecordingClient:
             if self.rng.random() < 0.5:
                 link.leave()
             else:
-                link.abort()
+                link.close()
 
-    async def receive(self, link: Link) -> None:
+    async def receive(self, link: RecordedLink) -> None:
         loop = asyncio.get_running_loop()
         lasts_s = self.rng.choice((0.05, 0.3, 1.0, 3.0)) * ROUND_S
         end = loop.time() + lasts_s
@@ -194,21 +126,21 @@ class Publisher:
 
     async def run(self) -> None:
         while self.campaign.wild:
-            with contextlib.suppress(GoneError):
+            with contextlib.suppress(OSError):
                 await self.live()
             await asyncio.sleep(ROUND_S / 20)
 
     async def live(self) -> None:
-        link = await Link.open(self.campaign)
+        link = await self.campaign.dial()
         try:
-            await link.connected(b"publisher", clean=True)
+            await link.connect(Connect(4, b"publisher", True), REPLY_TIMEOUT_S)
             while self.campaign.wild:
                 await self.burst(link)
                 await asyncio.sleep(ROUND_S * self.rng.random() / 10)
         finally:
-            link.abort()
+            link.close()
 
-    async def burst(self, link: Link) -> None:
+    async def burst(self, link: RecordedLink) -> None:
         in_flight: set[int] = set()
         for packet_id in range(1, self.rng.choice((1, 3, 10, 40)) + 1):
             self.published += 1
@@ -223,7 +155,7 @@ class Publisher:
             elif type(packet) in (Puback, Pubcomp):
                 in_flight.remove(packet.packet_id)
             elif packet is None:
-                raise GoneError
+                raise TimeoutError
 
 
 # ------------------------------------------------------------------------------------- campaign
@@ -247,12 +179,11 @@ class Campaign:
         self._copies: list[tuple[Path, float]] = []
         self.missing: list[str] = []
 
-    @property
-    def port(self) -> int:
-        """The broker's port. Raises GoneError while the broker is down."""
+    async def dial(self) -> RecordedLink:
+        """Open a connection to the broker. Raises OSError while the broker is down."""
         if not self._up:
-            raise GoneError
-        return self.deployment.port
+            raise ConnectionRefusedError
+        return RecordedLink(self.facts, *await asyncio.open_connection(HOST, self.deployment.port))
 
     async def run(self, rounds: int) -> list[str]:
         """Run ``rounds`` broker processes, let the devices catch up, and return the violations."""
@@ -326,8 +257,8 @@ class Campaign:
             if asyncio.get_running_loop().time() >= end:
                 self.missing = [d.name for d in devices if not d.finished.is_set()]
                 return
-            link = await Link.open(self)
-            await link.connected(b"marker", clean=True)
+            link = await self.dial()
+            await link.connect(Connect(4, b"marker", True), REPLY_TIMEOUT_S)
             link.send(Publish(2, MARKER, 1, b"marker%d" % next(_NUMBERS)))
             await link.next(REPLY_TIMEOUT_S)
             link.leave()

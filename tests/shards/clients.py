@@ -10,7 +10,6 @@ from broker_ext.cluster.deployment import MQTT_PORT
 from broker_ext.wire import (
     Connack,
     Connect,
-    Decoder,
     Pingreq,
     Puback,
     Pubcomp,
@@ -20,10 +19,9 @@ from broker_ext.wire import (
     Suback,
     Subscribe,
     SubscribeFilter,
-    encode,
 )
 from broker_ext.wire.home import home_of
-from tests.simulation.facts import Closed, Got, Sent
+from tests.simulation.recording import RecordedLink
 
 VERSION = 4
 DUP = 0x08
@@ -62,14 +60,14 @@ class Client:
         self.is_subscribed = False
         self.is_online = False
         self._packet_ids = cycle(range(1, 65_536))
-        self._link = self._writer = None
+        self._link = None
 
     def publish(self, topic, serial, qos):
         """Send a message now, or with the next connection."""
         packet = Publish(qos << 1, topic.encode(), next(self._packet_ids), b"%-64d" % serial)
         self.unfinished[packet.packet_id] = packet
         if self.is_online:
-            self._send(packet)
+            self._link.send(packet)
 
     async def run(self, hosts, chance):
         while True:
@@ -79,35 +77,24 @@ class Client:
 
     async def _connection(self, host):
         async with asyncio.timeout(SILENCE_S):
-            reader, self._writer = await asyncio.open_connection(host.name, MQTT_PORT, ssl=host.tls)
-        decoder, self._link = Decoder(server=False), self.facts.new_link()
+            streams = await asyncio.open_connection(host.name, MQTT_PORT, ssl=host.tls)
+        self._link = RecordedLink(self.facts, *streams)
         try:
             name = self.name.encode()
-            self._send(Connect(VERSION, name, False, KEEP_ALIVE_S, b"device", b"secret"))
-            while data := await self._read(reader):
-                for packet in decoder.feed(data):
-                    self.facts.packet(Got, self._link, packet)
-                    self._handle(packet)
-                if decoder.error is not None:
-                    raise decoder.error
+            self._link.send(Connect(VERSION, name, False, KEEP_ALIVE_S, b"device", b"secret"))
+            while (packet := await self._next()) is not None:
+                self._handle(packet)
         finally:
             self.is_online = False
-            self.facts.add(Closed, self._link, "reset")
-            self._writer.transport.abort()
+            self._link.close()
 
-    async def _read(self, reader):
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SILENCE_S):
-                return await reader.read(65_536)
+    async def _next(self):
+        """Return the next packet, or None if the broker does not even answer a ping."""
+        if (packet := await self._link.next(SILENCE_S)) is not None:
+            return packet
         if self.is_online:
-            self._send(Pingreq())
-        async with asyncio.timeout(SILENCE_S):
-            return await reader.read(65_536)
-
-    def _send(self, packet):
-        self.facts.packet(Sent, self._link, packet)
-        if not self._writer.is_closing():
-            self._writer.write(encode(packet, VERSION))
+            self._link.send(Pingreq())
+        return await self._link.next(SILENCE_S)
 
     def _handle(self, packet):
         match packet:
@@ -121,7 +108,7 @@ class Client:
                 self._receive(packet)
             case Pubrel():
                 self.unreleased.discard(packet.packet_id)
-                self._send(Pubcomp(packet.packet_id))
+                self._link.send(Pubcomp(packet.packet_id))
             case Puback() | Pubrec() | Pubcomp():
                 self._answered(packet)
 
@@ -135,18 +122,18 @@ class Client:
         self.unreleased.clear()
         if not self.is_subscribed:
             wanted = SubscribeFilter(self.topic_filter.encode(), 2)
-            self._send(Subscribe(next(self._packet_ids), (wanted,)))
+            self._link.send(Subscribe(next(self._packet_ids), (wanted,)))
         for packet in self.unfinished.values():
             is_publish = isinstance(packet, Publish)
-            self._send(packet._replace(flags=packet.flags | DUP) if is_publish else packet)
+            self._link.send(packet._replace(flags=packet.flags | DUP) if is_publish else packet)
 
     def _receive(self, packet):
         self.received.add(int(packet.payload))
         if packet.qos == 2:
             self.unreleased.add(packet.packet_id)
-            self._send(Pubrec(packet.packet_id))
+            self._link.send(Pubrec(packet.packet_id))
         elif packet.qos == 1:
-            self._send(Puback(packet.packet_id))
+            self._link.send(Puback(packet.packet_id))
 
     def _answered(self, answer):
         sent = self.unfinished.pop(answer.packet_id)
@@ -154,4 +141,4 @@ class Client:
             self.acknowledged.append(int(sent.payload))
         if isinstance(answer, Pubrec):
             self.unfinished[answer.packet_id] = Pubrel(answer.packet_id)
-            self._send(Pubrel(answer.packet_id))
+            self._link.send(Pubrel(answer.packet_id))

@@ -6,10 +6,11 @@ import itertools
 import time
 from collections import Counter
 
-from broker_ext.wire import Publish
-from tests.simulation.facts import Facts, Trouble
+from broker_ext.wire import Disconnect, Publish
+from tests.simulation.facts import Closed, Facts, Got, Sent, Trouble
 from tests.simulation.oracle import Finding, find_violations
 from tests.simulation.oracle.timeline import SLOW
+from tests.support.link import Link
 
 SHOWN_MAX = 20
 
@@ -56,3 +57,32 @@ class Recording(Facts):
     def write(self, file):
         with file.open("w", encoding="utf-8") as lines:
             lines.writelines(f"{fact.at:.7f} {fact!r:.400}\n" for fact in self)
+
+
+class RecordedLink(Link):
+    """A connection that adds its packets and its end to a ``Recording``."""
+
+    def __init__(self, facts, reader, writer):
+        super().__init__(reader, writer)
+        self._facts = facts
+        self._number = facts.new_link()
+
+    def send(self, *packets):
+        for packet in packets:
+            self._facts.packet(Sent, self._number, packet)
+        super().send(*packets)
+
+    async def next(self, within_s=None):
+        if (packet := await super().next(within_s)) is not None:
+            self._facts.packet(Got, self._number, packet)
+        return packet
+
+    def close(self):
+        self._facts.add(Closed, self._number, "reset")
+        super().close()
+
+    def leave(self):
+        """Send DISCONNECT, and close the connection in an orderly way."""
+        self.send(Disconnect())
+        self._facts.add(Closed, self._number, "closed")
+        self._writer.close()

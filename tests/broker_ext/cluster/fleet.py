@@ -8,90 +8,75 @@ from contextlib import closing, suppress
 from itertools import count, pairwise
 
 from broker_ext.cluster.deployment import MQTT_PORT
+from broker_ext.wire import (
+    Connect,
+    ConnectWill,
+    Puback,
+    Publish,
+    Suback,
+    Subscribe,
+    SubscribeFilter,
+)
+from tests.support.link import Link
 
-CONNACK, PUBLISH, PUBACK, SUBACK = 2, 3, 4, 9
 KEEP_ALIVE_S = 60
+QOS_1 = 0x02
 
 
-def _text(value):
-    return len(value).to_bytes(2, "big") + value.encode()
-
-
-class Wire:
-    """One MQTT connection. ``received`` lists the (topic, payload) of each incoming message."""
+class Wire(Link):
+    """A device's connection. ``received`` lists the (topic, payload) of each incoming message."""
 
     def __init__(self, reader, writer):
-        self._reader, self._writer = reader, writer
+        super().__init__(reader, writer)
         self.received = []
         self.session_present = False
 
     @classmethod
     async def open(cls, host, client_id, *, user="device", password="secret", will=False, via=None):  # noqa: S107
         """A session is persistent unless its client id is empty. via: a connected socket.
-        Raises PermissionError if the broker refuses, OSError, EOFError."""
+        Raises PermissionError if the broker refuses, and OSError."""
         where = {"sock": via} if via else {"host": host.name, "port": MQTT_PORT}
         wire = cls(*await asyncio.open_connection(**where, ssl=host.tls, server_hostname=host.name))
-        flags = 0xC0 | (0x0C if will else 0) | (0 if client_id else 0x02)
-        fields = [client_id, *(["wills", client_id] if will else []), user, password]
-        head = _text("MQTT") + bytes((4, flags, 0, KEEP_ALIVE_S))
+        name, login = client_id.encode(), (user.encode(), password.encode())
+        its_will = ConnectWill(b"wills", name, 1, False) if will else None
         try:
-            wire._send(0x10, head + b"".join(map(_text, fields)))
-            present, code = await wire.expect(CONNACK)
-            if code:
-                raise PermissionError(code)  # noqa: TRY301
+            connect = Connect(4, name, not name, KEEP_ALIVE_S, *login, its_will)
+            wire.session_present = await wire.connect(connect)
         except BaseException:
             wire.close()
             raise
-        wire.session_present = bool(present)
         return wire
 
-    def _send(self, first, body):
-        if self._writer.is_closing():
-            raise ConnectionError
-        head, size = [first], len(body)
-        while size > 127:
-            head.append(size & 127 | 128)
-            size >>= 7
-        self._writer.write(bytes([*head, size]) + body)
-
     async def expect(self, wanted):
-        """Read up to a packet of a type. May be cancelled only to close the connection."""
+        """Acknowledge the incoming messages up to a packet of a type, and return that packet."""
         while True:
-            first, byte = await self._reader.readexactly(2)
-            size, shift = byte & 127, 7
-            while byte & 128:
-                (byte,) = await self._reader.readexactly(1)
-                size, shift = size | (byte & 127) << shift, shift + 7
-            body = await self._reader.readexactly(size)
-            if first >> 4 == PUBLISH:
-                end = 2 + int.from_bytes(body[:2], "big")
-                self.received.append((body[2:end].decode(), body[end + 2 :]))
-                self._send(0x40, body[end : end + 2])
-            if first >> 4 == wanted:
-                return body
+            packet = await self.next()
+            if type(packet) is Publish:
+                self.received.append((packet.topic.decode(), bytes(packet.payload)))
+                if packet.qos:
+                    self.send(Puback(packet.packet_id))
+            if type(packet) is wanted:
+                return packet
 
     async def subscribe(self, topic):
-        self._send(0x82, b"\0\1" + _text(topic) + b"\1")
-        assert await self.expect(SUBACK) == b"\0\1\1"
+        self.send(Subscribe(1, (SubscribeFilter(topic.encode(), 1),)))
+        assert (await self.expect(Suback)).reasons == b"\1"
 
-    def send(self, topic, payload):
-        self._send(0x32, _text(topic) + b"\0\1" + payload)
+    def send_message(self, topic, payload):
+        self.send(Publish(QOS_1, topic.encode(), 1, payload))
 
     async def publish(self, topic, payload):
-        self.send(topic, payload)
-        await self.expect(PUBACK)
+        self.send_message(topic, payload)
+        await self.expect(Puback)
 
     async def payloads(self, number):
         while len(self.received) < number:
-            await self.expect(PUBLISH)
+            await self.expect(Publish)
         return [payload for _, payload in self.received]
 
     async def ended(self):
-        with suppress(OSError, EOFError):
+        with suppress(OSError):
             await self.expect(None)
-
-    def close(self):
-        self._writer.transport.abort()
 
 
 class Fleet:
@@ -110,7 +95,7 @@ class Fleet:
     async def device(self, number):
         await asyncio.sleep(self._chance.random() * self.PERIOD_S)
         while True:
-            with suppress(OSError, EOFError):
+            with suppress(OSError):
                 async with asyncio.timeout(self.ANSWER_S):
                     wire = await Wire.open(self._chance.choice(self.hosts), f"d{number}", will=True)
                 with closing(wire):
@@ -131,19 +116,14 @@ class Fleet:
             pause_s = self._chance.random() * 2 * self.PERIOD_S
             message = f"d/{receiver}", b"%64d" % next(self._serials)
             is_owed = receiver in self.subscribed
-            timer = asyncio.get_running_loop().call_later(pause_s, self._send, wire, message)
+            timer = asyncio.get_running_loop().call_later(pause_s, wire.send_message, *message)
             try:
                 async with asyncio.timeout(pause_s + self.ANSWER_S):
-                    await wire.expect(PUBACK)
+                    await wire.expect(Puback)
             finally:
                 timer.cancel()
             if is_owed:
                 self.acknowledged.append(message)
-
-    @staticmethod
-    def _send(wire, message):
-        with suppress(ConnectionError):
-            wire.send(*message)
 
 
 class Probe:
@@ -171,7 +151,7 @@ class Probe:
 
     async def _attempt(self):
         begun = time.time()
-        with suppress(OSError, EOFError):
+        with suppress(OSError):
             async with asyncio.timeout(4):
                 with closing(await Wire.open(self._host, "")) as wire:
                     await wire.publish("d/0", b"probe")
