@@ -48,11 +48,6 @@ _hashing: Final = threading.BoundedSemaphore(AT_ONCE_MAX)
 """All password files of the process share the limit."""
 
 
-def read_users(file: Path) -> dict[str, str]:
-    """Return the hash of each user. Raises ValueError with file and line."""
-    return _read(file, Hashes(), _Refuse.ALL)[0]
-
-
 class _Refuse(Enum):
     """Which problems make a whole file unusable."""
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from broker_ext.access.acl import CACHED_MAX, read_acl
 from broker_ext.access.hashes import Hashes
-from broker_ext.access.passwords import PasswordFile, read_users
+from broker_ext.access.passwords import PasswordFile
 from broker_ext.config import text_files
 from tests.broker_ext.access.deployment import ARGON2, users, write
 
@@ -29,7 +29,7 @@ SAVED_AS = {
 @pytest.mark.parametrize("saved", SAVED_AS.values(), ids=list(SAVED_AS))
 def test_how_a_file_was_saved_changes_nothing(saved):
     passwd = write("passwd", saved(users("zoë", "#old") + f"bob:{ARGON2}\n"))
-    assert read_users(passwd) == {"zoë": users("")[1:-1], "bob": ARGON2}
+    assert PasswordFile(passwd, Hashes()).users == {"zoë": users("")[1:-1], "bob": ARGON2}
     rules = "user guest\ntopic read news\n# topic #\nuser zoë\ntopic #\npattern write d/%c\n"
     acl = read_acl(write("acl", saved(rules)))
     assert acl.users == {b"guest": {b"news": 1}, "zoë".encode(): {b"#": 3}}
@@ -53,7 +53,7 @@ def test_how_a_file_was_saved_changes_nothing(saved):
 )
 def test_a_bad_password_line_is_named_but_not_quoted(line):
     with pytest.raises(ValueError, match=r"^passwd:3: ") as refused:
-        read_users(write("passwd", users("alice") + "\n" + line))
+        PasswordFile(write("passwd", users("alice") + "\n" + line), Hashes())
     assert "sesame" not in str(refused.value)
 
 
@@ -94,7 +94,7 @@ WORDS = ["user ", "topic ", "pattern ", "deny ", "%u", "a", "#", "+", "/", ":", 
 @given(st.lists(st.sampled_from(WORDS).map(str.encode) | st.binary(max_size=2), max_size=12))
 def test_any_file_is_read_or_refused_with_a_line(parts):
     write("file", b"".join(parts))
-    for read in (read_acl, read_users):
+    for read in (read_acl, lambda file: PasswordFile(file, Hashes())):
         try:
             read(Path("file"))
         except ValueError as error:

@@ -9,7 +9,8 @@ import pytest
 import yaml
 
 from broker_ext.access.acl import read_acl
-from broker_ext.access.passwords import read_users
+from broker_ext.access.hashes import Hashes
+from broker_ext.access.passwords import PasswordFile
 from broker_ext.config.settings import Settings, read_settings
 from broker_ext.mosquitto.conf import read_conf
 from broker_ext.mosquitto.translate import CIPHERS, SYS_PLUGIN
@@ -211,7 +212,8 @@ def test_patterns_that_mosquitto_2_1_reads_otherwise_are_named():
 def test_a_comment_may_be_in_any_code_page():
     comment = "# Küche\n".encode("cp1252")
     assert translated(comment + b"listener 1 " + comment).listeners["default"]["bind"] == ":1"
-    assert read_users(write("passwd", comment + users("a").encode())).keys() == {"a"}
+    passwd = write("passwd", comment + users("a").encode())
+    assert PasswordFile(passwd, Hashes()).users.keys() == {"a"}
     assert read_acl(write("acl", comment + b"pattern a")).patterns
 
 
