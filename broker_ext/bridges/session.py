@@ -1,6 +1,19 @@
 """Opens the persistent session of a bridge, and keeps its subscriptions in line with the options.
 
 The session has its own registry, so neither a client nor an operation on sessions can reach it.
+
+The remote broker plays the role of the session's client. For example, a bridge forwards
+``sensors/#`` and receives ``cmd/#``. Its session then has these stored subscriptions:
+
+    sensors/#                queues the outbound messages, also while the bridge is disconnected
+    REMOTE + hex("cmd/#")    matches no topic, and records the subscription at the remote broker
+
+At the start, ``prepare`` opens the session without a connection, and stores both subscriptions.
+After each CONNACK of the remote broker, ``open`` resumes the session, which then sends its backlog.
+
+Suppose that the operator replaces ``cmd/#`` with ``jobs/#``. The next ``prepare`` finds the stored
+``cmd/#``, and lists that filter in ``outdated``. The bridge unsubscribes from the filter at the
+remote broker, and then calls ``forget`` to delete the stored subscription.
 """
 
 from __future__ import annotations

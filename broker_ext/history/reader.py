@@ -4,6 +4,16 @@ All consumers read the history through this module. The newest messages come fro
 (``storage.commit.recent``), and older messages are read from the store in ranges. A limit can
 delete messages between two reads, so each read also checks the watermarks of deleted messages, in
 the same transaction. A needed message that is deleted or damaged is reported as a loss (410).
+
+For example, a session subscribes to ``cmd/#``, its cursor is at 40, and the history has these
+messages:
+
+    41 cmd/open, 42 sensors/1, 43 cmd/close, 44 sensors/1
+
+``near(40)`` returns None if the cache no longer reaches back that far. ``next(40)`` then reads the
+store, and returns ``MatchedRange([41, 43], through=44)``. The session asks ``granted`` for the QoS
+of each entry, and continues after 44. If a limit had deleted 41, the range would also have
+``lost``. A deletion of 42 would be no loss, because its topic does not match.
 """
 
 from __future__ import annotations

@@ -20,9 +20,15 @@ filter counts only the entries that no *earlier* filter has. Filters with the mo
 first, which makes the remainder of a row the same for a whole fleet. That remainder is cached,
 together with the row's ``keep: latest`` topics.
 
-For example, a device subscribes to ``fleet/#`` and to ``+/alarm``, which has fewer subscribers. A
-message on ``fleet/alarm`` counts under the first filter, and is left out of the second filter's
-remainder.
+For example, a device subscribes to ``fleet/#`` and to ``+/alarm``, which has fewer subscribers. Its
+cursor is at 11, and it has not acknowledged message 11. The index has these entries:
+
+    fleet/#   10 fleet/a, 11 fleet/a, 12 fleet/alarm, 14 fleet/b (expired)
+    +/alarm   12 fleet/alarm, 13 door/alarm
+
+The backlog has three messages. Message 11 is in flight, and 12 counts under ``fleet/#``. The
+remainder of ``+/alarm`` is only 13, because the earlier filter has 12. The row of ``fleet/#`` is
+not plain, because the cursor lies within the row, so its entries are examined one by one.
 """
 
 from __future__ import annotations

@@ -21,9 +21,19 @@ Two kinds of report are stored, but not yet passed to the broker:
   So the positions of online consumers are saved, and a consumer's reports are resolved before any
   other change to that consumer.
 
-For example, a limit deletes a message that is in flight to an online client. Its report is AWAITED:
-if the PUBACK still arrives, the message was delivered. If the client disconnects first, the message
-is reported as dropped.
+For example, 1,000 offline devices have a command queued, and the command expires:
+
+1. Compaction finds the expired command. The operation stores reports for the first 256 devices, and
+   lists the other devices in UNRESOLVED reports. The broker publishes the first receipts.
+2. One of the other devices connects. Its report is resolved first, so the device still counts as a
+   subscriber that had the command queued.
+3. Later operations resolve the remaining devices, 256 at a time.
+4. If ``retain_for`` keeps the command in the history, the command is marked ENDED. Its deletion
+   then causes no second receipt.
+
+If instead a limit deletes the command while it is in flight to an online device, that device's
+report is AWAITED. If the PUBACK still arrives, the command was delivered. If the device disconnects
+first, the command is reported as dropped.
 """
 
 from __future__ import annotations
