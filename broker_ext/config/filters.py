@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from broker_ext.config.validation import Unit, amount
+from broker_ext.config.validation import Unit, amount, unquoted
 from broker_ext.wire import valid_filter
 
 EXPIRE_AFTER_S_MAX: Final = 10 * 365 * 86_400
@@ -38,7 +38,7 @@ def _rule(name: str, options: object) -> FilterRule:
     if not isinstance(options, dict) or not options or options.keys() - {"expire_after", "keep"}:
         msg = f"filters: {name!r} takes expire_after (seconds) and keep (latest), nothing else"
         raise ValueError(msg)
-    given = options.get("expire_after", 0)
+    given = unquoted(options.get("expire_after", 0))
     seconds = amount(given, Unit.SECONDS) if isinstance(given, str) else given
     if (
         isinstance(seconds, bool)

@@ -535,6 +535,8 @@ def _read_settings(given: object) -> Settings:
     options = read_values(_TYPES, given)
     if IS_WINDOWS and (options.get("cluster") or options.get("shards")):
         raise ValueError(ONLY_SINGLE_BROKER)
+    if options.get("expand_env") and given["expand_env"] is not True:  # nothing was expanded
+        raise ValueError("expand_env must be true or false, without quotes")
     if not options.get("data", "."):
         raise ValueError("data is empty; it must name a directory")
     has_keys = options.get("seal_key_file") or options.get("seal_key_env")

@@ -96,6 +96,15 @@ _FACTORS: Final[dict[Unit, Mapping[str, int | Decimal]]] = {
     | {f"{letter}ib": 1024**n for n, letter in enumerate("kmgt", start=1)},
 }
 _AMOUNT: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?([a-z]+)", re.IGNORECASE)
+_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,18})(\.[0-9]{1,9})?")
+_BOOLEANS: Final = {
+    "true": True,
+    "yes": True,
+    "on": True,
+    "false": False,
+    "no": False,
+    "off": False,
+}
 
 
 class BindAddress(NamedTuple):
@@ -233,6 +242,18 @@ def amount(text: str, unit: Unit) -> float | None:
     return int(exact) if unit is Unit.BYTES or exact == int(exact) else float(exact)
 
 
+def unquoted(value: object) -> object:
+    """Return the boolean or decimal number that YAML reads for a text, or else the value itself.
+
+    A program may copy ``on`` from the manual as a string, or take "100" from the environment.
+    """
+    if not isinstance(value, str):
+        return value
+    if _NUMBER.fullmatch(value):
+        return float(value) if "." in value else int(value)
+    return _BOOLEANS.get(value.lower(), value)
+
+
 def option_types(section: type) -> dict[str, object]:
     """Return the type of each field of a dataclass, by the field's name."""
     hints = get_type_hints(section, include_extras=True)
@@ -292,11 +313,15 @@ def _format_of(kind: object) -> ValueFormat:
 def _converted(value: object, expected: ValueFormat) -> object:
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return tuple(_converted(item, expected) for item in value)
-    unit = (expected.item or expected).unit
-    counted = amount(value, unit) if unit and isinstance(value, str) else None
-    return value if counted is None else counted
+    scalar = expected.item or expected
+    if not isinstance(value, str) or scalar.fits(value):
+        return value
+    counted = amount(value, scalar.unit) if scalar.unit else None
+    if counted is not None:
+        return counted
+    return unquoted(value) if scalar.fits(unquoted(value)) else value
 
 
 def _check_format(name: str, value: object, expected: ValueFormat) -> None:

@@ -31,6 +31,31 @@ def refused(tmp_path: Path, **options: Any) -> BaseException:
     return raised.value.__cause__ or raised.value
 
 
+@pytest.mark.parametrize(
+    ("as_text", "as_yaml"),
+    [
+        ({"admin": "on"}, {"admin": True}),
+        ({"admin": "off"}, {"admin": False}),
+        ({"access": {"allow_anonymous": "False"}}, {"access": {"allow_anonymous": False}}),
+        ({"max_inflight": "5", "max_age": "1.5"}, {"max_inflight": 5, "max_age": 1.5}),
+        ({"filters": {"a": {"expire_after": "60"}}}, {"filters": {"a": {"expire_after": 60}}}),
+    ],
+)
+def test_a_text_means_what_it_would_mean_in_yaml(as_text, as_yaml) -> None:
+    assert read_settings(as_text) == read_settings(as_yaml)
+
+
+def test_a_text_option_stays_text() -> None:
+    read = read_settings({"data": "on", "history_filters": ["100"]})
+    assert (read.data, read.history_filters) == ("on", ("100",))
+
+
+def test_a_tuple_is_read_like_a_list() -> None:
+    sink = {"type": "webhook", "url": "http://127.0.0.1/", "filters": ("a",)}
+    read = read_settings({"sinks": {"web": sink | {"retry": ("5s", "1m")}}})
+    assert read == read_settings({"sinks": {"web": sink | {"retry": [5, 60]}}})
+
+
 def test_every_number_has_a_range() -> None:
     assert not [name for name, (low, _) in NUMBERS.items() if low is None]
 
@@ -94,7 +119,10 @@ async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
             "max_bytes is '10G'; it must be bytes, or a size such as 64KiB, 10GB",
         ),
         ({"max_age": "0.5s"}, "max_age is 0.5; it must be at least 1"),
-        ({"queue_qos0": "yes"}, "queue_qos0 is 'yes'; it must be true or false"),
+        ({"queue_qos0": "1"}, "queue_qos0 is '1'; it must be true or false"),
+        ({"max_inflight": "010"}, "max_inflight is '010'; it must be a whole number"),
+        ({"max_inflight": "on"}, "max_inflight is 'on'; it must be a whole number"),
+        ({"expand_env": "true"}, "expand_env must be true or false, without quotes"),
         ({"data": 5}, "data is 5; it must be text: put it in quotes"),
         ({"store": "x" * 100}, "store is a long text; it must be one of lmdb, sqlite"),
         ({"store": "QUJD" * 10 + "QUI="}, "store is a long text; it must be one of lmdb, sqlite"),
