@@ -355,12 +355,16 @@ def test_a_command_that_could_never_be_published_is_not_stored(port, wrong):
 async def test_the_async_commander_awaits_many_outcomes_and_survives_a_timeout(port):
     with broker(port):
         device = subscribe_and_leave(port, 1)
-        async with AsyncCommander("j.db", port=port) as commander:
-            sent = [await commander.send("dev-1", "open") for _ in range(100)]
+        async with AsyncCommander("j.db", port=port, replies="r") as commander:
+            sent = [await commander.send("dev-1", "open", response_topic="r") for _ in range(100)]
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(commander.outcome(sent[0]), 0.05)
+            for wait in (commander.outcome, commander.reply):
+                with pytest.raises(TimeoutError):
+                    await wait(sent[0], timeout=0.05)
             with running([device]):
                 ended = await asyncio.gather(*map(commander.outcome, sent))
+            assert await commander.outcome(sent[0], timeout=0) == ended[0]
             assert {str(one) for one in ended} == {"delivered"}
             await commander.forget(sent[0])
             assert await commander.commands() == ended[1:]

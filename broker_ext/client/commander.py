@@ -5,6 +5,7 @@ background thread talks to the broker.
 """
 
 # ruff: noqa: A002 - `id` is the name of the field
+# ruff: noqa: ASYNC109 - both commanders have the same arguments
 from __future__ import annotations
 
 import asyncio
@@ -241,22 +242,22 @@ class AsyncCommander:
             response_topic=response_topic,
         )
 
-    async def outcome(self, id: CommandId) -> CommandStatus:
+    async def outcome(self, id: CommandId, timeout: float | None = None) -> CommandStatus:
         """Wait until a command is delivered, dropped or unknown, and return its status.
 
-        The wait uses no thread, and ``asyncio.timeout`` can limit the wait. Raises KeyError for an
-        unknown id.
+        The wait uses no thread. Raises TimeoutError, which does not cancel the command, and
+        KeyError for an unknown id.
         """
-        return await self._wait(id, _has_outcome)
+        return await self._wait(id, _has_outcome, timeout)
 
-    async def reply(self, id: CommandId) -> bytes | None:
+    async def reply(self, id: CommandId, timeout: float | None = None) -> bytes | None:
         """Wait for the reply to a command that has a ``response_topic``, and return its payload.
 
-        Returns None if the command was dropped without a reply. The wait uses no thread, and
-        ``asyncio.timeout`` can limit the wait. Raises KeyError for an unknown id.
+        Returns None if the command was dropped without a reply. The wait uses no thread. Raises
+        TimeoutError, which does not cancel the command, and KeyError for an unknown id.
         """
         await asyncio.to_thread(self._commander._check_expects_reply, id)  # noqa: SLF001
-        return (await self._wait(id, _has_reply_or_is_dropped)).reply
+        return (await self._wait(id, _has_reply_or_is_dropped, timeout)).reply
 
     async def status(self, id: CommandId) -> CommandStatus:
         """Return the current status of a command. Raises KeyError for an unknown id."""
@@ -270,18 +271,23 @@ class AsyncCommander:
         """Delete a command from the journal. This cannot cancel a command that was already sent."""
         await asyncio.to_thread(self._commander.forget, id)
 
-    async def aclose(self, timeout: float = CLOSE_S) -> None:  # noqa: ASYNC109 - a thread waits
+    async def aclose(self, timeout: float = CLOSE_S) -> None:
         """Wait up to ``timeout`` seconds for the broker to acknowledge all commands, and stop.
 
         Logs a warning if commands remain. The next commander on the journal sends those commands.
         """
         await asyncio.to_thread(self._commander.close, timeout)
 
-    async def _wait(self, id: CommandId, is_awaited: StatusTest) -> CommandStatus:
+    async def _wait(
+        self, id: CommandId, is_awaited: StatusTest, timeout: float | None
+    ) -> CommandStatus:
         thread, command_id = self._process.thread(), _id_text(id)
         with thread.waiters.waiting(command_id, is_awaited) as future:
             await asyncio.to_thread(thread.look_up, [command_id])
-            return await asyncio.wrap_future(future)
+            if future.done():  # also with a timeout of 0
+                return future.result()
+            async with asyncio.timeout(timeout):
+                return await asyncio.wrap_future(future)
 
 
 def _has_outcome(status: CommandStatus) -> bool:
