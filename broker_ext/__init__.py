@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from broker_ext.connections.authentication import Accepted, Challenge, Exchange
     from broker_ext.history.subscription import History, HistoryMessage, HistorySubscription
+    from broker_ext.hosting.broker import DurableBroker
     from broker_ext.inline.errors import MessagesLost
     from broker_ext.inline.message import InlineMessage
     from broker_ext.inline.subscription import InlineSubscription
@@ -39,6 +40,7 @@ __all__ = [
     "Challenge",
     "Claimed",
     "DatabaseGenerationChanged",
+    "DurableBroker",
     "DurableSessionPlugin",
     "Enqueued",
     "Entry",
@@ -67,6 +69,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "broker_ext.hosting.broker": ("DurableBroker",),
     "broker_ext.plugin.plugin": ("DurableSessionPlugin",),
     "broker_ext.connections.authentication": ("Accepted", "Challenge", "Exchange"),
     "broker_ext.history.subscription": ("History", "HistoryMessage", "HistorySubscription"),

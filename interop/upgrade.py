@@ -24,9 +24,9 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from broker_ext.cli.configuration import ANONYMOUS, PLUGIN
 from broker_ext.cli.demo.clients import Gateway, Sensor
 from broker_ext.cli.demo.facts import Run, judge
+from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN
 from broker_ext.wire import Puback
 from tests.support.ports import free_port
 from tests.support.remote import Remote

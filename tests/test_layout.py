@@ -29,8 +29,8 @@ LINE = {
     """.split(),  # noqa: SIM905
     "broker_ext": """
         system wire client config metrics access routing delivery history events retention sessions
-        connections listeners bridges sinks inline broker cluster shards admin plugin mosquitto cli
-        testing
+        connections listeners bridges sinks inline broker cluster shards admin plugin hosting
+        mosquitto cli testing
     """.split(),  # noqa: SIM905
 }
 """The order of the folders. A module may import, even for types, only its own and earlier
@@ -42,7 +42,13 @@ OLD_PATHS = {"broker_ext.authentication", "storage.errors", "storage.queues", "s
 
 WITHOUT_ASYNCIO = ("wire", "delivery", "routing.topics", "history.resume")
 
-AMQTT_DOCUMENTED = {"amqtt.broker", "amqtt.contexts", "amqtt.plugins.base", "amqtt.utils"}
+AMQTT_DOCUMENTED = {
+    "amqtt.broker",
+    "amqtt.contexts",
+    "amqtt.errors",
+    "amqtt.plugins.base",
+    "amqtt.utils",
+}
 """What amqtt documents for programs that run a broker."""
 
 CLOCKS = {
@@ -162,7 +168,7 @@ def forbidden_imports(name: str) -> set[str]:
         found |= under(names, "storage")
     if under({rest}, *WITHOUT_ASYNCIO):
         found |= under(names, "asyncio")
-    if under({rest}, "cli", "testing"):
+    if under({rest}, "hosting", "cli", "testing"):
         found |= under(names, "amqtt") - AMQTT_DOCUMENTED
     elif not under({rest}, "plugin"):
         found |= under(names, "amqtt")

@@ -12,9 +12,10 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from broker_ext.cli.configuration import our_plugin, serving_config
+from broker_ext.cli.configuration import serving_config
 from broker_ext.config.settings import OPTIONS, read_settings
 from broker_ext.config.yaml_file import read_config
+from broker_ext.hosting.configuration import our_plugin
 
 ROOT: Final = Path(__file__).parent.parent
 DOCS: Final = {

@@ -18,14 +18,25 @@ from typing import Any, TextIO, cast
 import typer
 from amqtt.broker import Broker
 
-from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
+from broker_ext.cli.configuration import CannotServe
 from broker_ext.config.settings import read_settings
+from broker_ext.hosting.configuration import bound, plugin_options
+from broker_ext.hosting.start import (
+    create_broker,
+    raise_open_files_limit,
+    root_cause,
+    start_broker,
+    without_startup_errors,
+)
 from broker_ext.metrics.events import Event, LineWriter
-from broker_ext.plugin.amqtt_config import honour_listeners
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.process import calm_collector, claim_process
-from broker_ext.system.signals import RELOAD_SIGNALS, STOP_SIGNALS, handle_signals, run_loop
-from storage.system.platform import native
+from broker_ext.system.signals import (
+    RELOAD_SIGNALS,
+    handle_signals,
+    run_loop,
+    stop_on_signals,
+)
 from storage.system.tasks import spawn
 
 logger = logging.getLogger("amqtt_durable")
@@ -210,33 +221,12 @@ def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None)
         typer.echo(line)
 
 
-def raise_open_files_limit() -> None:
-    """Raise the soft limit on open files, often 1,024, because each client needs a descriptor."""
-    try:
-        native.raise_open_files_limit()
-    except (OSError, ValueError) as exc:
-        logger.info("open files stay limited to %s: %s", native.open_files_limit(), exc)
-
-
-def stop_on_signals() -> asyncio.Event:
-    """Return an event that SIGTERM or SIGINT sets; a second signal ends the process at once."""
-    stop = asyncio.Event()
-
-    def on_signal() -> None:
-        if stop.is_set():
-            os._exit(1)  # like a crash, this loses nothing that was acknowledged (P1)
-        stop.set()
-
-    handle_signals(on_signal, *STOP_SIGNALS)
-    return stop
-
-
 async def _serve(config: dict[str, Any]) -> None:
     """Run until a signal, then shut down."""
     stop = stop_on_signals()
     handle_signals(lambda: None, *RELOAD_SIGNALS)  # until the plugin's handler is installed
     alive = spawn(stay_alive())
-    if config["plugins"][our_plugin(config["plugins"])].get("cluster"):
+    if plugin_options(config).get("cluster"):
         notify("READY=1", "STATUS=follows the node that owns the sessions")
         broker = await start_unless(stop, config)
     else:
@@ -270,49 +260,24 @@ async def start_unless(stop: asyncio.Event, config: dict[str, Any]) -> Broker | 
 
 def _make(config: dict[str, Any]) -> Broker:
     """Make amqtt's broker and its plugins, or raise CannotServe with the root cause."""
-    with _without_startup_errors():
+    with without_startup_errors():
         try:
-            broker = Broker(config)
+            return create_broker(config)
         except Exception as exc:
             # Plugins and the parsing of settings can raise any exception.
             raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
-    honour_listeners(broker, config["listeners"])
-    return broker
 
 
 async def _start(config: dict[str, Any]) -> Broker:
     """Start the broker. On failure, close its plugins and raise CannotServe with the cause."""
     broker = _make(config)
     handle_signals(DurableSessionPlugin.of(broker).reload, *RELOAD_SIGNALS)
-    with _without_startup_errors():
+    with without_startup_errors():
         try:
-            await broker.start()
+            await start_broker(broker)
         except Exception as exc:
-            with contextlib.suppress(Exception):  # do not hide the error of the start
-                await broker.plugins_manager.close()
             raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
     return broker
-
-
-@contextlib.contextmanager
-def _without_startup_errors() -> Iterator[None]:
-    """Keep a failed start and amqtt's traceback out of the log: CannotServe reports it in a line.
-
-    The records cannot be dropped where they are made, because `amqtt -c` has no other report.
-    """
-    messages = {"Broker startup failed", "the broker does not start: %s"}
-
-    def is_other_record(record: logging.LogRecord) -> bool:
-        return record.msg not in messages
-
-    handlers = logging.getLogger().handlers
-    for handler in handlers:
-        handler.addFilter(is_other_record)
-    try:
-        yield
-    finally:
-        for handler in handlers:
-            handler.removeFilter(is_other_record)
 
 
 def announce(config: Mapping[str, Any], page: str) -> None:
@@ -328,8 +293,7 @@ def announce(config: Mapping[str, Any], page: str) -> None:
 
 def _summary(config: Mapping[str, Any], page: str = "") -> str:
     """Describe the listeners, the data directory, the store and its durability in one line."""
-    plugins = config["plugins"]
-    ours = read_settings(plugins[our_plugin(plugins)])
+    ours = read_settings(plugin_options(config))
     where = ", ".join(f"{bind} ({kind})" for kind, bind in bound(config["listeners"]))
     means = f"node {ours.cluster.name}" if ours.cluster else f"durability {ours.durability}"
     if ours.shards is not None:

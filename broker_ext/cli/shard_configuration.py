@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from broker_ext.cli.configuration import our_plugin
 from broker_ext.config.cluster import ClusterSettings, host_and_port, shard_log_name
 from broker_ext.config.settings import read_settings
+from broker_ext.hosting.configuration import our_plugin
 from broker_ext.shards.directory import shard_directory
 
 

@@ -28,10 +28,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from broker_ext.admin.all_shards.view import AllShards
 from broker_ext.cli import running, shard_process
-from broker_ext.cli.configuration import CannotServe, bound, our_plugin, root_cause
+from broker_ext.cli.configuration import CannotServe
 from broker_ext.cli.owner_placement import spread_owners
 from broker_ext.cli.shard_configuration import shard_config
 from broker_ext.config.settings import read_settings
+from broker_ext.hosting.configuration import bound, our_plugin
+from broker_ext.hosting.start import raise_open_files_limit, root_cause
 from broker_ext.shards.clients.port_reservation import addresses_of, reserve
 from broker_ext.shards.clients.shared_ports import SharedPorts
 from broker_ext.shards.directory import (
@@ -44,6 +46,7 @@ from broker_ext.shards.directory import (
     shard_directory,
 )
 from broker_ext.shards.hosting.child_process import ChildFailed, ChildProcess
+from broker_ext.system.signals import stop_on_signals
 from storage.api.errors import StoreError, StoreLocked
 from storage.disk.lock import DirectoryLock
 from storage.system.files import make_directory
@@ -111,7 +114,7 @@ class Supervisor:
 
     def run(self) -> None:
         """Run the shards until a signal. Raises CannotServe."""
-        running.raise_open_files_limit()  # the children inherit it
+        raise_open_files_limit()  # the children inherit it
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
         with ExitStack() as held:
             try:
@@ -165,7 +168,7 @@ class Supervisor:
         return {child.name: child.restarts for child in (*self._shards, self._nats) if child}
 
     async def _supervise(self) -> None:
-        stop = running.stop_on_signals()
+        stop = stop_on_signals()
         ports = [address.port for address in self._addresses]
         view = AllShards(self._data, self._count, self._settings, ports, self._restarts)
         view.start()

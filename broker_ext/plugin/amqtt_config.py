@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
+from weakref import WeakSet
 
 import yaml
 from amqtt.broker import DEFAULT_PORTS
@@ -18,6 +19,8 @@ from broker_ext.config.validation import check_number
 from broker_ext.config.yaml_file import our_options, read_config
 
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
+_honoured: Final[WeakSet[Any]] = WeakSet()
+"""The brokers whose listeners ``honour_listeners`` has restored."""
 
 
 def ports(amqtt_broker: Any) -> dict[str, tuple[str | None, int]]:
@@ -36,6 +39,7 @@ def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]])
     and overwrites it with the value of the listener named ``default``. amqtt also does not expand
     ``${NAME}`` in ``bind``.
     """
+    _honoured.add(amqtt_broker)
     for name, section in stated.items():
         listener = amqtt_broker.listeners_config[name]
         for option, value in section.items():
@@ -82,8 +86,10 @@ def expanded_options(given: object, file: Path | None) -> object:
 def inherited_transports(amqtt_broker: Any) -> Iterator[str]:
     """Yield a warning for each listener that may have inherited its type or TLS from ``default``.
 
-    An embedded broker cannot use ``honour_listeners``, because the original sections are unknown.
+    If a program creates amqtt's broker itself, the sections for ``honour_listeners`` are unknown.
     """
+    if amqtt_broker in _honoured:
+        return
     default = amqtt_broker.listeners_config["default"]
     for name, listener in amqtt_broker.listeners_config.items():
         if listener is default or not listener.bind:

@@ -104,10 +104,20 @@ def guard_listeners(
         except Exception as error:
             log.critical("the broker does not start: %s", error)
             await failed()
+            for server in amqtt_broker._servers.values():  # amqtt leaves earlier listeners open
+                await server.close_instance()
             _leave_script(amqtt_broker)
             raise
 
     amqtt_broker._start_listeners = start_guarded
+
+
+def on_failed_start(amqtt_broker: Any, call: Callable[[], None]) -> None:
+    """Call a function whenever a start of the broker fails.
+
+    A cluster node can fail after ``start`` has returned, because its start continues in a task.
+    """
+    amqtt_broker.transitions.on_enter_not_started(call)
 
 
 def outlive_main_thread() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine
@@ -46,3 +47,16 @@ def handle_signals(call: Callable[[], None], *numbers: int) -> None:
             loop.add_signal_handler(number, call)
         except NotImplementedError:  # event loops on Windows have no signal handlers
             signal.signal(number, call_in_loop)
+
+
+def stop_on_signals() -> asyncio.Event:
+    """Return an event that SIGTERM or SIGINT sets; a second signal ends the process at once."""
+    stop = asyncio.Event()
+
+    def on_signal() -> None:
+        if stop.is_set():
+            os._exit(1)  # like a crash, this loses nothing that was acknowledged (P1)
+        stop.set()
+
+    handle_signals(on_signal, *STOP_SIGNALS)
+    return stop

@@ -1,9 +1,10 @@
-"""A real broker for the tests of your devices and backends.
+"""A real broker for the tests of your devices, backends and handlers.
 
-For the pytest fixture ``mqtt_broker``, add ``pytest_plugins = ["broker_ext.testing.fixtures"]`` to
-your top-level ``conftest.py``.
+For the pytest fixtures ``mqtt_broker`` and ``durable_broker``, add
+``pytest_plugins = ["broker_ext.testing.fixtures"]`` to your top-level ``conftest.py``.
 """
 
 from broker_ext.testing.broker import BackgroundBroker
+from broker_ext.testing.isolation import isolated
 
-__all__ = ["BackgroundBroker"]
+__all__ = ["BackgroundBroker", "isolated"]

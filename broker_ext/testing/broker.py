@@ -6,13 +6,17 @@ import asyncio
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
+from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
-from amqtt.broker import Broker
+from amqtt.errors import PluginError
 
+from broker_ext.hosting.broker import DurableBroker
+from broker_ext.hosting.configuration import PLUGIN
 from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.testing.isolation import isolated
 from storage.maintenance.generation import start_new_generation
 
 T = TypeVar("T")
@@ -23,13 +27,14 @@ class _Serving(NamedTuple):
 
     thread: threading.Thread
     loop: asyncio.AbstractEventLoop
-    plugin: DurableSessionPlugin
     stopping: asyncio.Event
 
 
 class BackgroundBroker:
     """A broker that runs in its own thread during a ``with`` block.
 
+    application: your program's ``DurableBroker``, which then runs here with its handlers and
+        resources, but with none of its configuration.
     port: the TCP port. With 0, the first start chooses a free port, which later starts keep.
     options: options of the plugin, as in the YAML file. By default, the store is in a temporary
         directory, ``durability`` is ``os``, and anonymous clients are allowed.
@@ -38,9 +43,12 @@ class BackgroundBroker:
 
     host: Final = "127.0.0.1"
 
-    def __init__(self, *, port: int = 0, **options: Any) -> None:
+    def __init__(
+        self, application: DurableBroker | None = None, /, *, port: int = 0, **options: Any
+    ) -> None:
         self.port = port
-        self._options = {"durability": "os", "access": {"allow_anonymous": True}, **options}
+        self._broker = application or DurableBroker("replaced by each start")
+        self._options = options
         self._directory: TemporaryDirectory[str] | None = None
         self._serving: _Serving | None = None
 
@@ -101,7 +109,7 @@ class BackgroundBroker:
     @property
     def plugin(self) -> DurableSessionPlugin:
         """The plugin, for coroutines that you pass to ``run``. Each start creates a new plugin."""
-        return self._running().plugin
+        return self._broker.plugin
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the broker's event loop, and return its result."""
@@ -119,19 +127,21 @@ class BackgroundBroker:
         return Path(self._directory.name)
 
     async def _serve(self, options: dict[str, Any], started: Future[_Serving]) -> None:
-        config = {
-            "listeners": {"default": {"bind": f"{self.host}:{self.port}"}},
-            "plugins": {"broker_ext.DurableSessionPlugin": options},
-        }
+        async with AsyncExitStack() as stack:
+            try:
+                self._configure(stack, options)
+                await stack.enter_async_context(self._broker)
+                self.port = self._broker.port
+            except Exception as error:  # noqa: BLE001 - ``start`` raises it in the caller's thread
+                await stack.aclose()
+                started.set_exception(error)
+                return
+            loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+            started.set_result(_Serving(threading.current_thread(), loop, stopping))
+            await stopping.wait()
+
+    def _configure(self, stack: AsyncExitStack, options: dict[str, Any]) -> None:
         try:
-            broker = Broker(config)
-            await broker.start()
-            plugin = DurableSessionPlugin.of(broker)
-            self.port = plugin.port()
-        except Exception as error:  # noqa: BLE001 - ``start`` raises it in the caller's thread
-            started.set_exception(error)
-            return
-        loop, stopping = asyncio.get_running_loop(), asyncio.Event()
-        started.set_result(_Serving(threading.current_thread(), loop, plugin, stopping))
-        await stopping.wait()
-        await broker.shutdown()
+            stack.enter_context(isolated(self._broker, bind=f"{self.host}:{self.port}", **options))
+        except ValueError as error:
+            raise PluginError(f"{PLUGIN}: {error}") from error

@@ -29,7 +29,6 @@ from rich.console import Console
 
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.cli.configuration import ANONYMOUS, PLUGIN
 from broker_ext.cli.demo.broker import BrokerProcess, DemoFailed
 from broker_ext.cli.demo.clients import Alarm, DemoClient, Gateway, Sensor
 from broker_ext.cli.demo.cluster import DemoCluster
@@ -43,6 +42,7 @@ from broker_ext.cli.demo.receiver import (
     judge_alerts,
 )
 from broker_ext.cli.demo.report import Timings, report
+from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN
 
 __all__ = ["run"]
 

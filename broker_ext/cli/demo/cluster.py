@@ -15,8 +15,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final, Self
 
-from broker_ext.cli.configuration import PLUGIN
 from broker_ext.cli.demo.broker import HOST, BrokerProcess, DemoFailed, free_ports
+from broker_ext.hosting.configuration import PLUGIN
 
 SERVERS: Final = 3
 CONFIG: Final = """\

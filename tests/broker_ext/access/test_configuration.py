@@ -7,8 +7,9 @@ import yaml
 from amqtt.errors import BrokerError
 
 from broker_ext.cli import running
-from broker_ext.cli.configuration import ANONYMOUS, CannotServe, read_yaml, serving_config
+from broker_ext.cli.configuration import CannotServe, read_yaml, serving_config
 from broker_ext.config.settings import read_settings
+from broker_ext.hosting.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import (
     TLS,
     Authority,

@@ -13,7 +13,8 @@ from amqtt.plugins.authentication import AnonymousAuthPlugin
 from amqtt.plugins.base import BaseAuthPlugin, BasePlugin
 
 from broker_ext import Accepted, DurableSessionPlugin
-from broker_ext.cli.configuration import ANONYMOUS, CannotServe, serving_config
+from broker_ext.cli.configuration import CannotServe, serving_config
+from broker_ext.hosting.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import (
     MTLS,
     TCP,

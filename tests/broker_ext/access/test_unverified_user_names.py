@@ -12,7 +12,7 @@ from amqtt.contrib.cert import UserAuthCertPlugin
 from amqtt.plugins.base import BaseAuthPlugin
 from cryptography import x509
 
-from broker_ext.cli.configuration import ANONYMOUS
+from broker_ext.hosting.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
 from tests.broker_ext.access.tokens import FROM_FILE, pem
 from tests.support.mqtt import will

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from broker_ext.cli.configuration import PLUGIN
+from broker_ext.hosting.configuration import PLUGIN
 from tests.support.amqtt_broker import FILE_AUTH_PLUGIN
 from tests.support.processes import COMMAND, run, serving
 

@@ -6,7 +6,8 @@ import pytest
 import yaml
 from aiohttp import test_utils, web
 
-from broker_ext.cli.configuration import ANONYMOUS, serving_config
+from broker_ext.cli.configuration import serving_config
+from broker_ext.hosting.configuration import ANONYMOUS
 from broker_ext.wire import Reason
 from tests.broker_ext.access.deployment import printed, started
 from tests.support.manual import blocks

@@ -10,7 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from broker_ext.cli.configuration import PLUGIN, serving_config
+from broker_ext.cli.configuration import serving_config
+from broker_ext.hosting.configuration import PLUGIN
 from tests.support.processes import COMMAND, serving
 
 

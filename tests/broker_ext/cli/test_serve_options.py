@@ -11,17 +11,11 @@ from typing import Any
 
 import pytest
 
-from broker_ext.cli.configuration import (
-    ANONYMOUS,
-    PLUGIN,
-    CannotServe,
-    bound,
-    read_yaml,
-    root_cause,
-    serving_config,
-)
+from broker_ext.cli.configuration import CannotServe, read_yaml, serving_config
 from broker_ext.cli.running import LogWriter, set_up_logging
 from broker_ext.config.validation import BindAddress, parse_bind
+from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN, bound
+from broker_ext.hosting.start import root_cause
 from broker_ext.metrics.events import Events
 from storage.system.clock import SystemClock
 from tests.support.amqtt_broker import FILE_AUTH_PLUGIN

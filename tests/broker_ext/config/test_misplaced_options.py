@@ -4,8 +4,9 @@ import pytest
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
-from broker_ext.cli.configuration import PLUGIN, CannotServe, serving_config
+from broker_ext.cli.configuration import CannotServe, serving_config
 from broker_ext.config.settings import read_settings
+from broker_ext.hosting.configuration import PLUGIN
 
 
 @pytest.mark.parametrize(

@@ -17,11 +17,12 @@ from urllib.request import urlopen
 import pytest
 
 from broker_ext.cli import supervisor
-from broker_ext.cli.configuration import PLUGIN, CannotServe, serving_config
+from broker_ext.cli.configuration import CannotServe, serving_config
 from broker_ext.cli.running import _atomic_writes
 from broker_ext.cli.shard_configuration import shard_config
 from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import BindAddress
+from broker_ext.hosting.configuration import PLUGIN
 from broker_ext.shards.clients.port_reservation import reserve
 from broker_ext.shards.directory import check_layout, write_layout
 from broker_ext.wire import Connect, encode

@@ -6,10 +6,11 @@ import time
 import paho.mqtt.client as mqtt
 import pytest
 from amqtt.errors import BrokerError, PluginError
+from paho.mqtt import publish
 
-from broker_ext import MessagesLost
+from broker_ext import DurableBroker, MessagesLost
 from broker_ext.client import Follower, session_status
-from broker_ext.testing import BackgroundBroker
+from broker_ext.testing import BackgroundBroker, isolated
 from broker_ext.testing.fixtures import mqtt_broker  # noqa: F401
 
 # ruff: noqa: F811 - fixtures
@@ -17,8 +18,13 @@ from broker_ext.testing.fixtures import mqtt_broker  # noqa: F401
 
 def test_a_device_resumes_and_is_told_of_409_and_410(mqtt_broker):
     statuses = queue.Queue()
+
+    def on_connect(_client, _userdata, flags, reason, found):
+        if not reason.is_failure:  # a broker that is stopping refuses the device
+            statuses.put(session_status(flags, found))
+
     device = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "lamp", protocol=mqtt.MQTTv5)
-    device.on_connect = lambda _c, _u, flags, _r, found: statuses.put(session_status(flags, found))
+    device.on_connect = on_connect
     device.reconnect_delay_set(0.05, 0.05)
     properties = mqtt.Properties(mqtt.PacketTypes.CONNECT)
     properties.SessionExpiryInterval = 3600
@@ -68,3 +74,24 @@ def test_mistakes_are_raised_in_the_callers_thread(mqtt_broker):
         pass
     with pytest.raises(PluginError, match="max_inflight"), BackgroundBroker(max_inflight=0):
         pass
+
+
+@pytest.mark.parametrize("access", [{}, None, {"allow_anonymous": False}])
+def test_setting_access_refuses_anonymous_clients(access):
+    with BackgroundBroker(access=access) as broker, pytest.raises(Exception, match="authorized"):
+        publish.single("a", qos=1, port=broker.port)
+
+
+async def test_an_isolated_broker_uses_none_of_the_applications_configuration(tmp_path):
+    access = {"password_file": tmp_path / "missing"}
+    application = DurableBroker(tmp_path / "data", bind="127.0.0.1:0", access=access)
+    for _ in range(2):
+        with isolated(application, max_inflight=3):
+            async with application, application.subscribe("app", "a") as messages:
+                assert not messages.session_present
+                assert application.plugin.config.max_inflight == 3
+                with pytest.raises(RuntimeError, match="already running"), isolated(application):
+                    pass
+    assert list(tmp_path.iterdir()) == []
+    with pytest.raises(BrokerError, match="missing"):
+        await application.__aenter__()

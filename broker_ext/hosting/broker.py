@@ -1,0 +1,262 @@
+"""``DurableBroker``, the entry point for a program that runs its own code beside the broker.
+
+The object keeps only a configuration, handlers and resources, so a module can create the object
+while it is imported. Each start creates a new amqtt broker in the running event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple, Self, TypeAlias, TypedDict, TypeVar, Unpack
+
+from amqtt.broker import Broker
+from amqtt.errors import BrokerError
+
+from broker_ext.config.settings import read_settings
+from broker_ext.config.validation import parse_bind
+from broker_ext.config.yaml_file import read_config
+from broker_ext.hosting.configuration import complete_config, plugin_options
+from broker_ext.hosting.program import run_program
+from broker_ext.hosting.start import create_broker, root_cause, start_broker
+from broker_ext.inline.subscription import InlineSubscription
+from broker_ext.plugin.amqtt_config import expanded_options
+from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.plugin.process import on_failed_start
+from storage.system.tasks import schedule
+
+PathName: TypeAlias = str | os.PathLike[str]
+Resource = TypeVar(
+    "Resource", bound=Callable[[], AsyncIterator[object] | AbstractAsyncContextManager[object]]
+)
+
+
+class PublishOptions(TypedDict, total=False):
+    """The keyword arguments of ``DurableSessionPlugin.publish``."""
+
+    qos: int
+    retain: bool
+    expiry: float | None
+    content_type: str | None
+    response_topic: str | None
+    correlation_data: bytes | None
+    user_properties: Mapping[str, str] | Iterable[tuple[str, str]]
+
+
+class _Instance(NamedTuple):
+    """One run of the broker, from the beginning of its start to the end of its stop."""
+
+    loop: asyncio.AbstractEventLoop
+    plugin: DurableSessionPlugin
+
+
+class DurableBroker:
+    """An MQTT broker with durable sessions, inside your program.
+
+    data: the data directory. With None, ``config`` must name the directory.
+    bind: the address of the default listener, which is 127.0.0.1:1883 unless ``config`` names
+        another address. Port 0 selects a free port.
+    config: the path of a YAML file as for `amqtt-durable serve`, or a dictionary with such content.
+    options: the plugin's options, ``listeners``, ``session_expiry_interval`` and
+        ``timeout_disconnect_delay``. They override ``config``, and sections are merged.
+
+    Run the broker with ``run``, with ``async with``, or with ``FastAPI(lifespan=broker.lifespan)``.
+    After a stop, the broker can be started again, also in another event loop.
+
+    The constructor needs no event loop, and opens neither the store nor a port. It raises
+    ValueError for an invalid option, and for anonymous access from the network that no option asks
+    for. A start raises amqtt's BrokerError if a file, the store or a port cannot be used, and
+    RuntimeError if the broker is already running.
+    """
+
+    def __init__(
+        self,
+        data: PathName | None,
+        *,
+        bind: str | None = None,
+        config: PathName | Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> None:
+        self._config = checked_config(data, bind, config, options)
+        self._resources: list[Callable[[], AbstractAsyncContextManager[object]]] = []
+        self._opened: AsyncExitStack | None = None
+        self._instance: _Instance | None = None
+
+    def resource(self, function: Resource) -> Resource:
+        """Register an async generator that opens something for the handlers, such as a database.
+
+        Use this method as a decorator. At each start, the code before the function's ``yield`` runs
+        before the broker starts. The code after ``yield`` runs when the broker and its handlers
+        have stopped. The function may also return an async context manager.
+        """
+        if self._opened is not None:
+            raise RuntimeError("register a resource before the broker starts")
+        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+            raise TypeError("a resource must be an `async def` function that contains a `yield`")
+        opener: Any = function
+        is_generator = inspect.isasyncgenfunction(opener)
+        self._resources.append(asynccontextmanager(opener) if is_generator else opener)
+        return function
+
+    def subscribe(self, name: str, filters: str | Iterable[str]) -> InlineSubscription:
+        """Return a subscription for an ``async with`` block, as ``plugin.subscribe`` does."""
+        return self.plugin.subscribe(name, filters)
+
+    def publish(
+        self, topic: str, payload: bytes | str = b"", **options: Unpack[PublishOptions]
+    ) -> Coroutine[Any, Any, None]:
+        """Publish a message. Await the result, which completes when the message is stored.
+
+        ``DurableSessionPlugin.publish`` explains the arguments and the errors. In a thread without
+        an event loop, this method raises RuntimeError: use ``publish_blocking`` there.
+        """
+        # Not `async def`: in a plain `def` handler, that call would succeed and publish nothing.
+        plugin = self.plugin
+        if _running_loop() is None:
+            raise RuntimeError(
+                "publish() must be awaited in the broker's event loop: in a thread or a plain "
+                "`def`, call publish_blocking()"
+            )
+        return plugin.publish(topic, payload, **options)
+
+    def publish_blocking(
+        self, topic: str, payload: bytes | str = b"", **options: Unpack[PublishOptions]
+    ) -> None:
+        """Publish a message from another thread, and return when the message is stored.
+
+        Use this method in a plain ``def`` handler or route. In the broker's event loop, the method
+        raises RuntimeError.
+        """
+        loop, plugin = self._running()
+        if _running_loop() is loop:
+            raise RuntimeError("publish_blocking() would block the broker: use `await publish()`")
+        asyncio.run_coroutine_threadsafe(plugin.publish(topic, payload, **options), loop).result()
+
+    @property
+    def port(self) -> int:
+        """The port of the default listener, while the broker runs."""
+        return self.plugin.port()
+
+    @property
+    def plugin(self) -> DurableSessionPlugin:
+        """The plugin, while the broker runs. Each start creates a new plugin."""
+        return self._running().plugin
+
+    def run(self) -> None:
+        """Run the broker until SIGTERM or Ctrl-C, and then stop it normally.
+
+        SIGHUP reloads files. Unless the program has set up logging, warnings and errors are
+        printed to stderr. If the broker fails, the cause is logged, and SystemExit ends the program
+        with code 1.
+        """
+        run_program(self._start, self._stop, self._config)
+
+    @asynccontextmanager
+    async def lifespan(self, _app: object = None, /) -> AsyncIterator[None]:
+        """Run the broker together with a web application: ``FastAPI(lifespan=broker.lifespan)``."""
+        async with self:
+            yield
+
+    async def __aenter__(self) -> Self:
+        await self._start(on_failure=lambda: None)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stop()
+
+    async def _start(self, on_failure: Callable[[], None]) -> DurableSessionPlugin:
+        if self._opened is not None:
+            raise RuntimeError("the broker is already running")
+        opened = self._opened = AsyncExitStack()
+        try:
+            for resource in self._resources:
+                await opened.enter_async_context(resource())
+            try:
+                broker = create_broker(self._config)
+            except Exception as error:  # amqtt and other plugins can raise any exception
+                raise BrokerError(f"the broker cannot start: {root_cause(error)}") from error
+            on_failed_start(broker, on_failure)
+            plugin = DurableSessionPlugin.of(broker)
+            # A handler can be called, and can publish, before the start has returned.
+            self._instance = _Instance(asyncio.get_running_loop(), plugin)
+            await _start_whole(broker, opened)
+        except BaseException:
+            await self._stop()
+            raise
+        return plugin
+
+    async def _stop(self) -> None:
+        try:
+            if self._opened is not None:
+                # No exception is thrown into a resource, so the code after its `yield` always runs.
+                await self._opened.aclose()
+        finally:
+            self._opened = self._instance = None
+
+    def _running(self) -> _Instance:
+        if self._instance is None:
+            raise RuntimeError(
+                "the broker is not running: start it with run(), `async with` or its lifespan"
+            )
+        return self._instance
+
+
+async def _start_whole(broker: Broker, opened: AsyncExitStack) -> None:
+    """Start a broker, and add its shutdown to ``opened``.
+
+    A cancelled start is finished first, because amqtt would leave the store open. A cluster node
+    may wait for NATS for ever, so it handles a cancellation itself.
+    """
+
+    async def start() -> None:
+        await start_broker(broker)
+        opened.push_async_callback(broker.shutdown)
+
+    if DurableSessionPlugin.of(broker).config.cluster is not None:
+        await start()
+        return
+    starting = schedule(start())
+    try:
+        await asyncio.shield(starting)
+    except asyncio.CancelledError:
+        await starting
+        raise
+
+
+def checked_config(
+    data: PathName | None,
+    bind: str | None,
+    config: PathName | Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return amqtt's configuration for the arguments of ``DurableBroker``. Raises ValueError."""
+    # An unset variable gives "" or Path(""), and pathlib reads both as the working directory.
+    for name, path in (("data", data), ("config", config)):
+        if path in ("", Path()):
+            raise ValueError(f"{name} is an empty path")
+    if isinstance(config, str | os.PathLike):
+        config = read_config(Path(config).expanduser())
+    if data is not None:
+        options = {**options, "data": str(Path(data).expanduser().absolute())}
+    try:
+        address = None if bind is None else parse_bind(str(bind))
+    except ValueError as error:
+        raise ValueError(f"bind: {error}") from None
+    completed = complete_config(config or {}, address, options)
+    ours = plugin_options(completed)
+    if "data" not in ours:
+        raise ValueError("data is None, and the configuration names no data directory")
+    if read_settings(expanded_options(ours, None)).shards is not None:
+        raise ValueError("shards need their supervisor: start with `amqtt-durable serve`")
+    return completed
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

@@ -1,0 +1,88 @@
+"""``DurableBroker.run``: the log, the signals and the exit code of a program with handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, TypeAlias
+
+from amqtt.errors import BrokerError
+
+from broker_ext.config.validation import BindAddress
+from broker_ext.hosting.configuration import bound, plugin_options
+from broker_ext.hosting.start import raise_open_files_limit, root_cause, without_startup_errors
+from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.system.signals import RELOAD_SIGNALS, handle_signals, run_loop, stop_on_signals
+from storage.system.tasks import schedule
+
+log = logging.getLogger("amqtt_durable.program")
+
+Start: TypeAlias = Callable[[Callable[[], None]], Awaitable[DurableSessionPlugin]]
+"""Starts the broker. The argument is called if the broker fails after the start has returned."""
+
+
+def run_program(
+    start: Start, stop: Callable[[], Awaitable[None]], config: Mapping[str, Any]
+) -> None:
+    """Run a broker until a signal. Raises SystemExit if the broker fails."""
+    if not log.hasHandlers():
+        logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+        log.setLevel(logging.INFO)  # only for the line that says where the broker listens
+    raise_open_files_limit()
+    try:
+        run_loop(_until_signal(_serve(start, stop, config)))
+    except BrokerError as error:
+        log.critical("%s", error)
+        raise SystemExit(1) from None
+
+
+async def _until_signal(serve: Coroutine[Any, Any, None]) -> None:
+    """Cancel ``serve`` at SIGTERM or SIGINT, also while it is still starting."""
+    if not _is_main_thread():
+        await serve
+        return
+    signalled = stop_on_signals()
+    serving = schedule(serve)
+    waiting = schedule(signalled.wait())
+    await asyncio.wait([serving, waiting], return_when=asyncio.FIRST_COMPLETED)
+    serving.cancel()
+    await asyncio.wait([serving])
+    if not (serving.cancelled() and signalled.is_set()):
+        serving.result()
+
+
+async def _serve(
+    start: Start, stop: Callable[[], Awaitable[None]], config: Mapping[str, Any]
+) -> None:
+    failed = asyncio.Event()
+    try:
+        with without_startup_errors():
+            plugin = await start(failed.set)
+    except BrokerError as error:
+        raise BrokerError(f"the broker cannot start: {root_cause(error)}") from error
+    try:
+        if _is_main_thread():
+            handle_signals(plugin.reload, *RELOAD_SIGNALS)
+        log.info("%s", _summary(plugin, config))
+        await failed.wait()
+    finally:
+        await stop()
+    raise BrokerError("the cluster node has failed, so the program ends")
+
+
+def _summary(plugin: DurableSessionPlugin, config: Mapping[str, Any]) -> str:
+    addresses = []
+    for name, listener in config["listeners"].items():
+        for _, (host, port) in bound({name: listener}):
+            is_chosen = port == 0 and plugin.broker is not None  # a standby reports no port
+            addresses.append(str(BindAddress(host, plugin.port(name) if is_chosen else port)))
+    dashboard = "" if plugin.admin_listener is None else f"; dashboard {plugin.admin_listener.url}"
+    data = plugin_options(config)["data"]
+    return f"listening on {', '.join(addresses) or 'no socket'}; data {data}{dashboard}"
+
+
+def _is_main_thread() -> bool:
+    """Whether this thread can handle signals."""
+    return threading.current_thread() is threading.main_thread()

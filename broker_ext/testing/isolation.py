@@ -1,0 +1,43 @@
+"""The configuration of a broker under test."""
+
+# ruff: noqa: SLF001 - only tests may replace the configuration
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from broker_ext.hosting.broker import DurableBroker, checked_config
+
+
+@contextmanager
+def isolated(broker: DurableBroker, **options: Any) -> Iterator[DurableBroker]:
+    """Give your application's broker an empty store and a free port during a ``with`` block.
+
+    Start and stop the broker inside the block. The broker keeps its handlers and resources, but
+    none of its configuration, so a test never reaches your real data, webhooks or bridges.
+
+    options: as for ``DurableBroker``. By default, ``durability`` is ``os``. Anonymous clients are
+        allowed, unless you set ``access``.
+
+    Raises ValueError for an invalid option, and RuntimeError if the broker is running.
+    """
+    if broker._opened is not None:
+        raise RuntimeError("the broker is already running: start it inside the `with` block")
+    with TemporaryDirectory(prefix="amqtt-durable-") as directory:
+        options = {"durability": "os", **options, "access": _access(options)}
+        data, bind = options.pop("data", directory), options.pop("bind", "127.0.0.1:0")
+        for_test = checked_config(data, bind, options.pop("config", None), options)
+        original, broker._config = broker._config, for_test
+        try:
+            yield broker
+        finally:
+            broker._config = original
+
+
+def _access(options: dict[str, Any]) -> object:
+    given = options.get("access") or {}
+    if not isinstance(given, dict):
+        return given  # it is refused with the other invalid options
+    return {"allow_anonymous": "access" not in options, **given}

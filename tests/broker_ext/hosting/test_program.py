@@ -1,0 +1,86 @@
+"""``DurableBroker.run`` in a real process: its log, its signals and its exit code."""
+
+import re
+import signal
+import socket
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from tests.support.ports import is_listening
+from tests.support.processes import background
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.campaign
+
+PROGRAM = """
+import asyncio, logging, threading
+from broker_ext import DurableBroker
+
+broker = DurableBroker("data", bind="127.0.0.1:{port}")
+
+@broker.resource
+async def pool():
+    print("opening", flush=True)
+    {opening}
+    yield
+    print("closed", flush=True)
+
+{run}
+"""
+
+
+@contextmanager
+def program(folder, *, port=0, opening="pass", run="broker.run()"):
+    """Provide the process, and a function that returns its output."""
+    log = folder / "log"
+    command = [sys.executable, "-c", PROGRAM.format(port=port, opening=opening, run=run)]
+    with log.open("w") as out, background(command, cwd=folder, stdout=out, stderr=out) as process:
+        yield process, log.read_text
+
+
+def listening_port(output):
+    return int(wait_until(lambda: re.search(r"listening on 127\.0\.0\.1:(\d+)", output()))[1])
+
+
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_is_a_normal_stop_and_warnings_need_no_set_up(tmp_path, stop):
+    opening = "logging.getLogger('amqtt_durable').warning('look here')"
+    with program(tmp_path, opening=opening) as (process, output):
+        assert is_listening(listening_port(output))
+        process.send_signal(signal.SIGHUP)
+        process.send_signal(stop)
+        assert process.wait(TIMEOUT_S) == 0
+    assert re.search(r"\d\d:\d\d.* WARNING amqtt_durable: look here", output())
+    assert output().endswith("closed\n")
+
+
+def test_sigterm_ends_a_start_that_waits_for_a_resource(tmp_path):
+    with program(tmp_path, opening="await asyncio.Event().wait()") as (process, output):
+        wait_until(lambda: "opening" in output())
+        process.terminate()
+        assert process.wait(TIMEOUT_S) == 0
+
+
+def test_a_port_in_use_is_one_line_and_exit_code_1(tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as taken,
+        program(tmp_path, port=taken.getsockname()[1]) as (process, output),
+    ):
+        assert process.wait(TIMEOUT_S) == 1
+    *prints, line = output().splitlines()
+    assert prints == ["opening", "closed"]
+    assert re.search("CRITICAL .* the broker cannot start: .*in use", line)
+
+
+def test_a_resource_that_fails_ends_the_program_with_its_traceback(tmp_path):
+    with program(tmp_path, opening="raise OSError('no database')") as (process, output):
+        assert process.wait(TIMEOUT_S) == 1
+    assert output().endswith("OSError: no database\n")
+
+
+def test_the_broker_runs_in_a_thread(tmp_path):
+    run = "thread = threading.Thread(target=broker.run); thread.start(); thread.join()"
+    with program(tmp_path, run=run) as (_, output):
+        assert is_listening(listening_port(output))
