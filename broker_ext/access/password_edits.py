@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,6 +28,9 @@ FIELD_BYTES_MAX: Final = 65_535
 """The longest user name or password in a CONNECT."""
 
 _NOT_REPLACEABLE: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
+_HASHED_USER: Final = re.compile(r"[^\s#:][^:]*:\s*\$[\w-]+\$")
+_ANY_USER: Final = re.compile(r"[^:]+:(\S|$)")
+"""Unlike a line of YAML, a user's line has no space after the colon, whatever the hash is."""
 
 
 def check_name(user: str) -> None:
@@ -98,12 +102,28 @@ def editing(file: Path) -> Iterator[PasswordLines]:
     file = file.resolve()  # replace the target of a symbolic link, not the link
     try:
         with native.edit_lock(file):
-            lines = PasswordLines(read_text(file) if file.exists() else "")
+            before = read_text(file) if file.exists() else ""
+            _must_be_password_file(file, before)
+            lines = PasswordLines(before)
             yield lines
             if (text := lines.changed_text()) is not None:
                 _save(file, text.encode())
     except OSError as error:
         raise ValueError(f"{file}: {error.strerror}") from error
+
+
+def _must_be_password_file(file: Path, text: str) -> None:
+    """Raise ValueError for another kind of file, such as a configuration, an ACL or a key file.
+
+    A password file may have bad lines, because editing the file is how they are repaired.
+    """
+    lines = text.splitlines()
+    if any(map(_HASHED_USER.match, lines)):
+        return
+    for number, line in enumerate(lines, start=1):
+        content = line.strip(BLANKS)
+        if content and not content.startswith("#") and not _ANY_USER.match(content):
+            raise ValueError(f"{file} is not a password file: line {number} is not user:hash")
 
 
 def _save(file: Path, content: bytes) -> None:

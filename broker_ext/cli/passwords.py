@@ -32,10 +32,13 @@ def generate_passwords(file: Path, users: Sequence[str]) -> None:
     """Give each user a random password, and print ``user:password``. Raises CannotOperate."""
     made = {user: generate_password() for user in users}
     with _as_one_line(), editing(file) as lines:
+        replaced = [user for user in made if user in lines]
         for user, (_, hashed) in made.items():
             check_name(user)
             lines.set(user, hashed)
     typer.echo("\n".join(f"{user}:{password}" for user, (password, _) in made.items()))
+    for user in replaced:  # on stderr, because stdout is usually saved as the list of credentials
+        typer.echo(f"amqtt-durable: warning: the old password of {user} is replaced", err=True)
 
 
 def delete_user(file: Path, user: str) -> None:

@@ -171,14 +171,16 @@ def add_key(file: Path, key_id: str) -> None:
     """
     if not _ID.fullmatch(key_id) or looks_like_a_key(key_id):
         raise KeysUnusable(str(file), "a key id must have 1 to 64 letters, digits, dots and dashes")
-    before = f"{_VERSION_LINE}{VERSION}\n"
-    if file.exists():
-        before = _read(file)
-        if _parse(before, str(file)).get(key_id) is not None:
-            raise KeysUnusable(str(file), f"it has a key {key_id} already")
     secret = base64.b64encode(secrets.token_bytes(KEY_BYTES)).decode("ascii")
+    target = Path(os.path.realpath(file))  # replace the target of a symbolic link, not the link
     try:
-        make_directory(file.parent)
-        write_file(file, f"{key_id} {secret}\n{before}")
+        make_directory(target.parent)
+        with native.edit_lock(target):  # or a concurrent call would drop this key
+            before = f"{_VERSION_LINE}{VERSION}\n"
+            if target.exists():
+                before = _read(file)
+                if _parse(before, str(file)).get(key_id) is not None:
+                    raise KeysUnusable(str(file), f"it has a key {key_id} already")
+            write_file(target, f"{key_id} {secret}\n{before}")
     except OSError as error:
         raise KeysUnusable(str(file), error.strerror or "it cannot be written") from error

@@ -72,9 +72,12 @@ def write_file(
     the broker has to read.
 
     content: text is written as UTF-8.
-    create: opens the temporary file, and decides its owner and mode instead.
+    create: opens the temporary file, and decides its owner and mode instead. This is for the files
+        of a data directory.
     """
-    temporary = file.with_name(f"{file.name}.new")
+    # Outside a data directory, FILE.new may be somebody's draft.
+    name = f".{file.name}.amqtt-durable.new" if create is None else f"{file.name}.new"
+    temporary = file.with_name(name)
     temporary.unlink(missing_ok=True)
     try:
         if create is None:

@@ -44,7 +44,9 @@ def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> N
 
 def test_generated_passwords_replace_those_of_their_users_only(file):
     file.write_text("bob:some hash\na:old hash\n")
-    printed = dict(line.split(":") for line in passwd(file, "--generate", "a", "b").output.split())
+    done = passwd(file, "--generate", "a", "b")
+    assert done.stderr == "amqtt-durable: warning: the old password of a is replaced\n"
+    printed = dict(line.split(":") for line in done.stdout.split())
     stored = dict(line.split(":") for line in file.read_text().splitlines())
     assert (stored.pop("bob"), file.read_text().count("\n")) == ("some hash", 3)
     assert list(stored) == list(printed) == ["a", "b"]
@@ -119,3 +121,37 @@ def test_a_file_that_is_mounted_alone_is_written_in_place(file, monkeypatch):
     assert passwd(file, "alice", "--delete").exit_code == 0
     assert file.read_text() == "# people\nbob:some hash\n"
     assert list(file.parent.iterdir()) == [file]
+
+
+def test_a_draft_beside_the_file_is_kept(file):
+    draft = file.with_name("passwd.new")
+    draft.write_text("bob:hash\n")
+    assert passwd(file, "--generate", "alice").exit_code == 0
+    assert draft.read_text() == "bob:hash\n"
+
+
+@pytest.mark.parametrize("words", [["alice"], ["--generate", "alice"], ["--delete", "listeners"]])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "listeners:\n  default:\n    bind: 127.0.0.1:1883\n",
+        "listeners:\n  password: $6$salt$hash\n",
+        "user alice\ntopic read a:b\n",
+        "# keys\n2026-11 qkqLS2cmR3A0cBWJCcAXMmzOxnCmjqPGKMlRzQcqYOY=\n",
+    ],
+    ids=["yaml", "yaml with a hash", "acl", "keys"],
+)
+def test_another_kind_of_file_is_not_changed(file, text, words):
+    file.write_text(text)
+    refused = passwd(file, *words)
+    assert (refused.exit_code, file.read_text()) == (1, text)
+    assert "is not a password file" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    "text", ["bob:plain\ncarol:\n", "bob: $6$salt$hash\nstray\n", "stray\nbob:$argon2id$v=19$\n"]
+)
+def test_a_password_file_with_bad_lines_can_be_edited(file, text):
+    file.write_text(text)
+    assert passwd(file, "--generate", "alice").exit_code == 0
+    assert file.read_text().startswith(f"{text}alice:")
