@@ -44,9 +44,9 @@ class BrokerOrStore:
             try:
                 return self._checked(call(self._store.data, name, **arguments))
             except NoBroker:
-                from broker_ext.cli.stopped_shards import open_stopped  # noqa: PLC0415 - slow
+                from broker_ext.cli.stopped_store import StoppedStore  # noqa: PLC0415 - slow
 
-                self._offline = open_stopped(self._store)
+                self._offline = StoppedStore(self._store)
         return self._offline.ask(name, arguments)
 
     def _checked(self, result: Any) -> Any:

@@ -71,9 +71,3 @@ class StoppedShards:
 
 def _close(store: OfflineStore, thread: ThreadPoolExecutor) -> None:
     thread.submit(store.close).result()
-
-
-def open_stopped(store: StoreOptions) -> OfflineStore | StoppedShards:
-    """Open the store of a directory, or those of its shards. Raises CannotOperate."""
-    stores = stores_of_shards(store)
-    return StoppedShards(stores) if stores else OfflineStore(store)

@@ -1,18 +1,28 @@
-"""Backs up, restores and checks a store in an older format, without upgrading the store."""
+"""Backs up, restores, checks and copies a store in an older format, without upgrading the store."""
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from zlib import crc32
 
+from storage.api.errors import StoreCorrupt
 from storage.disk.identity import with_new_generation
 from storage.encryption.keys import Keyring
 from storage.maintenance.backup import Summary
-from storage.maintenance.files import Kind, Step, database_file, kind_in, locked
-from storage.rows.meta import Identity
+from storage.maintenance.files import (
+    Kind,
+    Step,
+    database_file,
+    kind_in,
+    locked,
+    must_not_be_a_backup,
+)
+from storage.rows.meta import OLDEST_READ_FORMAT, Identity
 from storage.upgrade.convert import convert, open_old
 from storage.upgrade.directory import why_new_generation
-from storage.upgrade.layouts import IDENTITY
+from storage.upgrade.layouts import IDENTITY, format_of
+from storage.upgrade.trees import Damaged, open_trees
 
 
 def summarize(file: Path, kind: Kind) -> Summary:
@@ -50,3 +60,28 @@ def trial_upgrade(
         identity = Identity(*old.identity)
         convert(old, database_file(scratch, kind), identity, keyring=keyring, step=step)
         return why_new_generation(old, data), old.key_ids
+
+
+def stored_format(data: Path) -> int:
+    """Return the format of a stopped store. Raises StoreError, OSError."""
+    kind = kind_in(data)
+    must_not_be_a_backup(data)
+    try:
+        with locked(data), open_trees(database_file(data, kind), kind) as trees:
+            return format_of(trees)
+    except Damaged as error:
+        raise StoreCorrupt(str(data), str(error)) from error
+
+
+def readable_copy(data: Path, scratch: Path, keyring: Keyring | None, step: Step) -> None:
+    """Copy a stopped store to ``scratch``, in a format that opens without a conversion.
+
+    Raises StoreError, OSError.
+    """
+    if stored_format(data) < OLDEST_READ_FORMAT:
+        trial_upgrade(data, scratch, keyring, step)
+        return
+    file = database_file(data, kind_in(data))
+    with locked(data):
+        for part in (file, *data.glob(f"{file.name}-wal")):
+            shutil.copyfile(part, scratch / part.name)
