@@ -70,19 +70,30 @@ def retained(
         bool, typer.Option("--delete", help="Delete the retained messages that match FILTER.")
     ] = False,
     data: DataOption = DEFAULT_DATA,
-    limit: LimitOption = 1000,
+    limit: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="Maximum number to list or delete.  [default: 1000; all with --delete]",
+        ),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """List retained messages, or delete them."""
     if not delete:
         which = {"topic_filter": topic_filter or "#"}
-        listing(data, "retained", RETAINED, _retained, limit=limit, as_json=as_json, **which)
+        listing(
+            data, "retained", RETAINED, _retained, limit=limit or 1000, as_json=as_json, **which
+        )
         return
     if not topic_filter:
         raise typer.BadParameter("--delete needs a FILTER; use '#' to delete all retained messages")
-    found = pages(data, "retained", NO_LIMIT, topic_filter=topic_filter)["retained"]
-    deleted = sum(call(data, "retained_delete", topic=one["topic"])["deleted"] for one in found)
+    found = pages(data, "retained", limit or NO_LIMIT, topic_filter=topic_filter)
+    topics = [one["topic"] for one in found["retained"]]
+    deleted = sum(call(data, "retained_delete", topic=topic)["deleted"] for topic in topics)
     typer.echo(f"{deleted} retained message{'' if deleted == 1 else 's'} deleted")
+    if found["more"]:
+        typer.echo(f"more may match; `--limit` is {limit}")
 
 
 def _retained(one: dict[str, Any]) -> tuple[str, ...]:
