@@ -16,7 +16,7 @@ import typer
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
 from broker_ext.cli.command_group import refuse_on_windows
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, ShardOption
+from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, ShardOption, directory
 from broker_ext.cli.printing import print_json, readable, warn_if_incomplete
 from broker_ext.cli.tables import print_table
 
@@ -102,7 +102,9 @@ def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> d
 
 @app.command("cluster-init")
 def init_cluster(
-    target: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory for the files.")],
+    target: Annotated[
+        Path, typer.Argument(parser=directory, metavar="DIR", help="A new directory for the files.")
+    ],
     hosts: Annotated[
         list[str], typer.Argument(metavar="HOST", help="Three or more host names or IP addresses.")
     ],

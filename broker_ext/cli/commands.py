@@ -39,6 +39,7 @@ from broker_ext.cli.options import (
     SealTopicsOption,
     StoreOptions,
     at_store,
+    directory,
 )
 from broker_ext.cli.serve_command import serve
 
@@ -117,7 +118,10 @@ def docs(
 @at_store
 def backup(
     store: StoreOptions,
-    target: Annotated[Path, typer.Argument(metavar="DIR", help="A new directory for the backup.")],
+    target: Annotated[
+        Path,
+        typer.Argument(parser=directory, metavar="DIR", help="A new directory for the backup."),
+    ],
     check_copy: Annotated[
         bool, typer.Option("--check/--no-check", help="Check the finished backup for damage.")
     ] = True,
@@ -135,7 +139,8 @@ def backup(
 @app.command()
 def restore(
     backup: Annotated[
-        Path, typer.Argument(metavar="BACKUP", help="A directory created by `backup`.")
+        Path,
+        typer.Argument(parser=directory, metavar="BACKUP", help="A directory created by `backup`."),
     ],
     data: DataOption = DEFAULT_DATA,
     force: Annotated[
@@ -165,6 +170,8 @@ def migrate(
     to_data: Annotated[
         Path | None,
         typer.Option(
+            parser=directory,
+            metavar="DIR",
             help="Write the new store to this directory, and leave the old store in place.",
             show_default=False,
         ),
@@ -174,6 +181,9 @@ def migrate(
 
     Stop the broker first. The command checks the new store against the old store. The old files are
     kept, even if the command is interrupted.
+
+    The store gets a new generation, as after `restore`. With `on_generation_change: reset`, every
+    returning client then loses its session and backlog.
     """
     from broker_ext.cli import maintenance  # noqa: PLC0415 - not for `--help`
 
@@ -237,7 +247,7 @@ def passwd(
         typer.Option(
             "--generate",
             help="For devices: give each user a random password that is quick to verify, and "
-            "print USER:PASSWORD.",
+            "print USER:PASSWORD. An existing user's password is replaced.",
         ),
     ] = False,
 ) -> None:

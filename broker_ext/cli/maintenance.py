@@ -261,6 +261,7 @@ def migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | Non
         left = [one for one in shards if database_file(one.data, source).exists()]
         for one in left or shards or [store]:
             _migrate(one, source, target, to_data)
+    typer.echo(NEW_GENERATION)
     typer.echo(f"configure `store: {target}` before the next start")
 
 

@@ -22,7 +22,19 @@ DATA_HELP = f"Data directory. Can also be set with {DATA_VARIABLE}."
 
 Kind = Literal["lmdb", "sqlite"]
 
-DataOption = Annotated[Path, typer.Option("--data", help=DATA_HELP)]
+
+def directory(text: str | Path) -> Path:
+    """Parse the path of a directory. ``Path("")`` would mean the working directory."""
+    if text == "":
+        raise typer.BadParameter("the path is empty; for the working directory, give .")
+    if os.path.exists(text) and not os.access(text, os.R_OK):  # noqa: PTH110 - Path.exists may raise
+        raise typer.BadParameter(f"{str(text)!r} is not readable")
+    return Path(text)
+
+
+DataOption = Annotated[
+    Path, typer.Option("--data", parser=directory, metavar="DIR", help=DATA_HELP)
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of rows.")]
 ShardOption = Annotated[

@@ -9,14 +9,19 @@ from typing import Annotated, Literal
 import typer
 
 from broker_ext.cli.command_group import refuse_on_windows
-from broker_ext.cli.options import DATA_HELP, DEFAULT_DATA, Kind, SealTopicsOption
+from broker_ext.cli.options import DATA_HELP, DEFAULT_DATA, Kind, SealTopicsOption, directory
 
 
 def serve(  # noqa: PLR0913 - each is an option
     *,
     data: Annotated[
         Path | None,
-        typer.Option(help=f"{DATA_HELP}  [default: {DEFAULT_DATA}]", show_default=False),
+        typer.Option(
+            parser=directory,
+            metavar="DIR",
+            help=f"{DATA_HELP}  [default: {DEFAULT_DATA}]",
+            show_default=False,
+        ),
     ] = None,
     bind: Annotated[
         str | None,

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from broker_ext.cli.command_group import refuse_on_windows
-from broker_ext.cli.options import StoreOptions, at_store
+from broker_ext.cli.options import StoreOptions, at_store, directory
 
 app = typer.Typer()
 
@@ -19,7 +19,8 @@ app = typer.Typer()
 def split(
     store: StoreOptions,
     target: Annotated[
-        Path, typer.Argument(metavar="TARGET", help="A new directory for the shards.")
+        Path,
+        typer.Argument(parser=directory, metavar="TARGET", help="A new directory for the shards."),
     ],
     shards: Annotated[int, typer.Option(metavar="N", help="Number of shards to create.")],
 ) -> None:

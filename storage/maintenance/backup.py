@@ -39,6 +39,7 @@ from storage.maintenance.files import (
     files_in,
     identity_of,
     kind_in,
+    must_not_be_a_backup,
     open_database,
     opened_with,
     put_in_place,
@@ -279,6 +280,7 @@ def restore(
     """
     manifest = Manifest.read(backup)
     kind: Kind = "lmdb" if manifest.kind == "lmdb" else "sqlite"
+    must_not_be_a_backup(data)
     with replacing(data, kind) as incoming:
         if files_in(data) and keep_in is None:
             reason = "it holds a database already; --force sets it aside and goes on"

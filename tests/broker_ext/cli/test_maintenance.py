@@ -1,10 +1,12 @@
-"""How commands on a data directory report errors."""
+"""How commands on a data directory report errors and losses."""
 
 import os
 
 import pytest
 
 from broker_ext.cli.maintenance import as_one_line
+from storage import open_store
+from tests.broker_ext.admin.control_socket import command
 
 
 def test_a_closed_pipe_is_not_blamed_on_the_disk():
@@ -16,3 +18,26 @@ def test_a_closed_pipe_is_not_blamed_on_the_disk():
     os.close(reader)
     with os.fdopen(writer, "wb", 0) as out, pytest.raises(BrokenPipeError), as_one_line():
         out.write(b"a line of output\n")
+
+
+@pytest.fixture
+async def data(tmp_path):
+    store = open_store("sqlite", tmp_path / "data")
+    await store.open(now_ms=0)
+    await store.close()
+    return store.directory
+
+
+@pytest.mark.parametrize("target", ["monday", "tuesday"])
+async def test_a_restore_does_not_overwrite_a_backup(tmp_path, data, target):
+    for name in ("monday", "tuesday"):
+        assert (await command(data, "backup", str(tmp_path / name))).exit_code == 0
+    before = {path: path.read_bytes() for path in (tmp_path / target).iterdir()}
+    refused = await command(tmp_path / target, "restore", str(tmp_path / "monday"), "--force")
+    assert (refused.exit_code, "it is a backup" in refused.stderr) == (1, True)
+    assert {path: path.read_bytes() for path in (tmp_path / target).iterdir()} == before
+
+
+async def test_a_migration_says_what_the_new_generation_costs(data):
+    done = await command(data, "migrate", "--from", "sqlite", "--to", "lmdb")
+    assert (done.exit_code, "on_generation_change: reset" in done.stdout) == (0, True)
