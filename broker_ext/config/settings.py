@@ -443,7 +443,7 @@ class Settings:
     # Not an option
     prune_interval_s: Seconds = 1.0
     pinned_defaults: tuple[str, ...] = ()
-    """The limits that the YAML sets explicitly to their default, so they must not be adjusted."""
+    """The options that the YAML sets explicitly to their default, so they must not be adjusted."""
 
     def raised_by(self, headroom: Headroom) -> dict[str, int]:
         """Return higher defaults, by option, for the limits that an upgraded store needs raised.
@@ -550,11 +550,7 @@ def _read_settings(given: object) -> Settings:
         settings[OPTIONS[name].name] = (
             about["read"](value) if about["read"] and value is not None else value
         )
-    pinned = tuple(
-        name
-        for name in dict.fromkeys((*Headroom._fields, *PARTS_OF_DISK))
-        if options.get(name) == OPTIONS[name].default
-    )
+    pinned = tuple(name for name, value in options.items() if value == OPTIONS[name].default)
     read = Settings(**settings, pinned_defaults=pinned)
     if read.shards is not None:
         read.shards.check_limits(read.max_packet_bytes, read.max_topic_bytes)
