@@ -25,7 +25,7 @@ from broker_ext.config.validation import (
     shown,
 )
 from broker_ext.wire import valid_filter
-from storage.api.outbox import QUEUE_BYTES_MAX, RETRY_DELAYS_MS
+from storage.api.outbox import DAY_OF_RETRIES_MS, QUEUE_BYTES_MAX, RETRY_DELAYS_MS
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _HEADER: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -46,6 +46,8 @@ _RANGES: Final = {
     "inflight": (1, 10_000),
 }
 """The lowest and the highest value of each numeric option, for all types of sink."""
+
+_DAY_OF_RETRIES_S: Final = tuple(ms / 1000 for ms in DAY_OF_RETRIES_MS)
 
 SECRET_BYTES_MAX: Final = 65_535
 """The longest password of MQTT."""
@@ -91,9 +93,10 @@ class SinkSettings(ABC):
         far back as the history still has every message that matches the filters. A number starts
         after that offset.
     timeout: the time allowed for a webhook request, or for a bridge sink to connect.
-    retry: the delays before each retry of a message.
+    retry: the delays before each retry of a message. A webhook has a longer default.
     outstanding: the maximum number of messages in the outbox, which is also limited to 16 MiB.
-        Further messages wait in the history.
+        Further messages wait in the history. A webhook's messages that await a retry have a
+        [separate limit](webhooks.md#retries).
     tls: `true`, or the options for outgoing TLS.
     """
 
@@ -138,6 +141,11 @@ class SinkSettings(ABC):
     def destination(self) -> str:
         """The scheme, host and port, for display. A path or a query may be secret."""
 
+    @property
+    def counts_probes(self) -> bool:
+        """Whether the send after each pause uses up an attempt if it fails."""
+        return True
+
     def bad(self, what: str) -> ValueError:
         """Make the error for an option of this sink."""
         return ValueError(f"sinks.{self.name}: {what}")
@@ -151,6 +159,9 @@ class WebhookSettings(SinkSettings):
     body: `json` sends the payload with its topic and properties. `raw` sends only the payload.
     workers: the number of concurrent requests. With 1, messages arrive in order, except for
         retries.
+    retry: the delays before each retry of a message. The default lasts about a day: 5 s, 30 s,
+        2 min, 10 min, 30 min, and then an hour 23 times. With the default, failures do not count
+        while the webhook is paused.
     qos0: also forward QoS 0 messages. They are dropped and counted while the outbox is full, the
         sink has a backlog, or the store is stalled or full.
     secret_file: a file with signing secrets, one per line, each at least 16 bytes long. During a
@@ -169,6 +180,7 @@ class WebhookSettings(SinkSettings):
     url: str = ""
     body: Literal["json", "raw"] = "json"
     workers: int = 4
+    retry: tuple[Seconds, ...] = field(default_factory=lambda: _DAY_OF_RETRIES_S)
     qos0: bool = False
     secret_file: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -202,6 +214,11 @@ class WebhookSettings(SinkSettings):
             return checked_http_url(option, text, login_hint)
         except ValueError as error:
             raise self.bad(str(error)) from None
+
+    @property
+    def counts_probes(self) -> bool:
+        """A configured ``retry`` limits the attempts even if the endpoint accepts nothing."""
+        return self.retry != _DAY_OF_RETRIES_S
 
     @property
     def destination(self) -> str:

@@ -25,8 +25,10 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from broker_ext.bridges.sending import REJECTIONS_MAX
+from broker_ext.config.sinks import SinkSettings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.metrics.counters import DropReason, SinkFigures
+from broker_ext.sinks.quota import OutboxQuota
 from broker_ext.sinks.search import QueueSearch, SearchStep
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
@@ -221,29 +223,28 @@ class Dispatcher:
 
     generation: the store's generation. Event ids include it, because offsets may be reused after a
         restore. A message keeps the generation of its first claim.
-    retry_delays_ms: the delay after each failed attempt.
+    outbox: the counts of the sink's messages in the outbox.
     join: arranges a call of ``collect`` when the open batch is closed.
-    on_ended: called for each message that will not be sent again, with the size of its payload, or
-        None if the size is unknown.
+    on_freed: called when the outbox may have capacity for more messages.
     on_trouble: called with the reason why the destination accepts no messages, or "" if it works.
     drop: counts messages that are given up.
     """
 
     def __init__(
         self,
-        name: str,
+        settings: SinkSettings,
         sender: Destination,
         committer: Committer,
         metrics: SinkFigures,
         *,
         generation: str,
-        retry_delays_ms: tuple[int, ...],
+        outbox: OutboxQuota,
         join: Callable[[], None],
-        on_ended: Callable[[int | None], None],
+        on_freed: Callable[[], None],
         on_trouble: Callable[[str], None],
         drop: Callable[[DropReason, int], None],
     ) -> None:
-        self.name = name
+        self.name = settings.name
         self.pauses = CircuitBreaker()
         self.is_due = True
         """Whether the outbox may have messages to claim."""
@@ -252,9 +253,11 @@ class Dispatcher:
         self._clock = committer.clock
         self._metrics = metrics
         self._generation = generation
-        self._retry_delays_ms = retry_delays_ms
+        self._retry_delays_ms = tuple(int(s * 1000) for s in settings.retry)
+        self._counts_probes = settings.counts_probes
+        self._outbox = outbox
         self._join = join
-        self._on_ended = on_ended
+        self._on_freed = on_freed
         self._on_trouble = on_trouble
         self._drop = drop
         self._waiting: deque[Message] = deque()
@@ -349,7 +352,7 @@ class Dispatcher:
         if step is SearchStep.NONE or self._is_stopping:
             self._waiting += claimed.messages
         elif claimed.messages and self._search.must_skip(claimed.messages[0], step):
-            self._search.move_past(claimed.messages[0])
+            self._search.move_past(claimed.messages[0], step)
             self._release(claimed.messages[0])
         elif claimed.messages:
             self._start_send(claimed.messages[0], step)
@@ -364,8 +367,7 @@ class Dispatcher:
             )
         self._metrics.dead += len(claimed.unreadable)
         self._drop(DropReason.DAMAGED, len(claimed.unreadable))
-        for _ in claimed.unreadable:
-            self._on_ended(None)
+        self._count_removed(len(claimed.unreadable))
         self.count_expired(len(claimed.expired))
         self.is_due |= claimed.more
         self._dispatch()
@@ -374,13 +376,16 @@ class Dispatcher:
         """Count messages that expired while they waited in the outbox."""
         self._metrics.expired += count
         self._drop(DropReason.EXPIRED, count)
-        for _ in range(count):
-            self._on_ended(None)
+        self._count_removed(count)
+
+    def _count_removed(self, count: int) -> None:
+        if count:
+            self._outbox.note_removed(count)
+            self._on_freed()
 
     def _dispatch(self) -> None:
         """Send what waits, and claim more, if that is worth a commit."""
-        paused = self.pauses.why if self.pauses.is_failing else ""
-        self._on_trouble(self._sender.problem or paused)
+        self._on_trouble(self._sender.problem or self._trouble)
         if self._is_stopping or self.pauses.until_ms > self._clock.now_ms():
             self._release_waiting()
             if self._search.step is not SearchStep.NONE and self._may_claim and not self._sends:
@@ -393,6 +398,17 @@ class Dispatcher:
             self._start_send(self._waiting.popleft(), SearchStep.NONE)
         if self.is_due and self._quota() >= max(self._window // 4, 1):
             self._join()
+
+    @property
+    def _trouble(self) -> str:
+        if self.pauses.is_failing:
+            return self.pauses.why
+        return "too many messages await a retry" if self._is_clogged else ""
+
+    @property
+    def _is_clogged(self) -> bool:
+        """Whether a webhook's retries take the place of new messages in the outbox."""
+        return self._outbox.has_too_many_retries and not self._sender.ordered
 
     @property
     def _window(self) -> int:
@@ -427,11 +443,18 @@ class Dispatcher:
         now_ms = self._clock.now_ms()
         if sent.failure:
             self._metrics.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"
-        self._note_result(message, step, sent, now_ms)
+        if sent.is_unclear and self._is_clogged:
+            # No new message can show that the endpoint works, so a pause might never end.
+            self.pauses.end()
+            self._search.reset()
+            is_counted = True
+        else:
+            is_counted = self._counts_probes or not self.pauses.is_failing
+            self._note_result(message, step, sent, now_ms)
         if sent.failure is Failure.UNAVAILABLE or (sent.is_unclear and step is not SearchStep.NONE):
             self._release(message)
         else:
-            self._settle(message, sent, now_ms)
+            self._settle(message, sent, now_ms, is_counted=is_counted)
         self._dispatch()
 
     def _note_result(
@@ -442,8 +465,8 @@ class Dispatcher:
         if sent.is_unclear:
             self._search.note_error(message, step)
             # Without this exception, the same bad messages would pause the sink again at once.
-            is_bad_message = self._search.blames(message) and not self.pauses.is_failing
-            if is_search or is_bad_message:
+            is_bad_message = not self._sender.ordered and self._search.blames(message)
+            if is_search or (is_bad_message and not self.pauses.is_failing):
                 return
         else:
             self._search.reset()
@@ -472,13 +495,15 @@ class Dispatcher:
             log.error("sink %r: message %d: %s", self.name, message.id, _where(error))  # noqa: TRY400
             return SendResult(Failure.UNEXPECTED, type(error).__name__)
 
-    def _settle(self, message: Message, sent: SendResult, now_ms: int) -> None:
+    def _settle(self, message: Message, sent: SendResult, now_ms: int, *, is_counted: bool) -> None:
         self._forget(message)
         op = Settle(message.credential, now_ms)
         if sent.failure:
             due_ms = max(sent.retry_at_ms, next_attempt_ms(message, now_ms, self._retry_delays_ms))
             said = b": ".join(filter(None, (sent.detail.encode(), sent.said)))
-            op = Settle(message.credential, now_ms, sent.failure, due_ms, said)
+            op = Settle(
+                message.credential, now_ms, sent.failure, due_ms, said, is_counted=is_counted
+            )
         if not self._settlements:
             asyncio.get_running_loop().call_later(SETTLE_S, self._submit_settlements)
         self._settlements.append((op, partial(self._settled, message, sent)))
@@ -515,8 +540,8 @@ class Dispatcher:
             self._drop(DropReason.EXPIRED, 1)
         else:
             metrics.retried += 1
-        if state not in LIVE:
-            self._on_ended(len(body.payload))
+        self._outbox.note_settled(message, awaits_retry=state in LIVE)
+        self._on_freed()
 
     def _release_waiting(self) -> None:
         while self._waiting:

@@ -53,13 +53,15 @@ class QueueSearch:
 
     def __init__(self, *, keeps_topic_order: bool) -> None:
         self.keeps_topic_order = keeps_topic_order
-        self._failed_topics: set[int] = set()
-        """Hashes of the topics whose messages a search has returned to the queue."""
+        self._failed_topics: dict[int, int] = {}
+        """By the hash of a topic, the id of the last message that a search has passed."""
         self.step = SearchStep.NONE
         self.has_new_messages = True
         self.tried_through = (0, 0)
         self._worked_ms = 0
         """When a search last found that the endpoint accepts other messages than the first."""
+        self._answered_ms = 0
+        """When the endpoint last accepted or rejected a message."""
         self._unstable_until_ms = 0
         self._accepted_in_a_row = 0
 
@@ -77,23 +79,29 @@ class QueueSearch:
             _topic_hash(message) in failed or len(failed) >= FAILED_TOPICS_MAX
         )
 
-    def move_past(self, message: Message) -> None:
+    def move_past(self, message: Message, step: SearchStep) -> None:
         """Continue the search behind the message."""
         self.tried_through = max(self.tried_through, (message.due_ms, message.id))
+        if not self.keeps_topic_order or message.failure:  # a retry has no place in the order
+            return
+        topic, failed = _topic_hash(message), self._failed_topics
+        if step is not SearchStep.NONE:
+            if topic in failed or len(failed) < FAILED_TOPICS_MAX:
+                failed[topic] = max(failed.get(topic, 0), message.id)
+        elif failed.get(topic) == message.id:
+            del failed[topic]  # the message now awaits a retry
 
     def note_error(self, message: Message, step: SearchStep) -> None:
         """Note a server error, also outside a search."""
         self._accepted_in_a_row = 0
-        self.move_past(message)
-        has_room = len(self._failed_topics) < FAILED_TOPICS_MAX
-        if self.keeps_topic_order and step is not SearchStep.NONE and has_room:
-            self._failed_topics.add(_topic_hash(message))
+        self.move_past(message, step)
         if self.step is SearchStep.FIRST:
             self.step = SearchStep.UNTRIED
 
     def note_answer(self, message: Message, step: SearchStep, now_ms: int) -> None:
         """Note that the endpoint has accepted or rejected a message, also outside a search."""
         self._accepted_in_a_row += 1
+        self._answered_ms = now_ms
         if self._accepted_in_a_row >= STABLE_AFTER_ACCEPTED:
             self.note_stable()
         elif message.failure is Failure.INDETERMINATE:
@@ -106,7 +114,9 @@ class QueueSearch:
         self._unstable_until_ms = 0
 
     def blames(self, message: Message) -> bool:
-        """Return whether a search has found the endpoint working since the message became due."""
+        """Return whether the endpoint was found working while the message waited."""
+        if message.failure and not self._unstable_until_ms:
+            return message.created_ms <= self._answered_ms
         return message.due_ms <= self._worked_ms
 
     def finish(self) -> None:

@@ -3,7 +3,8 @@
 A single operation, under the sink's incarnation, advances the cursor and enqueues the messages. So
 each message is enqueued exactly once, whatever fails. While the outbox has capacity, the commit
 that stores a message also enqueues and claims the message. At most ``outstanding`` messages, and
-OUTSTANDING_BYTES_MAX, wait in the outbox. The rest of the backlog stays in the history.
+OUTSTANDING_BYTES_MAX, wait in the outbox, besides a webhook's retries (``sinks.quota``). The rest
+of the backlog stays in the history.
 
 The sink's record has a client id that no MQTT client can have. At each start, the sink checks its
 position as a session does. There is no client to inform, so the sink skips deleted or damaged
@@ -31,6 +32,7 @@ from broker_ext.metrics.events import text_of
 from broker_ext.routing.options import Options
 from broker_ext.routing.router import Router
 from broker_ext.sinks.dispatcher import Destination, Dispatcher
+from broker_ext.sinks.quota import Amount, OutboxQuota
 from broker_ext.sinks.record import SinkRecord
 from storage.api import (
     SINK_PREFIX,
@@ -54,6 +56,8 @@ GRACE_S: Final = 3.0
 AGAIN_S: Final = 1.0
 """Time until the next attempt after the store could not be read or written."""
 OUTSTANDING_BYTES_MAX: Final = 16 << 20
+RETRIES_MAX: Final = 100_000
+"""How many messages of a webhook may await a retry without using its ``outstanding``."""
 ENQUEUE_MAX: Final = 256
 """The limit of messages per operation, so that other commits do not wait long."""
 DAMAGED: Final = "its stored position is damaged; see amqtt-durable check"
@@ -76,6 +80,15 @@ def sender_of(settings: SinkSettings, clock: Clock) -> Destination:
     except ValueError as error:
         raise settings.bad(str(error)) from None
     return sender
+
+
+def _outbox_quota(settings: SinkSettings, policy: Settings) -> OutboxQuota:
+    """Return the limits of a sink. A bridge sink has no separate limit for retries."""
+    retries_max = Amount()
+    if isinstance(settings, WebhookSettings):
+        # These messages may all become dead letters, whose limit shrinks on a small disk.
+        retries_max = Amount(RETRIES_MAX, max(policy.max_dead_bytes, OUTSTANDING_BYTES_MAX))
+    return OutboxQuota(Amount(settings.outstanding, OUTSTANDING_BYTES_MAX), retries_max)
 
 
 class Sink:
@@ -116,15 +129,16 @@ class Sink:
         self.cursor: Cursor
         self.sender = sender
         self._db_id = log_state.db_id
+        self._outbox = _outbox_quota(settings, policy)
         self.dispatcher = Dispatcher(
-            self.name,
+            settings,
             self.sender,
             self.committer,
             self.metrics,
             generation=log_state.generation,
-            retry_delays_ms=tuple(int(s * 1000) for s in settings.retry),
+            outbox=self._outbox,
             join=self._join,
-            on_ended=self._ended,
+            on_freed=self._read_more,
             on_trouble=self._set_trouble,
             drop=router.metrics.drop,
         )
@@ -132,14 +146,13 @@ class Sink:
         self._is_damaged = False
         self._has_skipped_qos0 = False
         """Whether the warning about skipped QoS 0 messages has been logged."""
-        self._outstanding = 0
-        """How many of the sink's messages are waiting or claimed in the outbox."""
-        self._outstanding_bytes = 0
 
     # ------------------------------------------------------------------------ life cycle
 
     async def start(self, connection_set: ConnectionSet) -> None:
         """Begin at the stored position; if that is damaged, stay paused. Raises StoreError."""
+        # before the sender is opened, because the dispatcher may then claim messages
+        self._outbox.load(await self.committer.store.outbox.waiting(self.name.encode()))
         await self.sender.open(self.dispatcher.wake, self._db_id, connection_set)
         try:
             await self._acquire()
@@ -212,9 +225,7 @@ class Sink:
     @property
     def _quota(self) -> int:
         """How many more messages may wait in the outbox."""
-        if not self.record.consumer_id or self._outstanding_bytes >= OUTSTANDING_BYTES_MAX:
-            return 0
-        return self.settings.outstanding - self._outstanding
+        return self._outbox.free if self.record.consumer_id else 0
 
     @property
     def has_quota(self) -> bool:
@@ -233,8 +244,7 @@ class Sink:
             self.dispatcher.note_enqueued()
             self.committer.join(self, Wait.INTERVAL if self.cursor.live else Wait.NEVER)
         self.record.taken.append(entry)
-        self._outstanding += 1
-        self._outstanding_bytes += len(entry.payload)
+        self._outbox.new.add(entry.size)
         return True
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:
@@ -280,7 +290,7 @@ class Sink:
         if taken:  # rewind, to reread these messages and any taken since
             since, self.record.taken = self.record.taken, []
             for entry in taken + since:
-                self._uncount(len(entry.payload))
+                self._outbox.new.remove(entry.size)
                 if entry.offset:
                     self.cursor.go_back(entry.offset - 1)
                 else:  # QoS 0, which the history does not have
@@ -304,20 +314,6 @@ class Sink:
 
     # --------------------------------------------------------------- capacity of the outbox
 
-    def _ended(self, payload_bytes: int | None) -> None:
-        """Count a message that will not be sent again.
-
-        payload_bytes: the payload's size, or None to assume the average size.
-        """
-        if payload_bytes is None:
-            payload_bytes = self._outstanding_bytes // max(self._outstanding, 1)
-        self._uncount(payload_bytes)
-        self._read_more()
-
-    def _uncount(self, payload_bytes: int) -> None:
-        self._outstanding = max(self._outstanding - 1, 0)
-        self._outstanding_bytes = max(self._outstanding_bytes - payload_bytes, 0)
-
     def _read_more(self) -> None:
         """Read more history, if the outbox has capacity for more than a few messages."""
         enough = min(self.settings.outstanding // 4 + 1, ENQUEUE_MAX)
@@ -326,11 +322,11 @@ class Sink:
 
     def look(self, queue: Backlog) -> None:
         """Compare the counts with the outbox each second: an operator may reissue messages."""
+        stored = queue.waiting + queue.claimed
+        retries = self._outbox.retries
+        retries.correct(min(retries.messages, stored))
         if not (self.cursor.live or self.record.taken or self.record.uncommitted):
-            outstanding = queue.waiting + queue.claimed
-            per_message = self._outstanding_bytes // max(self._outstanding, 1)
-            self._outstanding_bytes = per_message * outstanding
-            self._outstanding = outstanding
+            self._outbox.new.correct(stored - retries.messages)
             self._read_more()
         self.dispatcher.look(queue.oldest_due_ms)
 
@@ -371,9 +367,6 @@ class Sink:
         if finding.verdict is Verdict.REBIND:
             log.warning("sink %r: %s; it resumes unchecked", self.name, finding.error)
             self.record.bind()
-        for queue in await self.committer.store.outbox.backlog():
-            if queue.queue == self.name.encode():
-                self._outstanding = queue.waiting + queue.claimed
         self.cursor.pump()
 
     def _start(self, floor: int, head: int) -> int:

@@ -272,6 +272,19 @@ class Backlog(NamedTuple):
     dead_bytes: int = 0
 
 
+class WaitingCounts(NamedTuple):
+    """The number and size (``Entry.size``) of the waiting messages of one queue.
+
+    new: the messages that have never failed.
+    retries: the messages that await a retry.
+    """
+
+    new: int = 0
+    new_bytes: int = 0
+    retries: int = 0
+    retry_bytes: int = 0
+
+
 class AuditRecord(NamedTuple):
     """One dead letter that somebody reissued or dropped.
 
@@ -401,6 +414,7 @@ class Settle(Operation[State]):
     due_ms: when to try again, if the failure allows that; not before ``now_ms``.
     said: the receiver's answer. A dead letter keeps it, unless its body is too large.
     erase: if the message becomes a dead letter, keep neither its body nor the answer.
+    is_counted: if False, a failure that allows a retry is recorded, but uses up no attempt.
     Outcome: the State of the message now, or ClaimNotHeld. Raises ValueError for a failure that
     workers do not report.
     """
@@ -411,6 +425,7 @@ class Settle(Operation[State]):
     due_ms: int = 0
     said: bytes = field(default=b"", repr=False)
     erase: bool = False
+    is_counted: bool = True
 
     def __post_init__(self) -> None:
         if self.failure not in SETTLED_BY:
@@ -608,6 +623,10 @@ class OutboxReads(Protocol):
 
     async def backlog(self) -> list[Backlog]:
         """Return the counts of every queue, in the order of the names. A queue costs two reads."""
+        ...
+
+    async def waiting(self, queue: bytes) -> WaitingCounts:
+        """Count the waiting messages of a queue. Each message costs a read."""
         ...
 
     async def first_expiry_ms(self) -> int:

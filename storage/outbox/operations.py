@@ -283,8 +283,12 @@ def release(tables: Tables, op: Release) -> None:
 def settle(tables: Tables, op: Settle) -> State:
     row = _leased(tables.txn, op.credential, op.now_ms)
     event = SETTLED_BY[op.failure]
-    if event is MessageEvent.RETRY:
-        after = _fail(row, op.now_ms, max(op.due_ms, op.now_ms), op.failure)
+    due_ms = max(op.due_ms, op.now_ms)
+    if event is MessageEvent.RETRY and op.is_counted:
+        after = _fail(row, op.now_ms, due_ms, op.failure)
+    elif event is MessageEvent.RETRY:
+        failed = _attempted(row, op.now_ms, op.failure)
+        after = _move(failed, event, attempts=row.attempts, due_ms=due_ms, until_ms=0)
     elif event is MessageEvent.EXPIRE:
         after = _end(row, event, op.now_ms, failure=op.failure)
     else:

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
-from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message
+from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message, WaitingCounts
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
@@ -27,6 +27,23 @@ def backlog(txn: ReadTxn) -> list[Backlog]:
         oldest_due_ms = 0 if first is None else int.from_bytes(first[0][8:16], "big")
         found.append(read_queue(txn, number).backlog(oldest_due_ms))
     return found
+
+
+def waiting(txn: ReadTxn, queue: bytes) -> WaitingCounts:
+    """Count the undamaged waiting messages of a queue."""
+    packed = txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)
+    if packed is None:
+        return WaitingCounts()
+    new: list[int] = []
+    retries: list[int] = []
+    for key, _ in txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1)):
+        try:
+            row = row_of(txn, int.from_bytes(key[-8:], "big"))
+        except MessageDamaged:
+            continue  # ``check`` reports it
+        if row is not None:
+            (retries if row.failure else new).append(row.body_bytes)
+    return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
 
 
 def first_expiry_ms(txn: ReadTxn) -> int:
@@ -91,6 +108,9 @@ class Reads:
 
     async def backlog(self) -> list[Backlog]:
         return await self._read(backlog)
+
+    async def waiting(self, queue: bytes) -> WaitingCounts:
+        return await self._read(lambda txn: waiting(txn, queue))
 
     async def first_expiry_ms(self) -> int:
         return await self._read(first_expiry_ms)

@@ -42,6 +42,7 @@ from storage.api.outbox import (
     State,
     Trim,
     Trimmed,
+    WaitingCounts,
 )
 
 Put: TypeAlias = Callable[[dict[Any, Any], Any, Any], None]
@@ -245,7 +246,12 @@ class OutboxModel:
             changes = _failed(message, op.now_ms, op.failure) | {"said": op.said[:SAID_BYTES_MAX]}
             self._end(message, State.DEAD, op.now_ms, **changes)
             return State.DEAD
-        return self._fail(message, op.now_ms, max(op.now_ms, op.due_ms), op.failure, op.said)
+        due_ms = max(op.now_ms, op.due_ms)
+        if op.is_counted:
+            return self._fail(message, op.now_ms, due_ms, op.failure, op.said)
+        changes = _failed(message, op.now_ms, op.failure) | {"attempts": message.attempts}
+        self._change(message, state=State.WAITING, due_ms=due_ms, until_ms=0, **changes)
+        return State.WAITING
 
     def reap(self, op: Reap) -> Reaped:
         """See storage.outbox.Reap."""
@@ -388,6 +394,13 @@ class OutboxModel:
             dead_bytes = sum(map(_body_bytes, self._dead(queue)))
             found.append(Backlog._make((queue, *counts, min(due, default=0), dead_bytes)))
         return found
+
+    def waiting(self, queue: bytes) -> WaitingCounts:
+        """See storage.outbox.OutboxReads."""
+        waiting = [one for one in self._messages(queue) if one.state is State.WAITING]
+        new = [_body_bytes(one) for one in waiting if not one.failure]
+        retries = [_body_bytes(one) for one in waiting if one.failure]
+        return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
 
     def first_expiry_ms(self) -> int:
         """See storage.outbox.OutboxReads."""

@@ -188,6 +188,7 @@ class Walk:
         fates: list[Op] = [
             *[Settle(leased, now_ms)] * 3,
             *[Settle(leased, now_ms, pick(list(SETTLED_BY)), later_ms, b"never" * 100)] * 5,
+            Settle(leased, now_ms, pick(list(SETTLED_BY)), later_ms, is_counted=False),
             Extend(leased, now_ms, later_ms),
             Release(leased, now_ms),
         ]
@@ -268,9 +269,10 @@ class Walk:
 async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, int]:
     """Everything that can be read."""
     outbox = database.store.outbox
-    counts = await outbox.backlog()
+    queues = await outbox.backlog()
+    counts = [(one, await outbox.waiting(one.queue)) for one in queues]
     shown = await database.messages()
-    dead = [await dead_letters(database, one.queue) for one in counts]
+    dead = [await dead_letters(database, one.queue) for one in queues]
     cursor = (await database.snapshot()).consumer.cursor
     return counts, shown, dead, await outbox.audit(), cursor, await outbox.first_expiry_ms()
 
