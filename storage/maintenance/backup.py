@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, TypeAlias
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
 from storage.disk.identity import as_record, read_json, with_new_generation
 from storage.disk.ownership import open_own, open_regular, own
-from storage.disk.store import FILES
+from storage.disk.store import FILES, SIDECAR
 from storage.disk.support import require_lmdb
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
@@ -280,7 +280,9 @@ def restore(
     """
     manifest = Manifest.read(backup)
     kind: Kind = "lmdb" if manifest.kind == "lmdb" else "sqlite"
-    must_not_be_a_backup(data)
+    # A copy of a backup that a broker has served still has the manifest, but is a store by now.
+    if not any(data.glob(f"*{SIDECAR}")):
+        must_not_be_a_backup(data)
     with replacing(data, kind) as incoming:
         if files_in(data) and keep_in is None:
             reason = "it holds a database already; --force sets it aside and goes on"

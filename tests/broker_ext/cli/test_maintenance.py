@@ -1,6 +1,7 @@
 """How commands on a data directory report errors and losses."""
 
 import os
+import shutil
 
 import pytest
 
@@ -36,6 +37,15 @@ async def test_a_restore_does_not_overwrite_a_backup(tmp_path, data, target):
     refused = await command(tmp_path / target, "restore", str(tmp_path / "monday"), "--force")
     assert (refused.exit_code, "it is a backup" in refused.stderr) == (1, True)
     assert {path: path.read_bytes() for path in (tmp_path / target).iterdir()} == before
+
+
+async def test_a_restore_replaces_a_store_that_began_as_a_copied_backup(tmp_path, data):
+    await command(data, "backup", str(tmp_path / "monday"))
+    store = open_store("sqlite", shutil.copytree(tmp_path / "monday", tmp_path / "copy"))
+    await store.open(now_ms=0)
+    await store.close()
+    done = await command(store.directory, "restore", str(tmp_path / "monday"), "--force")
+    assert done.exit_code == 0, done.output
 
 
 async def test_a_migration_says_what_the_new_generation_costs(data):
