@@ -28,6 +28,7 @@ from broker_ext.metrics.problems import Unacknowledged
 from broker_ext.metrics.shards import ShardView
 from broker_ext.retention.consumers import Consumers
 from broker_ext.retention.limits import Retention
+from broker_ext.retention.missing_options import MissingOptions
 from broker_ext.retention.session_expiry import ExpiryOption
 from broker_ext.routing.retained import RetainedStore
 from broker_ext.routing.router import Router
@@ -117,6 +118,7 @@ class Broker:
         self.events = Events(clock)
         self.losses = Losses(self.metrics, self.events)
         self.waiting_calls = WaitingCalls()
+        self._missing_options = MissingOptions()
         self._timers = Tasks()
 
     async def start(self) -> None:
@@ -130,6 +132,10 @@ class Broker:
         if opened.minted:
             level = logging.INFO if opened.minted == CREATED else logging.WARNING
             log.log(level, "database generation %s minted: %s", log_state.generation, opened.minted)
+        if self.cluster is None:
+            self.settings = await self._missing_options.apply(
+                self.settings, self.store, opened, self.clock.now_ms()
+            )
         if opened.headroom is not None:
             self._raise_limits(opened.headroom)
         await self._fit_limits(opened.bytes_max)
@@ -247,6 +253,8 @@ class Broker:
         """Read what has to be in memory, such as retained messages, and start the timers."""
         with suppress(StoreError):  # the committer logs the error, and `_expire` tries again
             await self._expiry_option.apply()
+        with suppress(StoreError):  # the committer logs the error, and the next start tries again
+            await self._missing_options.save(self.committer)
         if self.shard is not None:
             await self.shard.load()
         await self.losses.load(self.committer, self.history.generation, self.opened.states)
@@ -400,6 +408,7 @@ class Broker:
         """Delete expired retained messages and sessions."""
         if not self.committer.can_delete:
             return
+        self._end_missing_options()
         while not self.committer.full and self.retained.expire():
             await self.committer.drain()
         await self._expiry_option.apply()
@@ -415,6 +424,16 @@ class Broker:
                 self.registry.clean_up(expired)
             if len(gone) < EXPIRE_MAX:
                 return
+
+    def _end_missing_options(self) -> None:
+        """Stop keeping messages for followers, a week after their options have gone missing."""
+        now_ms = self.clock.now_ms()
+        if self._missing_options.has_just_ended("history_filters", now_ms):
+            self.settings = replace(self.settings, history_filters=())
+            self.history.drop_filters()
+        if self._missing_options.has_just_ended("retain_for", now_ms):
+            self.settings = replace(self.settings, retain_for_s=0)
+            self.retention.compaction.retain_for_s = 0
 
     async def _sample(self) -> None:
         log_state = await self.store.log()

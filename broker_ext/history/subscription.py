@@ -254,6 +254,19 @@ class History:
         if not self._kept:
             await committer.apply(Discard(self._consumer_id, _INCARNATION))
 
+    def drop_filters(self) -> None:
+        """Stop storing messages for ``history_filters``. Every later resume gets 410.
+
+        :meta private:
+        """
+        filters, self._kept = tuple(one.filter for one in self._kept), ()
+        for topic_filter in filters:
+            self.router.follow(topic_filter, -1)
+            self.router.count(topic_filter, -1)
+        if filters:
+            self.committer.submit(Unsubscribe(self._consumer_id, _INCARNATION, filters))
+            self.committer.submit(Discard(self._consumer_id, _INCARNATION))
+
     async def note_gap(self) -> None:
         """Invalidate all earlier positions, because messages were not stored. Raises StoreError.
 

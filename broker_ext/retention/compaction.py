@@ -61,6 +61,7 @@ class Compaction:
     """Deletes messages that no consumer is owed, and the oldest messages when a limit requires it.
 
     bytes_max, messages_max: the limits of the history, or 0 for no limit.
+    retain_for_s: how long a message stays although no consumer is owed the message.
     wake: starts a run when enough has been published.
     on_pruned: is called with the outcome of each commit.
     state: the state of the history after the last compaction, or None before the first.
@@ -81,6 +82,7 @@ class Compaction:
         self._wake = wake
         self.bytes_max = bytes_max
         self.messages_max = settings.max_messages or 0
+        self.retain_for_s = settings.retain_for_s
         self.state: LogState | None = None
         self._running = asyncio.Lock()
         self._stepping: asyncio.Task[tuple[bool, LogState] | StoreError] | None = None
@@ -195,7 +197,7 @@ class Compaction:
         waits_for_young = not (indexes_all or self._committer.full)
         return Prune(
             0,
-            now_ms - int(self._settings.retain_for_s * 1000),
+            now_ms - int(self.retain_for_s * 1000),
             PRUNE_BLOCKS_MAX,
             older_than_ms=0 if max_age_s is None else max(now_ms - int(max_age_s * 1000), 0),
             bytes_max=self.bytes_max if forces else 0,

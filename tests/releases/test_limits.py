@@ -4,7 +4,7 @@
 """
 
 from contextlib import asynccontextmanager, closing
-from dataclasses import fields
+from dataclasses import fields, replace
 
 import pytest
 
@@ -90,4 +90,5 @@ async def test_a_configured_limit_wins(tmp_path, limit):
 
 async def test_defaults_are_not_raised_for_a_release_that_already_had_the_limits(tmp_path):
     async with started(RecordedDeployment(tmp_path, "12-sqlite-plain")) as broker:
-        assert broker.settings == Settings()
+        # The recording's options for followers are missing here, so they stay in force.
+        assert replace(broker.settings, history_filters=(), retain_for_s=0) == Settings()

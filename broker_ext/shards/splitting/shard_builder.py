@@ -24,6 +24,7 @@ from functools import partial
 from broker_ext.events.presence import JOURNAL
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
+from broker_ext.retention.missing_options import REMEMBERED_OPTIONS
 from broker_ext.routing.private_copies import private_filter
 from broker_ext.sessions.fingerprints import FINGERPRINT_KEY
 from broker_ext.sessions.plugin_subscriptions import SESSION_DB_IMPORTED
@@ -244,7 +245,13 @@ class ShardBuilder:
     def _takes_state(self, key: bytes) -> bool:
         if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED, MISSING)):
             return False
-        for_all = SESSION_DB_IMPORTED, EXPIRED_NOTICES, RESTORED_THROUGH, FINGERPRINT_KEY
+        for_all = (
+            SESSION_DB_IMPORTED,
+            EXPIRED_NOTICES,
+            RESTORED_THROUGH,
+            FINGERPRINT_KEY,
+            REMEMBERED_OPTIONS,
+        )
         if any(kind.has(key) for kind in for_all):
             return True
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None

@@ -26,7 +26,11 @@ def backend(request):
 
 
 def keeping(*filters):
-    return {"history_filters": filters, "retain_for_s": 1e6}
+    return {
+        "history_filters": filters,
+        "retain_for_s": 1e6,
+        "pinned_defaults": ("history_filters",),
+    }
 
 
 @pytest.mark.parametrize("kept", [(), ("sensor/#",), ("sensors/b",), ("other", "sensors/+")])

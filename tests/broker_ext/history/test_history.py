@@ -177,7 +177,7 @@ async def test_a_filter_removed_from_history_filters_is_no_longer_stored(
     history_broker: Broker,
 ) -> None:
     await publish(history_broker, b"kept/a", b"1")
-    await history_broker.restart(history_filters=())
+    await history_broker.restart(history_filters=(), pinned_defaults=("history_filters",))
     await publish(history_broker, b"kept/a", b"2")
     assert await history_broker.history() in ([], [b"1"])
     assert await history_broker.core.store.snapshot(b"\x00history") is None

@@ -80,9 +80,10 @@ def _drained(evidence, answer):
     last = time.options(answer.at, answer.at)[-1]
     if left > last.get("max_messages", inf) * 17 / 16 + 1:
         yield Finding("beyond-limit", f"the history still has {left} messages", answer.at)
-    stays = (
-        last.get("retain_for", 0) > 2 or any(time.values("sinks")) or last.get("history_filters")
-    )
+    # like a sink, a retain_for that is no longer configured stays in force for a week
+    retain_for = [value for value in time.values("retain_for") if value is not None]
+    is_retained = bool(retain_for) and retain_for[-1] > 2
+    stays = is_retained or any(time.values("sinks")) or last.get("history_filters")
     is_early = any(
         link.opened > answer.at - 7 for links in evidence.links.values() for link in links
     )
