@@ -5,7 +5,9 @@
 without counting an attempt. A message is released if the destination certainly did not accept it:
 the destination is unreachable or refuses the sink as a whole, or a pause or shutdown begins before
 the message's turn. A message that may have arrived is released only while a failing webhook is
-probed with other messages (``sinks.search``).
+probed with other messages (``sinks.search``). A send that fails while the sink is paused postpones
+its message, so that the next pause ends with another message. Whether that send also counts as an
+attempt depends on ``SinkSettings.counts_probes``.
 
 To save commits, a claim shares the commit that enqueues the message. A settlement shares the commit
 of the sink's next message, or is submitted after SETTLE_S.
@@ -305,8 +307,6 @@ class Dispatcher:
             self.is_due = True
             if self.pauses.is_unclear and not self._sender.ordered:
                 self._search.begin(self._clock.now_ms())
-        elif not oldest_due_ms and not self.leased:
-            self._search.note_stable()
         self._dispatch()
 
     async def stop(self, grace_s: float) -> None:
@@ -443,14 +443,9 @@ class Dispatcher:
         now_ms = self._clock.now_ms()
         if sent.failure:
             self._metrics.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"
-        if sent.is_unclear and self._is_clogged:
-            # No new message can show that the endpoint works, so a pause might never end.
-            self.pauses.end()
-            self._search.reset()
-            is_counted = True
-        else:
-            is_counted = self._counts_probes or not self.pauses.is_failing
-            self._note_result(message, step, sent, now_ms)
+        is_excused = self.pauses.is_failing and sent.failure is not Failure.UNEXPECTED
+        is_counted = self._counts_probes or not is_excused
+        self._note_result(message, step, sent, now_ms)
         if sent.failure is Failure.UNAVAILABLE or (sent.is_unclear and step is not SearchStep.NONE):
             self._release(message)
         else:
@@ -462,18 +457,22 @@ class Dispatcher:
     ) -> None:
         """Begin or end a pause, and move the search on."""
         is_search = step is not SearchStep.NONE
-        if sent.is_unclear:
-            self._search.note_error(message, step)
-            # Without this exception, the same bad messages would pause the sink again at once.
-            is_bad_message = not self._sender.ordered and self._search.blames(message)
-            if is_search or (is_bad_message and not self.pauses.is_failing):
-                return
-        else:
+        if not sent.is_unclear:
             self._search.reset()
             if sent.failure in {Failure.NONE, Failure.REJECTED}:
                 self._search.note_answer(message, step, now_ms)
                 if is_search:
                     self.pauses.end()
+        elif self._is_clogged:  # no new message could end a pause
+            self._search.reset()
+            self.pauses.end()
+            return
+        elif not self._sender.ordered:
+            self._search.note_error(message, step)
+            # Without this exception, the same bad messages would pause the sink again and again.
+            is_bad_message = self._search.blames(message, now_ms) and not self.pauses.is_failing
+            if is_search or is_bad_message:
+                return
         if self.pauses.note(sent, now_ms):
             pause_s = (self.pauses.until_ms - now_ms) / 1000
             why = sent.failure.name.lower(), sent.detail

@@ -13,10 +13,12 @@ begins at most once a second, and only if there are new messages.
 
 If an outage ends during step 2, the accepted message overtakes the messages that were tried before.
 A webhook with one worker promises order, so its search tries only the oldest message of each topic.
+Messages that await a retry have already lost their place in that order.
 
-An overloaded endpoint accepts a few requests at random. Searches would end each of its pauses, and
-the backlog would use up its retries. A bad message fails every time, so a successful retry shows
-that the endpoint itself is *unstable*. The sink then waits out its pauses without searching.
+An overloaded endpoint accepts a few requests at random. Searches would end each of its pauses, so
+the endpoint would get several times the requests, and the backlog would use up a short ``retry``.
+A bad message fails every time, so a successful retry shows that the endpoint itself is *unstable*.
+The sink then waits out its pauses without searching.
 """
 
 from __future__ import annotations
@@ -30,8 +32,6 @@ UNSTABLE_MS: Final = 300_000
 """The longest time for which a successful retry prevents searches."""
 STABLE_AFTER_ACCEPTED: Final = 10
 """An endpoint that accepts this many messages in a row is stable again."""
-FAILED_TOPICS_MAX: Final = 10_000
-"""A search that has failed with this many topics tries no further topics."""
 
 
 class SearchStep(Enum):
@@ -53,8 +53,8 @@ class QueueSearch:
 
     def __init__(self, *, keeps_topic_order: bool) -> None:
         self.keeps_topic_order = keeps_topic_order
-        self._failed_topics: dict[int, int] = {}
-        """By the hash of a topic, the id of the last message that a search has passed."""
+        self._failed_topics: dict[int, tuple[int, int]] = {}
+        """By the hash of a topic, the (due_ms, id) of the last message that a search has passed."""
         self.step = SearchStep.NONE
         self.has_new_messages = True
         self.tried_through = (0, 0)
@@ -74,22 +74,18 @@ class QueueSearch:
 
     def must_skip(self, message: Message, step: SearchStep) -> bool:
         """Return whether sending the message could break the order of its topic."""
-        failed = self._failed_topics
-        return step is SearchStep.UNTRIED and (
-            _topic_hash(message) in failed or len(failed) >= FAILED_TOPICS_MAX
-        )
+        return step is SearchStep.UNTRIED and _topic_hash(message) in self._failed_topics
 
     def move_past(self, message: Message, step: SearchStep) -> None:
         """Continue the search behind the message."""
-        self.tried_through = max(self.tried_through, (message.due_ms, message.id))
-        if not self.keeps_topic_order or message.failure:  # a retry has no place in the order
-            return
-        topic, failed = _topic_hash(message), self._failed_topics
-        if step is not SearchStep.NONE:
-            if topic in failed or len(failed) < FAILED_TOPICS_MAX:
-                failed[topic] = max(failed.get(topic, 0), message.id)
-        elif failed.get(topic) == message.id:
-            del failed[topic]  # the message now awaits a retry
+        place = message.due_ms, message.id
+        self.tried_through = max(self.tried_through, place)
+        failed = self._failed_topics
+        if step is SearchStep.NONE:  # the message was the first, and leaves its place
+            self._failed_topics = {topic: last for topic, last in failed.items() if last > place}
+        elif self.keeps_topic_order and not message.failure:
+            topic = _topic_hash(message)
+            failed[topic] = max(failed.get(topic, place), place)
 
     def note_error(self, message: Message, step: SearchStep) -> None:
         """Note a server error, also outside a search."""
@@ -103,19 +99,15 @@ class QueueSearch:
         self._accepted_in_a_row += 1
         self._answered_ms = now_ms
         if self._accepted_in_a_row >= STABLE_AFTER_ACCEPTED:
-            self.note_stable()
+            self._unstable_until_ms = 0
         elif message.failure is Failure.INDETERMINATE:
             self._unstable_until_ms, self._worked_ms = now_ms + UNSTABLE_MS, 0
         elif step is SearchStep.UNTRIED:
             self._worked_ms = now_ms
 
-    def note_stable(self) -> None:
-        """Allow searches again."""
-        self._unstable_until_ms = 0
-
-    def blames(self, message: Message) -> bool:
+    def blames(self, message: Message, now_ms: int) -> bool:
         """Return whether the endpoint was found working while the message waited."""
-        if message.failure and not self._unstable_until_ms:
+        if message.failure and now_ms >= self._unstable_until_ms:
             return message.created_ms <= self._answered_ms
         return message.due_ms <= self._worked_ms
 

@@ -41,6 +41,21 @@ async def advance(broker: Broker, *, ms: int) -> None:
     await broker.core.sinks.look()
 
 
+async def run_for(broker: Broker, seconds: int, *, step_s: int = 1) -> None:
+    """Advance the clock in steps, and wait after each step until the sink is idle."""
+    dispatcher = sink(broker).dispatcher
+
+    async def is_idle() -> bool:
+        dispatcher._submit_settlements()
+        await drained(broker)
+        return not (dispatcher.leased or dispatcher._is_claiming or dispatcher._settlements)
+
+    await until(is_idle)
+    for _ in range(seconds // step_s):
+        await advance(broker, ms=1000 * step_s)
+        await until(is_idle)
+
+
 async def after_pauses(broker: Broker, condition: Callable[[], Any], *, ms: int = 4_000) -> None:
     """Advance the clock whenever no message is in flight, until the condition holds."""
 

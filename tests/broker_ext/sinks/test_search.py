@@ -3,7 +3,7 @@
 Repeated 5xx responses pause a webhook. The cause may be an outage or only some bad messages, so
 during the pause the sink "searches" its queue for a message that the endpoint accepts.
 
-``answering`` runs the HTTP endpoint of a webhook. ``drained`` waits for pending commits.
+``answering`` runs the HTTP endpoint of a webhook. ``run_for`` advances the clock.
 """
 
 from contextlib import asynccontextmanager
@@ -14,9 +14,8 @@ from broker_ext.config.sinks import WebhookSettings
 from broker_ext.sinks.dispatcher import ERRORS_BEFORE_PAUSE
 from broker_ext.sinks.search import STABLE_AFTER_ACCEPTED, UNSTABLE_MS
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import advance, backlog, drained, message, publish, sink
+from tests.broker_ext.sinks.steps import advance, backlog, message, publish, run_for, sink
 from tests.support.mqtt import running
-from tests.support.waiting import until
 
 BAD = [b"bad %d" % number for number in range(30)]
 
@@ -31,21 +30,6 @@ async def webhook(**options):
         )
         async with running(sinks=(hook,)) as broker:
             yield broker, receiver
-
-
-async def run_for(broker, seconds):
-    """Advance the clock a second at a time, and wait after each second until the sink is idle."""
-    dispatcher = sink(broker).dispatcher
-
-    async def is_idle():
-        dispatcher._submit_settlements()
-        await drained(broker)
-        return not (dispatcher.leased or dispatcher._is_claiming or dispatcher._settlements)
-
-    await until(is_idle)
-    for _ in range(seconds):
-        await advance(broker, ms=1000)
-        await until(is_idle)
 
 
 def healthy(receiver):
@@ -159,14 +143,14 @@ async def test_an_endpoint_that_fails_most_requests_does_not_use_up_the_retries(
 
 
 @pytest.mark.parametrize(
-    ("queued", "accepted", "wait_ms"),
-    [(0, 0, 0), (1, STABLE_AFTER_ACCEPTED, 0), (1, 0, UNSTABLE_MS)],
-    ids=["empty queue", "accepted messages", "time"],
+    ("accepted", "wait_ms"),
+    [(STABLE_AFTER_ACCEPTED, 0), (0, UNSTABLE_MS)],
+    ids=["accepted messages", "time"],
 )
-async def test_searches_resume_after_a_successful_retry(queued, accepted, wait_ms):
+async def test_searches_resume_after_a_successful_retry(accepted, wait_ms):
     async with webhook(workers=1, retry=(1, 3600)) as (broker, receiver):
         decide, receiver.decide = receiver.decide, lambda _: Answer(503)
-        await publish(broker, *BAD[:queued], b"retried")
+        await publish(broker, BAD[0], b"retried")
         await run_for(broker, 0)
         receiver.decide = decide
         await run_for(broker, 3)
