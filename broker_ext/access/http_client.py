@@ -10,9 +10,9 @@ from yarl import URL
 from broker_ext.config.sinks import read_secret
 
 IDLE_S: Final = 15.0
-"""How long an idle connection is kept, which is shorter than the timeout of common servers.
+"""How long an idle connection is kept. Reuse saves a TLS handshake of several kilobytes.
 
-If a server closed the connection just as a request began, the request's outcome would be unknown.
+Many servers close a connection sooner, so a caller must expect a reused connection to break.
 """
 
 

@@ -30,7 +30,7 @@ from storage.api.outbox import DAY_OF_RETRIES_MS, QUEUE_BYTES_MAX, RETRY_DELAYS_
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _HEADER: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _OURS: Final = re.compile(
-    r"(webhook-(id|timestamp|signature)|idempotency-key|amqtt-.*|content-(length|type|encoding)"
+    r"(webhook-(id|timestamp|signature)|idempotency-key|amqtt-.*|content-(length|encoding)"
     r"|transfer-encoding|host|connection)",
     re.IGNORECASE,
 )
@@ -166,7 +166,8 @@ class WebhookSettings(SinkSettings):
         sink has a backlog, or the store is stalled or full.
     secret_file: a file with signing secrets, one per line, each at least 16 bytes long. During a
         rotation, list both the old and the new secret.
-    headers: additional request headers, as a mapping from name to value.
+    headers: additional request headers, as a mapping from name to value. A `Content-Type`
+        replaces the default.
     header_files: secret request headers, as a mapping from name to the file that contains the
         value.
     dead_letter_on: additional status codes that make the message a dead letter instead of pausing

@@ -13,6 +13,9 @@ is the bytes of its line.
 | answers any other 4xx | is a dead letter (rejected) |
 | cannot be reached | was not sent (unavailable) |
 | breaks the connection, or does not answer in time | may have arrived: it is sent again |
+
+A server may close an idle connection just as a request begins. That request is repeated at once,
+within the same attempt, so that the message is neither delayed nor overtaken.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ RETRY_AFTER_MS_MAX: Final = 24 * 3600 * 1000
 ENDPOINT_FAULTS: Final = frozenset({401, 402, 403, 404, 405, 407, 410, 414, 421, 426})
 """Status codes that concern the URL or the credentials, and so would affect every message."""
 _BINARY: Final = "application/octet-stream"
+_BROKEN: Final = SendResult(Failure.INDETERMINATE, "the connection broke")
 
 
 def failure_of(status: int) -> Failure:
@@ -86,7 +90,7 @@ def request_url(text: str) -> URL:
 def retry_after_ms(value: str | None, wall_ms: int) -> int:
     """Return how long a Retry-After asks the broker to wait [RFC 9110, 10.2.3]. Pure.
 
-    Returns 0 for no wait, and for one that is longer than RETRY_AFTER_MS_MAX.
+    Returns 0 for no wait, and at most RETRY_AFTER_MS_MAX.
     """
     text = (value or "").strip()
     try:
@@ -99,7 +103,7 @@ def retry_after_ms(value: str | None, wall_ms: int) -> int:
             delay_ms = int(date.timestamp() * 1000) - wall_ms
     except (ValueError, TypeError, OverflowError, IndexError):
         return 0
-    return delay_ms if 0 < delay_ms <= RETRY_AFTER_MS_MAX else 0
+    return min(max(delay_ms, 0), RETRY_AFTER_MS_MAX)
 
 
 def signing_key(line: bytes) -> bytes:
@@ -200,6 +204,8 @@ class Webhook:
         self._headers: dict[str, str] = {}
         self._tls: ssl.SSLContext | bool = True
         self._session: aiohttp.ClientSession | None = None
+        self._was_answered = False
+        """Whether the last request got a response, so that its connection may be reused."""
 
     def read_files(self) -> None:
         settings = self._settings
@@ -224,6 +230,15 @@ class Webhook:
         self._session = new_session(connections=settings.workers, timeout_s=settings.timeout)
 
     async def send(self, outgoing: Outgoing) -> SendResult:
+        may_reuse = self._was_answered
+        sent = await self._post(outgoing)
+        if sent is _BROKEN and may_reuse:
+            again = await self._post(outgoing)
+            if again.failure is not Failure.UNAVAILABLE:  # the first request may have arrived
+                return again
+        return sent
+
+    async def _post(self, outgoing: Outgoing) -> SendResult:
         assert self._session is not None
         body = json_body(outgoing) if self._settings.body == "json" else outgoing.message.payload
         try:
@@ -249,11 +264,13 @@ class Webhook:
             aiohttp.ClientConnectorError,
             aiohttp.ConnectionTimeoutError,
         ) as error:
+            self._was_answered = False
             return SendResult(Failure.UNAVAILABLE, connection_failure(error))
         except (aiohttp.ClientError, OSError) as error:
+            self._was_answered = False
             is_late = isinstance(error, TimeoutError)
-            what = "timed out" if is_late else "the connection broke"
-            return SendResult(Failure.INDETERMINATE, what)
+            return SendResult(Failure.INDETERMINATE, "timed out") if is_late else _BROKEN
+        self._was_answered = True
         return (
             SendResult(failure, f"HTTP {answer.status}", retry_at_ms, said)
             if failure
@@ -263,9 +280,7 @@ class Webhook:
     def _headers_of(self, outgoing: Outgoing, body: bytes) -> dict[str, str]:
         message = outgoing.message
         timestamp = self._clock.wall_ms() // 1000  # the receiver compares it with its clock
-        is_json = self._settings.body == "json"
         headers = {
-            "content-type": "application/json" if is_json else _content_type(message),
             "webhook-id": outgoing.event_id,
             "webhook-timestamp": str(timestamp),
             "idempotency-key": outgoing.event_id,
@@ -275,6 +290,9 @@ class Webhook:
             "amqtt-qos": str(message.qos),
             "amqtt-retain": "1" if message.flags & RETAINED else "0",
         } | self._headers
+        if "content-type" not in map(str.lower, self._headers):
+            is_json = self._settings.body == "json"
+            headers["content-type"] = "application/json" if is_json else _content_type(message)
         if self._keys:
             headers["webhook-signature"] = sign(self._keys, outgoing.event_id, timestamp, body)
         return headers

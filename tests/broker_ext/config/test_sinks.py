@@ -98,7 +98,7 @@ def test_a_bridge_is_read() -> None:
         ({**HOOK, "headers": {"a b": "c"}}, "header 'a b' cannot be sent"),
         ({**HOOK, "headers": {"x": "a\r\nb: c"}}, "header 'x' cannot be sent"),
         ({**HOOK, "headers": {"Webhook-Id": "1"}}, "is set by the broker"),
-        ({**HOOK, "headers": {"content-type": "a/b"}}, "is set by the broker"),
+        ({**HOOK, "headers": {"content-length": "1"}}, "is set by the broker"),
         (
             {**HOOK, "headers": {"x": 1}},
             "headers is a mapping with an item of the wrong type",

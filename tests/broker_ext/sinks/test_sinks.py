@@ -169,7 +169,7 @@ async def test_retry_after_is_respected(backend: Backend, status: int) -> None:
 
 
 @pytest.mark.parametrize("asked", ["999999999", "Fri, 31 Dec 9999 23:59:59 GMT"])
-async def test_a_retry_after_of_more_than_a_day_does_not_stop_a_sink(
+async def test_a_retry_after_of_more_than_a_day_pauses_for_a_day(
     backend: Backend, asked: str
 ) -> None:
     async with (
@@ -178,7 +178,8 @@ async def test_a_retry_after_of_more_than_a_day_does_not_stop_a_sink(
     ):
         await publish(broker, b"1", b"2")
         await until(lambda: sink(broker).metrics.retried == 1)
-        await advance(broker, ms=60_000)
+        assert sink(broker).dispatcher.pauses.until_ms == broker.clock.now_ms() + 86_400_000
+        await advance(broker, ms=86_400_000)
         await done(broker, 2)
 
 

@@ -86,8 +86,9 @@ async def test_each_http_status_maps_to_a_kind_of_failure(status: int, failure: 
         ("soon", 0),
         ("٣", 0),
         ("86400", 86_400_000),
-        ("86401", 0),
-        ("9" * 40, 0),
+        ("86401", 86_400_000),
+        ("9" * 40, 86_400_000),
+        ("Tue, 14 Nov 2023 22:13:00 GMT", 0),
         ("Tue, 14 Nov 2023 22:13:27 GMT", 7_000),
         ("Tuesday, 14-Nov-23 22:13:27 GMT", 7_000),
         ("Tue, 14 Nov 2023 22:13:27 -0000", 7_000),
@@ -191,6 +192,45 @@ async def test_a_raw_body_is_the_payload(content_type: bytes | None, expected: s
             assert await sender.send(outgoing(payload, properties=raw)) == SendResult()
             assert receiver.requests[-1].body == payload
             assert receiver.requests[-1].headers["content-type"] == expected
+
+
+@pytest.mark.parametrize("name", ["Content-Type", "content-type"])
+@pytest.mark.parametrize("raw", [b"", properties((Property.CONTENT_TYPE, b"text/plain"))])
+async def test_a_configured_content_type_replaces_the_default(name: str, raw: bytes) -> None:
+    options = {"body": "raw", "headers": {name: "application/json"}}
+    async with answering() as receiver, webhook(receiver.url, **options) as sender:
+        await sender.send(outgoing(b"{}", properties=raw))
+    assert receiver.requests[0].headers["content-type"] == "application/json"
+
+
+@pytest.mark.parametrize(("breaks", "failure"), [(1, Failure.NONE), (3, Failure.INDETERMINATE)])
+async def test_a_request_whose_reused_connection_breaks_is_repeated_once(
+    breaks: int, failure: Failure
+) -> None:
+    async with (
+        answering(Answer(), *[Answer(0)] * breaks) as receiver,
+        webhook(receiver.url, body="raw") as sender,
+    ):
+        await sender.send(outgoing(b"first"))
+        assert (await sender.send(outgoing(b"second"))).failure is failure
+    assert [request.body for request in receiver.requests] == [b"first", b"second", b"second"]
+
+
+async def test_a_request_that_ends_the_server_may_have_arrived() -> None:
+    async def answer_once_and_end(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        await reader.readuntil(b"first")
+        writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+        await reader.readuntil(b"second")
+        server.close()
+        writer.close()
+
+    server = await asyncio.start_server(answer_once_and_end, "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with server, webhook(url, body="raw") as sender:
+        assert await sender.send(outgoing(b"first")) == SendResult()
+        assert (await sender.send(outgoing(b"second"))).failure is Failure.INDETERMINATE
 
 
 async def test_a_request_is_signed_by_every_secret(tmp_path: Path) -> None:
