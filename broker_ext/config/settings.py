@@ -410,7 +410,10 @@ class Settings:
         (), "Webhooks and one-way bridge sinks, by name.", read=sinks_settings
     )
     keep_done_s: Seconds = _option(
-        30 * 86_400, "How long the outbox keeps the audit record of a delivered message.", 0
+        30 * 86_400,
+        "How long the outbox keeps the audit record of a delivered message. A sink keeps only its "
+        "newest records that fit into `max_dead_bytes`, at 256 bytes each: a million by default.",
+        0,
     )
     keep_dead_s: Seconds = _option(90 * 86_400, "How long a dead letter is kept.", 0)
     max_dead_letters: int = _option(
@@ -422,7 +425,9 @@ class Settings:
     )
     max_dead_bytes: Bytes = _option(
         256 << 20,
-        "Maximum total size of the dead letters per queue, applied like `max_dead_letters`.",
+        "Maximum total size of the dead letters per queue, applied like `max_dead_letters`. The "
+        "same size separately limits a sink's records of delivered messages, and a webhook's "
+        "messages that await a retry.",
         0,
     )
 

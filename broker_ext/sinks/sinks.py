@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
@@ -32,6 +33,12 @@ log = logging.getLogger("amqtt_durable.sinks")
 AUDIT_KEPT_MS: Final = 365 * 86_400_000
 STEP_MAX: Final = 100
 """How many messages one commit changes or deletes, so that other commits do not wait long."""
+RECORD_BYTES: Final = 256
+"""About how much disk space the record of a delivered message takes."""
+RECORDS_KEPT_MIN: Final = 1000
+"""A sink keeps this many records of delivered messages, even if ``max_dead_bytes`` is 0."""
+PURGE_STEPS_MAX: Final = 50
+"""How many commits of one poll delete such records, so that a large excess delays no retry."""
 ALL_QUEUES: Final = 4
 """The factor between one queue's limits for dead letters and the limits of all queues together."""
 
@@ -120,8 +127,9 @@ class Sinks:
             await self._trim(list(queues.values()))
             if any(one.waiting for one in queues.values()):
                 await self._expire()
-        if self.committer.is_nearly_full:
-            await self._purge_delivered(queues)
+        for sink in self.sinks:
+            if queue := queues.get(sink.name.encode()):
+                await self._purge_delivered(queue)
         # A sink's leases last until the broker stops, so only other queues have leases to end.
         sinks = {sink.name.encode() for sink in self.sinks}
         is_leased = any(one.claimed for one in queues.values() if one.queue not in sinks)
@@ -170,14 +178,24 @@ class Sinks:
             )
             self.losses.events.add("capped", why=why)
 
-    async def _purge_delivered(self, queues: Mapping[bytes, Backlog]) -> None:
-        """Delete the records of messages that sinks have delivered, whatever ``keep_done`` says."""
-        for name in [sink.name.encode() for sink in self.sinks]:
-            more = name in queues and queues[name].done > 0
-            while more:
-                now_ms = self.committer.clock.now_ms()
-                op = Purge(done_before_ms=now_ms, dead_before_ms=0, limit=STEP_MAX, queue=name)
-                more = (await self.committer.delete(op)).more
+    async def _purge_delivered(self, queue: Backlog) -> None:
+        """Delete a sink's oldest records of ended messages, whatever ``keep_done`` says.
+
+        The records are limited by ``max_dead_bytes``, and all are deleted on a nearly full disk.
+        Other queues keep their records, which hold the idempotency keys of plugins.
+        """
+        records = queue.done + queue.expired + queue.superseded + queue.reissued
+        if self.committer.is_nearly_full:
+            steps = math.ceil(records / STEP_MAX)
+        elif self.committer.can_delete:
+            kept = max(self.settings.max_dead_bytes // RECORD_BYTES, RECORDS_KEPT_MIN)
+            steps = min((records - kept) // STEP_MAX, PURGE_STEPS_MAX)
+        else:
+            return
+        for _ in range(steps):
+            now_ms = self.committer.clock.now_ms()
+            op = Purge(done_before_ms=now_ms, dead_before_ms=0, limit=STEP_MAX, queue=queue.queue)
+            await self.committer.delete(op)
 
     async def purge(self) -> None:
         """Delete delivered messages, dead letters and audit records after their retention times."""

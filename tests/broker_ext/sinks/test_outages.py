@@ -11,7 +11,7 @@ from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import sink as sink_module
 from storage.api.outbox import DAY_OF_RETRIES_MS, RETRY_DELAYS_MS
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import backlog, message, publish, run_for, sink
+from tests.broker_ext.sinks.steps import backlog, publish, run_for, sink
 from tests.broker_ext.sinks.webhooks import bodies, hook
 from tests.support.mqtt import running
 
@@ -142,7 +142,7 @@ async def test_the_limit_for_retries_holds_across_restarts_and_does_not_stall_th
             await broker.restart()
         await run_for(broker, 30 * RETRY_S, step_s=RETRY_S)
         assert b"reading" in bodies(receiver)
-        assert (await message(broker)).attempts == len(DAY_OF_RETRIES_MS) + 1
+        assert max(request.attempt for request in receiver.requests) == len(DAY_OF_RETRIES_MS) + 1
 
 
 async def test_expired_retries_free_their_part_of_the_limit(monkeypatch):
