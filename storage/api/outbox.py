@@ -41,7 +41,7 @@ SESSIONS: Final = b"$sessions"
 """The queue of messages that sessions could not deliver. Message.destination is the client id."""
 
 SAID_BYTES_MAX: Final = 200
-"""How much of a receiver's answer a dead letter keeps."""
+"""How much of a receiver's answer a message keeps."""
 
 RETRY_DELAYS_MS: Final = (5_000, 30_000, 120_000, 600_000, 1_800_000)
 """Time from a failed attempt to the next one: about 43 minutes until a message is a dead letter."""
@@ -212,7 +212,7 @@ class Message(NamedTuple):
     claim: the number of the latest claim, or 0 if the message was never claimed.
     reissue_of: the id of the dead letter that this message replaces.
     reissued_as: the id of the message that replaces this dead letter.
-    said: the receiver's answer, if the message is a dead letter.
+    said: the receiver's latest answer to a failed attempt. A claim does not return the answer.
     failed_attempts: the latest failed attempts as ``(at_ms, failure)``, oldest first.
     generation: the store's generation when a sink first claimed the message, or "".
     first_id: the id that the message had before any reissue, or 0 if it is no reissue.
@@ -330,6 +330,9 @@ class Enqueue(Operation["Enqueued"]):
         are optional, and are stored as hashes.
     attempts_max: after how many failed attempts the message becomes a dead letter, or 0 for no
         limit.
+    failure: the result of a first attempt that the caller has already made, or NONE. The message
+        then awaits its second attempt at ``not_before_ms``, or is a dead letter.
+    said: the receiver's answer to that attempt.
     Outcome: Enqueued.
     """
 
@@ -341,6 +344,8 @@ class Enqueue(Operation["Enqueued"]):
     supersede_key: bytes = b""
     destination: bytes = b""
     attempts_max: int = ATTEMPTS_MAX
+    failure: Failure = Failure.NONE
+    said: bytes = field(default=b"", repr=False)
 
 
 class Enqueued(NamedTuple):
@@ -412,7 +417,7 @@ class Settle(Operation[State]):
 
     failure: why the attempt failed, or NONE if the message was delivered.
     due_ms: when to try again, if the failure allows that; not before ``now_ms``.
-    said: the receiver's answer. A dead letter keeps it, unless its body is too large.
+    said: the receiver's answer. The message keeps it with its body, unless that is too large.
     erase: if the message becomes a dead letter, keep neither its body nor the answer.
     is_counted: if False, a failure that allows a retry is recorded, but uses up no attempt.
     Outcome: the State of the message now, or ClaimNotHeld. Raises ValueError for a failure that

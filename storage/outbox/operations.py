@@ -102,6 +102,23 @@ def _fail(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> Messag
     return _move(row, MessageEvent.RETRY, due_ms=due_ms, until_ms=0)
 
 
+def _settled(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> MessageRow:
+    """Return the row of a claimed message after an attempt with this result."""
+    event = SETTLED_BY[failure]
+    if event is MessageEvent.RETRY:
+        return _fail(row, now_ms, due_ms, failure)
+    if event is MessageEvent.EXPIRE:
+        return _end(row, event, now_ms, failure=failure)
+    return _end(_attempted(row, now_ms, failure), event, now_ms)
+
+
+def _put_answered(tables: Tables, row: MessageRow, before: MessageRow, said: bytes) -> None:
+    """Write a message after an attempt, with the receiver's answer if there is one."""
+    tables.put(row, before)
+    if said and row.has_body:
+        tables.put_said(row.id, said[:SAID_BYTES_MAX])
+
+
 def _rows(tables: Tables, space: Space, keys: Iterable[bytes]) -> Iterator[MessageRow]:
     """Yield the messages whose ids are the last eight bytes of these index keys.
 
@@ -200,6 +217,10 @@ def enqueue(tables: Tables, op: Enqueue) -> Enqueued:
         supersede=supersede,
         destination=op.destination,
     )
+    if op.failure:
+        claimed = _move(row, MessageEvent.CLAIM)
+        after = _settled(claimed, op.now_ms, row.due_ms, op.failure)
+        _put_answered(tables, after, row, op.said)
     return Enqueued(row.id, is_new=True, superseded=0 if older is None else older.id)
 
 
@@ -282,22 +303,15 @@ def release(tables: Tables, op: Release) -> None:
 
 def settle(tables: Tables, op: Settle) -> State:
     row = _leased(tables.txn, op.credential, op.now_ms)
-    event = SETTLED_BY[op.failure]
     due_ms = max(op.due_ms, op.now_ms)
-    if event is MessageEvent.RETRY and op.is_counted:
-        after = _fail(row, op.now_ms, due_ms, op.failure)
-    elif event is MessageEvent.RETRY:
-        failed = _attempted(row, op.now_ms, op.failure)
-        after = _move(failed, event, attempts=row.attempts, due_ms=due_ms, until_ms=0)
-    elif event is MessageEvent.EXPIRE:
-        after = _end(row, event, op.now_ms, failure=op.failure)
+    if op.is_counted or SETTLED_BY[op.failure] is not MessageEvent.RETRY:
+        after = _settled(row, op.now_ms, due_ms, op.failure)
     else:
-        after = _end(_attempted(row, op.now_ms, op.failure), event, op.now_ms)
+        failed = _attempted(row, op.now_ms, op.failure)
+        after = _move(failed, MessageEvent.RETRY, attempts=row.attempts, due_ms=due_ms, until_ms=0)
     if op.erase and after.state is State.DEAD:
         after = after._replace(has_body=0)
-    tables.put(after, row)
-    if op.said and after.has_body and after.state is State.DEAD:
-        tables.put_said(row.id, op.said[:SAID_BYTES_MAX])
+    _put_answered(tables, after, row, op.said)
     if after.state is State.DONE and row.supersede != NO_KEY:
         _supersede_dead_letters(tables, row)
     return after.state

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
-from storage.api.outbox import QUEUE_BYTES_MAX, State
+from storage.api.outbox import QUEUE_BYTES_MAX
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, Queue, indexes
 from storage.rows.blocks import Damage, decode_message, decode_note, encode_message
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn, replace_rows
@@ -35,8 +35,8 @@ def body_of(txn: ReadTxn, row: MessageRow) -> Entry | None:
 
 
 def said_of(txn: ReadTxn, row: MessageRow) -> bytes:
-    """Return the receiver's answer that a dead letter keeps, or empty bytes."""
-    raw = txn.get(Space.OUTBOX_BODY, U64.pack(row.id)) if row.state is State.DEAD else None
+    """Return the receiver's answer that a message keeps, or empty bytes."""
+    raw = txn.get(Space.OUTBOX_BODY, U64.pack(row.id)) if row.has_body else None
     try:
         return decode_note(raw or b"")
     except Damage:
@@ -113,11 +113,12 @@ class Tables:
         self.txn.put(Space.OUTBOX_BODY, U64.pack(message_id), encode_message(body))
 
     def put_said(self, message_id: int, said: bytes) -> None:
-        """Keep the receiver's answer with the body of a dead letter."""
+        """Keep the receiver's answer with the body. A repeated answer writes nothing."""
         key = U64.pack(message_id)
+        raw = self.txn.get(Space.OUTBOX_BODY, key) or b""
         with suppress(Damage):
-            body = decode_message(self.txn.get(Space.OUTBOX_BODY, key) or b"")
-            self.txn.put(Space.OUTBOX_BODY, key, encode_message(body, note=said))
+            if decode_note(raw) != said:
+                self.txn.put(Space.OUTBOX_BODY, key, encode_message(decode_message(raw), note=said))
 
     def delete(self, row: MessageRow) -> None:
         """Delete a message."""

@@ -584,6 +584,25 @@ async def test_a_dead_letter_keeps_the_response_of_its_receiver(outbox: Outbox) 
     assert [(await outbox.show(n)).said for n in (ids[0], fresh.id)] == [b"", b""]
 
 
+async def test_a_message_can_enter_the_queue_after_its_first_attempt(outbox: Outbox) -> None:
+    async def enqueue_failed(failure, **more):
+        op = Enqueue(HOOK, message(), NOW_MS, failure=failure, said=b"first", **more)
+        return await outbox.show((await outbox.db.do(op)).id)
+
+    rejected = await enqueue_failed(Failure.REJECTED)
+    exhausted = await enqueue_failed(Failure.UNEXPECTED, attempts_max=1)
+    waiting = await enqueue_failed(Failure.UNEXPECTED)
+    assert [(one.state, one.attempts, one.said) for one in (rejected, exhausted, waiting)] == [
+        (State.DEAD, 1, b"first"),
+        (State.DEAD, 1, b"first"),
+        (State.WAITING, 1, b"first"),
+    ]
+    await outbox.settle(await outbox.claim_one(), Failure.UNEXPECTED, said=b"second")
+    await outbox.db.reopen()
+    again = await outbox.show(waiting.id)
+    assert (again.state, again.attempts, again.said) == (State.WAITING, 2, b"second")
+
+
 async def test_a_dead_letter_is_dropped_for_good_and_recorded(outbox: Outbox) -> None:
     dead = await outbox.dead(key=b"k")
     waiting = await outbox.enqueue()

@@ -93,13 +93,17 @@ class OutboxModel:
         after = old._replace(**changes)
         if after.state not in {State.WAITING, State.CLAIMED, State.DEAD}:
             after = after._replace(
-                message=None, failed_attempts=(), generation="", first_id=0, superseded_by=0
+                message=None,
+                said=b"",
+                failed_attempts=(),
+                generation="",
+                first_id=0,
+                superseded_by=0,
             )
         key = b"" if after.state is State.REISSUED else kept.key
         self._put(self._of().messages, after.id, Kept(after, key, kept.supersede_key))
 
     def _end(self, old: Message, state: State, now_ms: int, **changes: Any) -> None:
-        changes = {"said": b"", **changes}
         self._change(old, state=state, ended_ms=now_ms, until_ms=0, **changes)
 
     def _leased(self, credential: Credential, now_ms: int) -> Message:
@@ -119,9 +123,12 @@ class OutboxModel:
     def _fail(
         self, message: Message, now_ms: int, due_ms: int, failure: Failure, said: bytes = b""
     ) -> State:
-        changes = _failed(message, now_ms, failure)
-        if 0 < message.attempts_max <= changes["attempts"]:
-            self._end(message, State.DEAD, now_ms, said=said[:SAID_BYTES_MAX], **changes)
+        changes = _failed(message, now_ms, failure) | {
+            "said": said[:SAID_BYTES_MAX] or message.said
+        }
+        is_final = failure in {Failure.REJECTED, Failure.UNREADABLE}
+        if is_final or 0 < message.attempts_max <= changes["attempts"]:
+            self._end(message, State.DEAD, now_ms, **changes)
             return State.DEAD
         self._change(message, state=State.WAITING, due_ms=due_ms, until_ms=0, **changes)
         return State.WAITING
@@ -153,6 +160,8 @@ class OutboxModel:
             due_ms=max(op.now_ms, op.not_before_ms),
         )
         self._put(self._of().messages, message.id, Kept(message, op.key, op.supersede_key))
+        if op.failure:
+            self._fail(message, op.now_ms, message.due_ms, op.failure, op.said)
         return Enqueued(message.id, is_new=True, superseded=superseded)
 
     def _name(self, queue: bytes) -> None:
@@ -213,7 +222,7 @@ class OutboxModel:
                 until_ms=op.until_ms,
                 generation=message.generation or op.generation,
             )
-            taken.append(self._of().messages[message.id].message)
+            taken.append(self._of().messages[message.id].message._replace(said=b""))
         more = is_full or len(due) == op.limit
         return Claimed(tuple(taken), tuple(expired), (), more)
 
@@ -242,14 +251,11 @@ class OutboxModel:
         if op.failure is Failure.EXPIRED:
             self._end(message, State.EXPIRED, op.now_ms, failure=op.failure)
             return State.EXPIRED
-        if op.failure in {Failure.REJECTED, Failure.UNREADABLE}:
-            changes = _failed(message, op.now_ms, op.failure) | {"said": op.said[:SAID_BYTES_MAX]}
-            self._end(message, State.DEAD, op.now_ms, **changes)
-            return State.DEAD
         due_ms = max(op.now_ms, op.due_ms)
-        if op.is_counted:
+        if op.is_counted or op.failure in {Failure.REJECTED, Failure.UNREADABLE}:
             return self._fail(message, op.now_ms, due_ms, op.failure, op.said)
         changes = _failed(message, op.now_ms, op.failure) | {"attempts": message.attempts}
+        changes["said"] = op.said[:SAID_BYTES_MAX] or message.said
         self._change(message, state=State.WAITING, due_ms=due_ms, until_ms=0, **changes)
         return State.WAITING
 
