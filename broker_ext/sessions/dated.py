@@ -17,6 +17,15 @@ class DatedSubscriber(Subscriber):
 
     __slots__ = ()
 
+    def _window_size(self) -> int:
+        """Return the subscription's own ``max_inflight``, which may exceed the broker's option."""
+        return self.client.peer.receive_maximum
+
+    def _is_link_busy(self) -> bool:
+        """Return False. A program is congested during every call, however short, and reading each
+        waiting entry from the history would take a commit. QOS0_AHEAD_MAX limits the queue."""
+        return False
+
     def offer(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
         super().offer(dated(entry, self.client.committer.clock.now_ms()), qos, options)
 

@@ -118,7 +118,7 @@ class Subscriber:
         self._told_through = snapshot.loss.pruned_through if snapshot.loss else 0
         """CONNACK reports the lost messages up to this offset."""
         self._latest: LatestQueued[InFlightMessage] | None = None
-        size = min(client.parts.settings.max_inflight, client.peer.receive_maximum)
+        size = self._window_size()
         self.window = Window(size, max(size, AHEAD_MIN) if self.durable else 0, record)
         self.window.ahead = 0
         self._pace: ClaimPace | None = None
@@ -138,6 +138,9 @@ class Subscriber:
 
     def __repr__(self) -> str:
         return f"<subscriber {self.client_id!r}>"
+
+    def _window_size(self) -> int:
+        return min(self.client.parts.settings.max_inflight, self.client.peer.receive_maximum)
 
     def resume(self) -> None:
         """Start delivering to a persistent session, unsettled deliveries first (P6)."""
@@ -219,10 +222,14 @@ class Subscriber:
             self.client.parts.cursor_moves.add(record)
             return True
         record.save_position(lazy=is_due)
-        if self.client.peer.congested or not self.window.claim_qos0(entry, options, is_due=is_due):
+        if self._is_link_busy() or not self.window.claim_qos0(entry, options, is_due=is_due):
             return False
         self.sender.send()
         return True
+
+    def _is_link_busy(self) -> bool:
+        """Return whether a new QoS 0 entry must wait in the history, and not in the send queue."""
+        return self.client.peer.congested
 
     def _claim(self, entry: Entry, qos: int, options: Options) -> bool:
         """Claim an entry of the history. Returns False without send quota."""
