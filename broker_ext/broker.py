@@ -20,7 +20,8 @@ from broker_ext.history.cursor_moves import CursorMoves
 from broker_ext.history.losses import Losses
 from broker_ext.history.record import Record
 from broker_ext.history.subscription import History
-from broker_ext.inline.subscription import InlineSessions
+from broker_ext.inline.sessions import InlineSessions
+from broker_ext.inline.unopened import UNOPENED_LOOK_S
 from broker_ext.metrics.counters import SAMPLE_S, HourOfSamples, Metrics
 from broker_ext.metrics.events import Events, text_of
 from broker_ext.metrics.nodes import Cluster
@@ -283,6 +284,8 @@ class Broker:
         await self._sample()
         self._every(SAMPLE_S, self._sample)
         self._every(1.0, self.reissued.look)
+        self._every(1.0, self.inline.look)
+        self._every(UNOPENED_LOOK_S, self.inline.unopened.look)
         self.is_loaded = True
 
     async def _load_history(self) -> None:
@@ -296,6 +299,7 @@ class Broker:
 
     async def stop(self) -> None:
         """End all sessions, commit the pending writes, and close the store."""
+        await self.inline.stop_handlers()
         self.registry.stopping = self.groups.stopping = True
         await self._timers.cancel()
         await self.retention.close()
@@ -449,7 +453,7 @@ class Broker:
         """Yield the oldest in-flight message of each online client that has one."""
         for client_id, session in self.registry.owners.items():
             window = session.subscriber.window
-            if window.sent:
+            if window.sent and client_id not in self.inline.handlers:  # those report a hang
                 packet_id = next((key for key, one in window.inflights.items() if one.sent), 0)
                 # a persistent session keeps its packet ids from one connection to the next
                 delivery = session.consumer_id or -session.arrival, packet_id

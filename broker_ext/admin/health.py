@@ -77,7 +77,7 @@ class Health:
         checks = [await self._disk()]
         if self._broker.is_loaded:
             serving = [self._listeners(), self._store(), await self._sessions(), self._sinks()]
-            checks = [*serving, *checks]
+            checks = [*serving, *self._handlers(), *checks]
         if self._validities():
             checks.append(self._certificates())
         if self._signing_keys:
@@ -150,6 +150,13 @@ class Health:
         if failing:
             return Check("sinks", "warning", f"cannot deliver: {', '.join(failing)}")
         return Check("sinks", "ok", "all are delivering" if sinks or bridges else "none configured")
+
+    def _handlers(self) -> list[Check]:
+        """Check the code of the program that embeds the broker, if there is such code."""
+        broker = self._broker
+        if kinds := broker.events.problems.current_inline_kinds(broker.clock.now_ms()):
+            return [Check("handlers", "warning", f"`problems` lists {', '.join(kinds)}")]
+        return [Check("handlers", "ok", "all are working")] if broker.inline.handlers else []
 
 
 def _tokens(issuers: Sequence[SigningKeys]) -> Check:

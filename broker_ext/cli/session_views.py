@@ -43,6 +43,10 @@ class ProblemNames(NamedTuple):
 
 PROBLEMS: Final = {
     "follower_gap": ProblemNames("follower gap", "followers that could not resume"),
+    "handler_gap": ProblemNames("handler gap", "handlers that may have missed messages"),
+    "handler_fails": ProblemNames("handler fails", "handlers or subscriptions that fail"),
+    "handler_hangs": ProblemNames("handler hangs", "handlers whose call does not return"),
+    "not_opened": ProblemNames("not opened", "subscriptions with a backlog that no code reads"),
     "locked_out": ProblemNames("locked out", "locked out, logins refused"),
     "takeovers": ProblemNames("takeovers", "repeated takeovers of a client id"),
     "hangs_up": ProblemNames("hangs up", "hanging up at the same message"),

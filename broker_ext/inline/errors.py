@@ -6,9 +6,10 @@ from storage.api.errors import ResumeRefused
 
 
 class MessagesLost(ResumeRefused):
-    """An ``InlineSubscription`` has missed messages, or may have missed messages.
+    """A handler or an ``InlineSubscription`` has missed messages, or may have missed messages.
 
-    The exception is raised once for each loss. New messages are being queued again, so subscribe
+    Each loss is reported once, and new messages are being queued again. A handler gets the
+    exception in its ``on_loss``, and continues. A subscription raises the exception, so subscribe
     again to continue.
 
     name: the name of the subscription.
@@ -26,7 +27,4 @@ class MessagesLost(ResumeRefused):
         return f"MessagesLost{self.args}"
 
     def __str__(self) -> str:
-        return (
-            f"subscription {self.name!r} may have missed messages ({self.code} {self.reason}); "
-            "subscribe again to continue"
-        )
+        return f"subscription {self.name!r} may have missed messages ({self.code} {self.reason})"

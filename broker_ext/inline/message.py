@@ -1,20 +1,33 @@
-"""What an inline subscription yields."""
+"""The message that a handler is called with, and that an inline subscription yields."""
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import cached_property
+from typing import TypeAlias
 
 from broker_ext.history.arrival import arrival_date
 from broker_ext.wire import Properties, Property, read_forwarded
 from storage.api import Entry
+from storage.api.outbox import Failure
 from storage.system.timeline import Timeline
+
+Settlement: TypeAlias = Callable[["InlineMessage", Entry, Failure, bytes], None]
+"""Stores the result of a delivery. Gets the message, its entry, why the program has failed (or
+NONE), and the exception's text. Is called in the event loop, at most once for each message."""
 
 
 class InlineMessage:
-    """A message from ``plugin.subscribe``. Call ``ack`` when you have handled the message.
+    """A message for a handler, or from ``subscribe``.
 
+    A handler acknowledges the message by returning. With ``subscribe``, call ``ack``.
+
+    id: a text that identifies the message, and is the same in a redelivery or retry. Store the id
+        in a unique column to ignore duplicates. After a restore (409), messages have new ids.
     topic: the topic name.
     payload: the payload.
     qos: 0 if the message was published with QoS 0. Otherwise 1, which means at least once.
@@ -24,21 +37,28 @@ class InlineMessage:
 
     def __init__(
         self,
+        message_id: str,
         entry: Entry,
         timeline: Timeline,
-        acknowledge: Callable[[], None] | None,
+        loop: asyncio.AbstractEventLoop,
+        settlement: Settlement | None,
         *,
         retain: bool,
         dup: bool,
+        is_retry: bool = False,
     ) -> None:
+        self.id = message_id
         self.topic = entry.topic.decode()
         self.payload = entry.payload
-        self.qos = 0 if acknowledge is None else 1
+        self.qos = 1 if entry.qos else 0
         self.retain = retain
         self.dup = dup
+        self._is_retry = is_retry
         self._entry = entry
         self._timeline = timeline
-        self._acknowledge = acknowledge
+        self._loop = loop
+        self._thread = threading.get_ident()
+        self._settlement = settlement
 
     def __repr__(self) -> str:
         """No payload in logs (P13)."""
@@ -47,12 +67,28 @@ class InlineMessage:
     def ack(self) -> None:
         """Acknowledge the message, so that the broker does not deliver the message again.
 
-        You may acknowledge in any order, and from any thread. The call does nothing for QoS 0, for
-        a message that is acknowledged already, or after the subscription was closed.
+        You may acknowledge in any order, and from any thread. The call does nothing for a message
+        that is acknowledged or rejected already, or after the subscription was closed.
         """
-        acknowledge, self._acknowledge = self._acknowledge, None
-        if acknowledge is not None:
-            acknowledge()
+        self._settle(Failure.NONE, b"")
+
+    def reject(self) -> None:
+        """Make the message a dead letter, for example because its payload is invalid.
+
+        The message is not delivered again, unless an operator runs ``outbox reissue``. The rules
+        of ``ack`` apply. A temporary subscription keeps no dead letters.
+        """
+        self._settle(Failure.REJECTED, b"")
+
+    def _settle(self, failure: Failure, said: bytes) -> None:
+        settlement, self._settlement = self._settlement, None
+        if settlement is None:
+            return
+        if threading.get_ident() == self._thread:
+            settlement(self, self._entry, failure, said)
+            return
+        with suppress(RuntimeError):  # the loop is closed, so the session has ended
+            self._loop.call_soon_threadsafe(settlement, self, self._entry, failure, said)
 
     @property
     def time(self) -> datetime:
@@ -91,3 +127,16 @@ class InlineMessage:
     @cached_property
     def _properties(self) -> Properties:
         return read_forwarded(self._entry.properties) or Properties(())
+
+
+def is_retry(message: InlineMessage) -> bool:
+    """Return whether a message comes from the outbox, and not from the session."""
+    return message._is_retry  # noqa: SLF001 - not for users
+
+
+def fail(message: InlineMessage, said: bytes) -> None:
+    """Have a message retried, unless the program has acknowledged or rejected the message.
+
+    said: the text to store with the message.
+    """
+    message._settle(Failure.UNEXPECTED, said)  # noqa: SLF001 - not for users

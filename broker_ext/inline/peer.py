@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections import deque
-from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
@@ -20,21 +19,24 @@ from broker_ext.history.arrival import arrived_ms, dated
 from broker_ext.history.record import Record
 from broker_ext.inline.filters import FilterChange
 from broker_ext.inline.message import InlineMessage
+from broker_ext.inline.retries import Retries
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.connect import Registry
 from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import STORE, CloseReason
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Puback, Reason, ReasonString
-from storage.api import NO_NOTICE, Entry, Notice, Pending
+from storage.api import NO_NOTICE, RETAINED_COPY, Entry, Notice, Pending
 from storage.api.errors import StoreUnavailable
+from storage.api.outbox import Failure
 
 log = logging.getLogger("amqtt_durable.session")
 
 ACK_TIMEOUT_S: Final = 30.0
 """How long delivery may be paused at ``max_inflight`` before the program is told."""
 LOOK_AGAIN_S: Final = 0.25
-"""How often a waiting task checks ACK_TIMEOUT_S, and for a gap that no later message reveals."""
+"""How often a waiting task checks ACK_TIMEOUT_S, due retries, and for a gap that no later message
+reveals."""
 
 
 class _Publication(NamedTuple):
@@ -51,13 +53,18 @@ class InlinePeer(LocalPeer):
 
     changed: is set when a message has arrived, an acknowledgement has freed send quota, or the
         session has ended.
+    retries: takes the messages that the program fails on or rejects. None for a temporary
+        subscription, whose session is transient and whose messages need no acknowledgement.
+    max_inflight: how many messages may be unacknowledged.
     """
 
     version = 5
-    receive_maximum = 65_535
     awaiting: Final = False
 
-    def __init__(self, registry: Registry, changed: asyncio.Event) -> None:
+    def __init__(
+        self, registry: Registry, changed: asyncio.Event, retries: Retries | None, max_inflight: int
+    ) -> None:
+        self.receive_maximum = max_inflight
         self.session: Session | None = None
         self.ended: CloseReason | None = None
         self.since_ms = 0
@@ -68,25 +75,29 @@ class InlinePeer(LocalPeer):
         self._changed = changed
         self._finished = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
+        self._retries = retries
         self._filters: FilterChange
-        self._record: Record
+        self._record: Record | None = None
+        self._generation = ""
+        self._numbers = count(1)
         self._refusal = ""
         self._received: deque[_Publication] = deque()
         self._waiting_tasks = 0
         self._ack_deadline: float | None = None
-        self._possible_acks: WeakSet[partial[None]] = WeakSet()
-        """One callback for each unacknowledged message that the program still refers to."""
+        self._possible_acks: WeakSet[InlineMessage] = WeakSet()
+        """The unacknowledged messages that the program still refers to."""
 
     # ------------------------------------------------------------------- for the subscription
 
     async def open(self, client_id: bytes, filters: list[bytes]) -> None:
         """Resume or create the session, and store its filters. Raises StoreError."""
-        await self._registry.connect(self, Connect(self.version, client_id, False))
+        await self._registry.connect(self, Connect(self.version, client_id, self._retries is None))
         if self.session is None:
             raise StoreUnavailable(f"the session cannot be opened: {self._refusal}")
         self._filters = FilterChange(self.session, filters)
         await self._filters.begin()
+        if self._retries is not None:
+            await self._retries.load()
         self.is_open = self.ended is None
 
     async def run(self) -> None:
@@ -96,19 +107,19 @@ class InlinePeer(LocalPeer):
 
     def take_notice(self) -> Notice:
         """Return what the program has to be told now, and store that the program was told."""
-        if not self._is_notice_due():
+        if self._record is None or not self.is_notice_due():
             return NO_NOTICE
         notice = self._record.notice
         self._record.notify(NO_NOTICE)
         return notice
 
-    def _is_notice_due(self) -> bool:
+    def is_notice_due(self) -> bool:
         """Return whether the record has a notice to report now.
 
         A gap is reported when the session has passed the gap. The report usually ends the session,
         so an earlier report would be repeated at every opening.
         """
-        notice = self._record.notice
+        notice = NO_NOTICE if self._record is None else self._record.notice
         if notice.pending is not Pending.GAP:
             return notice.pending is not Pending.NOTHING
         if self._received:
@@ -119,7 +130,30 @@ class InlinePeer(LocalPeer):
     def _has_sent_everything(self) -> bool:
         assert self.session is not None
         subscriber = self.session.subscriber
-        return subscriber.cursor.live and not subscriber.window.ready
+        is_reading = subscriber.durable and not subscriber.cursor.live
+        return not (is_reading or subscriber.window.ready)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the program has taken every message of the session."""
+        assert self.session is not None
+        has_qos0 = self.session.subscriber.window.qos0_bytes > 0
+        return self._has_sent_everything() and not (self._received or has_qos0)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether messages wait for the program, apart from those that await their commit."""
+        assert self.session is not None
+        subscriber = self.session.subscriber
+        ready = subscriber.window.ready
+        return bool(self._received or not subscriber.cursor.live or (ready and ready[0].is_due))
+
+    @property
+    def is_window_full(self) -> bool:
+        """Whether no message can arrive until the program acknowledges a message."""
+        assert self.session is not None
+        window = self.session.subscriber.window
+        return window.sent >= window.size and not self._received
 
     async def next_message(self) -> InlineMessage | None:
         """Wait for a message. Returns None if the caller has to check the session and ask again.
@@ -137,7 +171,7 @@ class InlinePeer(LocalPeer):
                     return None
             finally:
                 self._waiting_tasks -= 1
-        if self._is_notice_due():
+        if self.is_notice_due():
             return None
         if not arrived_ms(self._received[0].entry):
             await self._date_first()
@@ -147,17 +181,40 @@ class InlinePeer(LocalPeer):
             if inflight := session.subscriber.window.inflights.get(packet_id):
                 session.subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
             return None
-        acknowledge = partial(self._puback, session, packet_id) if packet_id else None
-        if acknowledge is not None:
-            self._possible_acks.add(acknowledge)
-        return InlineMessage(entry, self._committer.timeline, acknowledge, retain=retain, dup=dup)
+        message = InlineMessage(
+            self._message_id(session, packet_id),
+            entry,
+            self._committer.timeline,
+            self._loop,
+            partial(self._settle, session, packet_id),
+            retain=retain,
+            dup=dup,
+        )
+        if self._retries is None:
+            message.ack()
+        elif packet_id:
+            self._possible_acks.add(message)
+        return message
+
+    def _message_id(self, session: Session, packet_id: int) -> str:
+        """Return a text that no other message has, and that a redelivery has again.
+
+        The id includes the generation, because a restored store gives its offsets to new messages.
+        """
+        inflight = session.subscriber.window.inflights.get(packet_id)
+        if inflight is None or not session.durable:  # the message is never delivered again
+            return f"{session.incarnation.hex()}-{next(self._numbers)}"
+        if inflight.state & RETAINED_COPY:  # each record numbers its own copies
+            return f"{self._generation}-{session.consumer_id}-{inflight.offset}"
+        return f"{self._generation}-{inflight.offset}"
 
     async def _wait(self, session: Session) -> None:
-        if self.ended is not None or self._is_notice_due():
+        if self.ended is not None or self.is_notice_due():
             return
         self._changed.clear()
         window = session.subscriber.window
-        if window.sent < window.size and self._has_sent_everything():
+        has_retries = self._retries is not None and self._retries.has_due
+        if window.sent < window.size and self._has_sent_everything() and not has_retries:
             await self._changed.wait()
             return
         if window.sent >= window.size:
@@ -193,17 +250,30 @@ class InlinePeer(LocalPeer):
             entry = dated(first.entry, stored_ms or self._committer.clock.now_ms())
             self._received[0] = first._replace(entry=entry)
 
-    def _puback(self, session: Session, packet_id: int) -> None:
-        if threading.get_ident() != self._thread:
-            with suppress(RuntimeError):  # the loop is closed, so the session has ended
-                self._loop.call_soon_threadsafe(self._puback, session, packet_id)
-        elif self.ended is None:
-            window, outcomes = session.subscriber.window, session.client.outcomes
-            if outcomes.receipts is not None:
-                outcomes.acknowledged(session.client_id, window, Puback(packet_id))
-            window.puback(packet_id)
-            self._ack_deadline = None
-            self._changed.set()
+    def _settle(
+        self,
+        session: Session,
+        packet_id: int,
+        message: InlineMessage,
+        entry: Entry,
+        failure: Failure,
+        said: bytes,
+    ) -> None:
+        """Acknowledge a message. A failed message enters the outbox with the same commit."""
+        if failure and self._retries is not None:
+            self._retries.add(message, entry, failure, said)
+        if not packet_id or self.ended is not None:
+            return
+        window, outcomes = session.subscriber.window, session.client.outcomes
+        if failure is Failure.REJECTED:
+            refusal = Puback(packet_id, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
+            outcomes.acknowledged(session.client_id, window, refusal)
+        elif outcomes.receipts is not None:
+            outcomes.acknowledged(session.client_id, window, Puback(packet_id))
+        window.puback(packet_id)
+        self._possible_acks.discard(message)
+        self._ack_deadline = None
+        self._changed.set()
 
     # ------------------------------------------------------------------------ for the session
 
@@ -220,8 +290,8 @@ class InlinePeer(LocalPeer):
     ) -> None:
         del connect, reason_string
         assert self.session is not None
-        assert self.session.record is not None
         self._record = self.session.record
+        self._generation = self._registry.parts.history.generation
         self.session.connack_watch = None  # ``take_notice`` clears the notice instead
         self.session_present = session_present
         self.since_ms = self._committer.clock.now_ms()

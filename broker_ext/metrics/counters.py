@@ -49,7 +49,7 @@ class DropReason(StrEnum):
     NEVER_ACKNOWLEDGED = "undeliverable"
     """The message reached ``max_delivery_attempts``."""
     REJECTED = "dropped_rejected"
-    """An MQTT 5 subscriber answered with an error reason code."""
+    """An MQTT 5 subscriber answered with an error reason code, or the program called ``reject``."""
     PUBLISH_DENIED = "dropped_publish_denied"
     """A denied will, or a refused PUBLISH whose sender cannot be told (MQTT 3.1.1, or QoS 0)."""
     SESSION_RESET = "dropped_session_reset"
@@ -63,7 +63,7 @@ class DropReason(StrEnum):
     DAMAGED = "dropped_damaged"
     """The message is damaged on disk."""
     SINK_FAILED = "dropped_sink_failed"
-    """A webhook or bridge gave up on the message."""
+    """A webhook, bridge or handler gave up on the message."""
 
 
 @dataclass(slots=True)

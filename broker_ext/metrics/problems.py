@@ -7,8 +7,8 @@ kept only in memory.
 Each kind has its own table of up to CLIENTS_MAX clients, which evicts the least recent client.
 Unauthenticated connections can cause only refusals, so they cannot evict other kinds of problems.
 
-A problem is *current* for RECENT_MS after it last occurred. A follower's gap means lost messages,
-and therefore stays current for the longer GAP_MS.
+A problem is *current* for RECENT_MS after it last occurred. The gap of a follower or a handler
+means lost messages, and therefore stays current for the longer GAP_MS.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from broker_ext.config.rate_limit import PublishRate
@@ -55,6 +56,14 @@ class ProblemKind(StrEnum):
 
     FOLLOWER_GAP = "follower_gap"
     """The client is a follower, and the broker has refused its position with 409 or 410."""
+    HANDLER_GAP = "handler_gap"
+    """A handler or an inline subscription was told of a 409 or 410."""
+    HANDLER_FAILS = "handler_fails"
+    """A handler has raised an exception, or an exception has ended an inline subscription."""
+    HANDLER_HANGS = "handler_hangs"
+    """A call of a handler does not return."""
+    NOT_OPENED = "not_opened"
+    """The session of a handler or inline subscription has a backlog that no code reads."""
     LOCKED_OUT = "locked_out"
     """The client is offline, and its last CONNECT was refused."""
     TAKEOVERS = "takeovers"
@@ -82,6 +91,13 @@ class ProblemKind(StrEnum):
 
 
 RANKS: Final = {kind: rank for rank, kind in enumerate(ProblemKind)}
+INLINE_KINDS: Final = (
+    ProblemKind.HANDLER_GAP,
+    ProblemKind.HANDLER_FAILS,
+    ProblemKind.HANDLER_HANGS,
+    ProblemKind.NOT_OPENED,
+)
+"""The problems of the program that embeds the broker. ``broker_ext.inline`` provides their text."""
 
 
 @dataclass(slots=True)
@@ -211,8 +227,11 @@ class _Recurrences(OrderedDict[bytes, _Recurrence[T]]):
         self._times_min = times_min
         self._describe = describe
 
-    def add(self, client_id: bytes, details: T, now_ms: int) -> None:
-        """Record an occurrence, and evict the least recent client if the table is full."""
+    def add(self, client_id: bytes, details: T, now_ms: int, *, is_new: bool = True) -> None:
+        """Record an occurrence, and evict the least recent client if the table is full.
+
+        is_new: False if the last occurrence merely continues.
+        """
         known = self.get(client_id)
         if known is None:
             self[client_id] = _Recurrence(now_ms, now_ms, details)
@@ -220,7 +239,7 @@ class _Recurrences(OrderedDict[bytes, _Recurrence[T]]):
                 self.popitem(last=False)
             return
         known.last_ms, known.last = now_ms, details
-        known.times += 1
+        known.times += is_new
         self.move_to_end(client_id)
 
     def current(self, now_ms: int) -> Iterator[tuple[int, str]]:
@@ -276,6 +295,9 @@ class ClientProblems:
             ProblemKind.THROTTLED: self._throttled,
             ProblemKind.UPLOAD_WAITS: self._waiting_uploads,
         }
+        for kind in INLINE_KINDS:
+            lasts_ms = GAP_MS if kind is ProblemKind.HANDLER_GAP else RECENT_MS
+            self._recurring[kind] = _Recurrences[str](1, attrgetter("last"), lasts_ms)
         self._is_no_expiry_logged = False
 
     def observe(self, event: Event) -> None:
@@ -373,6 +395,23 @@ class ClientProblems:
     def position_refused(self, client_id: bytes, code: int, now_ms: int) -> None:
         """Take note of a follower that cannot resume. The code is 409 or 410."""
         self._gaps.add(client_id, code, now_ms)
+
+    def note(
+        self, kind: ProblemKind, client_id: bytes, text: str, now_ms: int, *, is_new: bool
+    ) -> None:
+        """Take note of a problem of INLINE_KINDS.
+
+        is_new: False if the last occurrence merely continues.
+        """
+        self._recurring[kind].add(client_id, text, now_ms, is_new=is_new)
+
+    def clear(self, kind: ProblemKind, client_id: bytes) -> None:
+        """End a problem of INLINE_KINDS."""
+        self._recurring[kind].pop(client_id, None)
+
+    def current_inline_kinds(self, now_ms: int) -> list[ProblemKind]:
+        """Return the INLINE_KINDS that some handler or subscription has now."""
+        return [kind for kind in INLINE_KINDS if any(self._recurring[kind].current(now_ms))]
 
     def sample_deliveries(
         self, oldest: Iterable[Unacknowledged], now_ms: int, online: Container[bytes]

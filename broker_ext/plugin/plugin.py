@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from amqtt.broker import Broker as AmqttBroker
 from amqtt.broker import BrokerContext
@@ -36,6 +36,8 @@ from broker_ext.config.access import AccessSettings
 from broker_ext.config.settings import Settings, read_settings
 from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
+from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, check_name
+from broker_ext.inline.sessions import checked_filters
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.metrics.events import Events
 from broker_ext.metrics.log_limits import limited_logs
@@ -90,6 +92,8 @@ log = logging.getLogger("amqtt_durable")
 FINISH_S: Final = 5.0
 """How long a stop waits for background work, such as a reload."""
 
+Function = TypeVar("Function", bound=HandlerFunction)
+
 
 class DurableSessionPlugin(BasePlugin[Any]):
     """The amqtt plugin that makes a broker's sessions durable.
@@ -122,6 +126,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """The destination of each sink. A standby also keeps and reloads the destinations."""
         self._diallers: dict[str, Dialler] = {}
         """The dialler of each bridge. A standby also keeps and reloads the diallers."""
+        self._handlers: dict[str, Handler] = {}
+        """The handlers by name, which are subscribed again at each start."""
         self._events = Events(SystemClock())
         """A placeholder until the broker is created with its own ``Events``."""
         self._tasks = Tasks()
@@ -157,20 +163,77 @@ class DurableSessionPlugin(BasePlugin[Any]):
             raise LookupError("the broker has no DurableSessionPlugin")
         return found
 
-    def subscribe(self, name: str, filters: str | Iterable[str]) -> InlineSubscription:
-        """Return a durable subscription for this program. Use it in an ``async with`` block.
+    def handler(
+        self,
+        name: str,
+        *filters: str,
+        retry: Sequence[float | str] | None = None,
+        concurrency: int = 1,
+        on_loss: LossFunction | None = None,
+    ) -> Callable[[Function], Function]:
+        """Return a decorator that has a function called for each message of a durable subscription.
+
+        The function gets an ``InlineMessage``, and acknowledges the message by returning. If the
+        function raises, the message is retried later, and newer messages continue. A plain ``def``
+        runs in a thread. The ACL does not apply.
+
+        A handler that is added before ``Broker.start`` is subscribed before the first client is
+        accepted. After adding a handler later, await ``handlers_idle`` for its subscription.
+
+        name: identifies the subscription. Operators see it as the session ``$inline/NAME``.
+        filters: the topic filters. They replace the filters of the last use of this name.
+        retry: the delay before each retry, as seconds or as a text such as "5m". After the last
+            retry, the message becomes a dead letter. By default, the retries take about a day.
+        concurrency: how many calls may run at the same time. Only 1 keeps the order.
+        on_loss: is called with ``MessagesLost`` after a 409 or 410. The handler then continues.
+
+        Raises TypeError or ValueError for an invalid argument, or for a name that is in use.
+        """
+
+        def add(function: Function) -> Function:
+            self.add_handler(Handler(name, filters, function, retry, concurrency, on_loss))
+            return function
+
+        check_name(name)
+        return add
+
+    def add_handler(self, handler: Handler) -> None:
+        """Add a handler that was declared earlier. ``handler`` has the rules."""
+        checked_filters(self.config, handler.name, handler.filters)
+        if handler.name in self._handlers:
+            raise ValueError(f"there is already a handler named {handler.name!r}")
+        if self.broker is not None:
+            self._running_in_this_loop().inline.add_handler(handler)
+        self._handlers[handler.name] = handler
+
+    async def handlers_idle(self) -> None:
+        """Wait until the handlers have finished every message that the broker has received.
+
+        A message also counts as finished if it awaits a retry that is not due yet. This method is
+        meant for tests. Raises RuntimeError if the broker is not running.
+        """
+        await self._running_in_this_loop().inline.handlers_idle()
+
+    def subscribe(
+        self, name: str | None, filters: str | Iterable[str], *, max_inflight: int | None = None
+    ) -> InlineSubscription:
+        """Return a subscription for this program. Use it in an ``async with`` block.
 
         From the first use of a name on, the broker queues matching messages until the program
         acknowledges them, also across restarts. The ACL does not apply.
 
-        name: identifies the subscription. Operators see it as the session ``$inline/NAME``.
+        name: identifies the subscription. Operators see it as the session ``$inline/NAME``. With
+            None, the subscription is temporary: nothing is stored, and ``ack`` is not needed.
         filters: the topic filters. They replace the filters of the last use of this name.
+        max_inflight: how many messages may be unacknowledged. By default, the broker's option.
 
         Raises:
-            ValueError: the name or a filter is invalid.
+            ValueError: an argument is invalid.
             RuntimeError: the broker is not running, is a standby, or is a shard other than 0.
         """
-        return self._running_in_this_loop().inline.subscribe(name, filters)
+        return self._running_in_this_loop().inline.subscribe(
+            name, filters, max_inflight=max_inflight
+        )
 
     async def publish(
         self,
@@ -420,6 +483,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
             await self.on_broker_pre_shutdown()
             raise
         self.broker = broker
+        for handler in self._handlers.values():
+            broker.inline.add_handler(handler)
         if self._member is None:
             self._answer_operators(broker, access)
 
@@ -436,6 +501,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 "DurableSessionPlugin has not taken over, because on_broker_pre_start was not "
                 "awaited: start the broker with amqtt's own Broker.start()"
             )
+        await self.broker.inline.handlers_subscribed()
         await import_session_db(self._plugins, self.broker)
         await self._context.adopt_early_changes()
 
@@ -514,6 +580,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 log.info("%s", line)
         if self._member is not None:
             self._member.serve(self._listeners)
+        if self.broker is not None:
+            self.broker.inline.start_handlers()
 
     def reload(self) -> None:
         """Begin to read users, ACLs, certificates, CRLs and keys again, as SIGHUP does.
@@ -569,6 +637,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     async def on_broker_pre_shutdown(self) -> None:
         """Disconnect all clients, commit pending writes, and close the store."""
+        if self.broker is not None:
+            await self.broker.inline.stop_handlers()
         broker, self.broker = self.broker, None
         control, self._control = self._control, None
         admin_listener, self.admin_listener = self.admin_listener, None

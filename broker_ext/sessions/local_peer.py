@@ -26,8 +26,9 @@ class LocalPeer:
         del connect
         return b""
 
-    def expiry_s(self, connect: Connect) -> None:
-        """Keep the session for ever."""
+    def expiry_s(self, connect: Connect) -> int | None:
+        """Keep a persistent session for ever."""
+        return 0 if connect.clean_start else None
 
     async def drained(self) -> None:
         """Return at once: the broker ends the session before it opens the session again."""

@@ -12,6 +12,10 @@ const SHOWN = 6;
     tone: The CSS class, if it is not "warning". */
 const PROBLEMS = {
   follower_gap: { label: "follower gap", one: "could not resume from its position", many: "could not resume from their positions", tone: "loss" },
+  handler_gap: { label: "handler gap", one: "may have missed messages", many: "may have missed messages", tone: "loss" },
+  handler_fails: { label: "handler fails", one: "fails to handle messages", many: "fail to handle messages" },
+  handler_hangs: { label: "handler hangs", one: "hangs in a call", many: "hang in a call" },
+  not_opened: { label: "not opened", one: "has a backlog that no code reads", many: "have backlogs that no code reads" },
   locked_out: { label: "locked out", one: "is locked out", many: "are locked out" },
   takeovers: { label: "takeovers", one: "keeps being taken over", many: "keep being taken over" },
   hangs_up: { label: "hangs up", one: "keeps hanging up at the same message", many: "keep hanging up at the same message" },

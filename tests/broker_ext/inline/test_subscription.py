@@ -10,45 +10,23 @@ import json
 import pytest
 
 from broker_ext import MessagesLost, StoreUnavailable
+from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.admin.sessions import KICKED
 from broker_ext.inline import filters as filters_module
 from broker_ext.inline import peer
 from broker_ext.wire import Reason
+from tests.broker_ext.inline.programs import (
+    CLIENT_ID,
+    create,
+    dead_letters,
+    numbers,
+    problems,
+    publish,
+    subscribe,
+    take,
+)
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
-from tests.support.waiting import REPLY_TIMEOUT_S
-
-CLIENT_ID = b"$inline/app"
-
-
-def subscribe(broker, filters="s/#"):
-    return broker.core.inline.subscribe("app", filters)
-
-
-async def create(broker, filters="s/#"):
-    async with subscribe(broker, filters) as messages:
-        assert not messages.session_present
-
-
-async def publish(broker, *numbers, topic=b"s/1", qos=1):
-    sensor = await broker.connect(clean=True)
-    await sensor.deliver(topic, *(b"%d" % number for number in numbers), qos=qos)
-    await sensor.quiet()
-    await broker.settled()
-
-
-async def take(messages, count, *, ack=True):
-    taken = []
-    async with asyncio.timeout(REPLY_TIMEOUT_S):
-        for _ in range(count):
-            taken.append(await anext(messages))
-            if ack:
-                taken[-1].ack()
-    return taken
-
-
-async def numbers(messages, count):
-    return [int(message.payload) for message in await take(messages, count)]
 
 
 @pytest.mark.promise("P6")
@@ -287,3 +265,116 @@ async def test_a_store_that_cannot_write_is_an_error_and_frees_the_name(broker):
 async def test_invalid_arguments_are_refused(broker, name, filters):
     with pytest.raises(ValueError, match=r"name|filter|shared"):
         broker.core.inline.subscribe(name, filters)
+
+
+async def test_a_temporary_subscription_needs_no_ack_and_leaves_no_session():
+    async with running(max_inflight=2) as broker:
+        await broker.core.router.retain_and_wait(b"s/1", b"0", 1)
+        inline = broker.core.inline
+        async with inline.subscribe(None, "s/#") as one, inline.subscribe(None, "s/#") as other:
+            await publish(broker, 1, 2, 3, 4)
+            await publish(broker, 5, qos=0)
+            for messages in (one, other):
+                taken = await take(messages, 6, ack=False)
+                assert [int(message.payload) for message in taken] == list(range(6))
+                assert len({message.id for message in taken}) == 6
+                assert {message.time.timestamp() * 1000 for message in taken} == {
+                    broker.clock.wall_ms()
+                }
+                taken[1].reject()
+        await broker.settled()
+        assert await broker.core.store.consumers() == []
+        assert await broker.core.store.outbox.backlog() == []
+        assert await broker.history() == []
+        assert not [one for one in broker.core.registry.owners if one.startswith(b"$inline/")]
+
+
+async def test_a_redelivery_has_the_same_id_and_equal_messages_do_not(durable_broker):
+    broker = durable_broker
+    await broker.core.router.retain_and_wait(b"s/1", b"7", 1)
+    async with subscribe(broker) as messages:
+        await publish(broker, 7, 7)
+        first = [one.id for one in await take(messages, 3, ack=False)]
+        await broker.crash_and_restart()
+    async with subscribe(broker) as messages:
+        assert [one.id for one in await take(messages, 3)] == first
+        await publish(broker, 7, 7, qos=0)
+        later = [one.id for one in await take(messages, 2)]
+    assert len({*first, *later}) == 5
+
+
+async def test_a_rejected_message_is_a_dead_letter_until_it_is_reissued(durable_broker):
+    broker = durable_broker
+    async with subscribe(broker) as messages:
+        await publish(broker, "n/a", 2)
+        bad, good = await take(messages, 2, ack=False)
+        await asyncio.to_thread(bad.reject)
+        bad.ack()
+        good.ack()
+        (letter,) = await dead_letters(broker)
+        await broker.crash_and_restart()
+    assert letter.message.payload == b"n/a"
+    assert await broker.unsettled(CLIENT_ID) == []
+    broker.clock.advance(ms=60_000)
+    async with subscribe(broker) as messages:
+        await outbox_reissue(broker.core, message_id=letter.id, actor="operator")
+        await broker.core.inline.look()
+        (again,) = await take(messages, 1)
+    assert (again.id, again.time, again.payload) == (bad.id, bad.time, b"n/a")
+
+
+async def test_a_rejection_gives_no_receipt_of_delivery():
+    async with running(receipts=("s/#",)) as broker, subscribe(broker) as messages:
+        backend = await broker.subscriber(b"backend", b"$events/#")
+        await publish(broker, 1)
+        (message,) = await take(messages, 1, ack=False)
+        message.reject()
+        (receipt,) = await backend.payloads(1)
+    assert {"dropped", "rejected"} <= set(map(str, json.loads(receipt).values()))
+
+
+@pytest.mark.promise("P13")
+async def test_an_exception_that_ends_the_block_is_reported_without_its_text(broker, caplog):
+    async def read():
+        async with subscribe(broker) as messages:
+            async for message in messages:
+                float(message.payload)
+
+    await create(broker)
+    await publish(broker, "secret")
+    for _ in range(3):
+        with pytest.raises(ValueError, match="secret"):
+            await read()
+    assert caplog.text.count("subscription 'app' has ended with ValueError") == 1
+    assert "float(message.payload)" in caplog.text
+    assert "secret" not in caplog.text
+    assert "ValueError" in problems(broker)["handler_fails"]
+
+
+async def test_a_timeout_of_a_request_and_a_cancellation_are_no_failures(broker, caplog):
+    async def wait_for_reply():
+        async with broker.core.inline.subscribe(None, "reply") as replies, asyncio.timeout(0):
+            await anext(replies)
+
+    async def be_cancelled():
+        async with asyncio.timeout(0.05), subscribe(broker) as messages:
+            await anext(messages)
+
+    for program in (wait_for_reply, be_cancelled):
+        with pytest.raises(TimeoutError):
+            await program()
+    assert "ERROR" not in caplog.text
+    assert problems(broker) == {}
+
+
+async def test_qos0_for_a_busy_program_takes_no_commit_for_each_message(broker):
+    await broker.offline_session(b"laptop", b"s/#")
+    async with subscribe(broker) as messages:
+        await publish(broker, 0)
+        await take(messages, 1)
+        await publish(broker, *range(20), qos=0)
+        assert broker.session(CLIENT_ID).subscriber.cursor.live
+        assert await numbers(messages, 10) == list(range(10))
+    await broker.restart()
+    async with subscribe(broker) as messages:
+        assert await numbers(messages, 10) == list(range(10, 20))

@@ -1,0 +1,86 @@
+"""Calls a program's function, and returns the exception that the function raises."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any, TypeAlias
+
+from storage.api import settle
+
+_Result: TypeAlias = tuple[object, BaseException | None]
+"""What a function has returned and raised. A future cannot carry StopIteration as its exception."""
+
+
+class FunctionCaller:
+    """Makes one call at a time. A plain ``def`` always runs in the same thread.
+
+    The thread is a daemon and belongs to no executor, so a function that hangs delays neither other
+    work nor the end of the process.
+
+    name: the name of the thread.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._calls: SimpleQueue[Callable[[], None] | None] | None = None
+
+    async def call(
+        self, function: Callable[[Any], object], argument: object, *, is_async: bool
+    ) -> BaseException | None:
+        """Return what the function has raised, or None if the function has returned.
+
+        SystemExit counts as a failure of the call, or one message could end the program at every
+        start. So does CancelledError, unless the caller's task was cancelled.
+        """
+        error = None
+        try:
+            if is_async:
+                result = function(argument)
+            else:
+                result, error = await self._in_thread(partial(function, argument))
+            # A lambda or a decorator's wrapper may be a plain function that returns a coroutine.
+            if inspect.isawaitable(result):
+                await result
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as raised:
+            task = asyncio.current_task()
+            if isinstance(raised, asyncio.CancelledError) and task and task.cancelling():
+                raise
+            return raised
+        return error
+
+    def _in_thread(self, call: Callable[[], object]) -> asyncio.Future[_Result]:
+        if self._calls is None:
+            calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+            Thread(target=_serve, args=(calls,), name=self._name, daemon=True).start()
+            self._calls = calls
+        future: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+        self._calls.put(partial(_run, call, future))
+        return future
+
+    def close(self) -> None:
+        """Let the thread end after its current call."""
+        if self._calls is not None:
+            self._calls.put(None)
+
+
+def _serve(calls: SimpleQueue[Callable[[], None] | None]) -> None:
+    while (call := calls.get()) is not None:
+        call()
+
+
+def _run(call: Callable[[], object], future: asyncio.Future[_Result]) -> None:
+    result: _Result
+    try:
+        result = call(), None
+    except BaseException as error:  # noqa: BLE001 - the caller gets the exception
+        result = None, error
+    with suppress(RuntimeError):  # the loop is closed, so the message will be delivered again
+        future.get_loop().call_soon_threadsafe(settle, future, result)

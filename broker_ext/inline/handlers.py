@@ -1,0 +1,102 @@
+"""The declaration of a handler, which a program can make before there is a broker."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+
+from broker_ext.config.validation import Seconds, check_number, read_values
+from broker_ext.inline.errors import MessagesLost
+from broker_ext.inline.message import InlineMessage
+from broker_ext.wire import valid_filter
+from storage.api.outbox import DAY_OF_RETRIES_MS
+from storage.topics.filters import is_shared
+
+HandlerFunction: TypeAlias = Callable[[InlineMessage], object]
+"""An ``async def`` or a plain ``def`` that takes the message. The result is ignored."""
+LossFunction: TypeAlias = Callable[[MessagesLost], object]
+"""An ``async def`` or a plain ``def`` that is told of a 409 or 410."""
+
+CONCURRENCY_MAX: Final = 1000
+RETRIES_MAX: Final = 10_000
+DELAY_S_MAX: Final = 30 * 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class Handler:
+    """A function that the broker calls for each message of a durable subscription.
+
+    ``DurableSessionPlugin.handler`` explains the fields. Raises TypeError or ValueError.
+
+    retry_delays_ms: the value of ``retry``, or its default.
+    """
+
+    name: str
+    filters: Sequence[str]
+    function: HandlerFunction
+    retry: Sequence[float | str] | None = None
+    concurrency: int = 1
+    on_loss: LossFunction | None = None
+    retry_delays_ms: tuple[int, ...] = field(init=False)
+
+    def __post_init__(self) -> None:
+        check_name(self.name)
+        try:
+            self._check_subscription()
+            _check_function("the function", self.function)
+            if self.on_loss is not None:
+                _check_function("on_loss", self.on_loss)
+            read_values({"concurrency": int}, {"concurrency": self.concurrency})
+            check_number("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
+            object.__setattr__(self, "retry_delays_ms", _delays_ms(self.retry))
+        except (TypeError, ValueError) as error:
+            kind = TypeError if isinstance(error, TypeError) else ValueError
+            raise kind(f"handler {self.name!r}: {error}") from None
+
+    def _check_subscription(self) -> None:
+        if not (self.name and self.name.isprintable()):
+            raise ValueError("the name must be printable, and not empty")
+        if not self.filters:
+            raise ValueError('give a name and then a filter: handler("readings", "sensors/#")')
+        for one in self.filters:
+            if not isinstance(one, str):
+                raise TypeError(f"give each filter as a str of its own, not {type(one).__name__}")
+            if not valid_filter(one.encode()) or is_shared(one.encode()):
+                raise ValueError(f"{one!r} is not a valid topic filter for a handler")
+
+
+def check_name(name: object) -> None:
+    """Raise TypeError if a decorator is used without arguments, and so gets the function."""
+    if not isinstance(name, str):
+        raise TypeError('a handler needs a name and a filter: handler("readings", "sensors/#")')
+
+
+def _check_function(role: str, function: Callable[..., object]) -> None:
+    """Refuse a function whose every call would fail, or would return without running its body."""
+    if not callable(function):
+        raise TypeError(f"{role} is not callable")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{role} must not use yield")
+    try:
+        # A decorator's wrapper may supply further arguments of the function that it wraps.
+        signature = inspect.signature(function, follow_wrapped=False)
+    except ValueError:
+        return  # some built-in functions have no signature
+    try:
+        signature.bind(None)
+    except TypeError:
+        raise TypeError(f"{role} must take exactly one argument") from None
+
+
+def _delays_ms(retry: Sequence[float | str] | None) -> tuple[int, ...]:
+    if retry is None:
+        return DAY_OF_RETRIES_MS
+    given = list(retry) if isinstance(retry, tuple) else retry
+    delays_s = read_values({"retry": tuple[Seconds, ...]}, {"retry": given})["retry"]
+    if len(delays_s) > RETRIES_MAX:
+        raise ValueError(f"retry has more than {RETRIES_MAX} delays")
+    for delay_s in delays_s:
+        check_number("retry", delay_s, 0.001, DELAY_S_MAX)
+    return tuple(round(delay_s * 1000) for delay_s in delays_s)

@@ -1,0 +1,231 @@
+"""The outbox queue of a named subscription: messages that await a retry, and dead letters.
+
+A message that a handler fails on leaves the session, so that newer messages can continue. The queue
+has the session's client id as its name. Its due messages, which include reissued dead letters, are
+claimed for as long as the subscription is open. After a crash, the next start ends those leases.
+
+The outbox keeps only the entry of a message across a reissue. So the message's time of arrival and
+its id are stored in ``Entry.origin``, for which an inline subscription has no other use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from broker_ext.history.arrival import arrived_ms, dated
+from broker_ext.inline.message import InlineMessage
+from broker_ext.metrics.counters import DropReason
+from broker_ext.sessions.client import BrokerParts
+from broker_ext.sinks.quota import Amount
+from storage.api import RETAINED, Entry, Outcome
+from storage.api.outbox import (
+    FOREVER_MS,
+    LIVE,
+    QUEUE_BYTES_MAX,
+    Backlog,
+    Claimed,
+    ClaimNext,
+    Enqueue,
+    Failure,
+    Message,
+    Release,
+    Settle,
+    State,
+)
+from storage.commit.policy import Wait
+from storage.outbox.schedule import Schedule
+from storage.rows.names import filter_hash
+
+RETRYING_MAX: Final = 100_000
+"""How many messages of one handler may await a retry. The handler then waits. A sensor that sends
+one bad message each second stays below this limit with the default delays."""
+RETRYING_BYTES_MIN: Final = 16 << 20
+"""Those messages are also limited to ``max_dead_bytes``, but not to less than this size."""
+CLAIM_MAX: Final = 32
+"""How many messages are claimed together. A crash counts as an attempt for each of them."""
+
+
+def queue_of(client_id: bytes) -> bytes:
+    """Return the name of a subscription's queue. A very long name is shortened."""
+    if len(client_id) <= QUEUE_BYTES_MAX:
+        return client_id
+    digest = filter_hash(client_id).hex().encode()
+    return client_id[: QUEUE_BYTES_MAX - len(digest)].decode(errors="ignore").encode() + digest
+
+
+class Retries:
+    """Adds the failed messages of one subscription to its queue, and takes the due messages.
+
+    delays_ms: the delays after the first, second and later failed attempts.
+    changed: is set when ``take`` may have a message, or ``is_full`` may have become false.
+    """
+
+    def __init__(
+        self,
+        parts: BrokerParts,
+        client_id: bytes,
+        delays_ms: tuple[int, ...],
+        changed: asyncio.Event,
+    ) -> None:
+        self.queue = queue_of(client_id)
+        self._committer = parts.router.committer
+        self._metrics = parts.router.metrics
+        self._bytes_max = max(parts.settings.max_dead_bytes, RETRYING_BYTES_MIN)
+        self._attempts_max = len(delays_ms) + 1
+        # A message that was enqueued under an earlier schedule may have more attempts.
+        self._schedule = Schedule(delays_ms) if delays_ms else Schedule()
+        self._changed = changed
+        self._loop = asyncio.get_running_loop()
+        self._live = Amount()
+        """The messages that await a retry or are being retried, including uncommitted changes."""
+        self._uncommitted = 0
+        self._has_changed = False
+        """Whether ``_live`` may be ahead of the counts that the next ``look`` gets."""
+        self._is_due = self._is_claiming = self._is_closed = False
+        self._untaken: deque[Message] = deque()
+        self._leased: dict[int, Message] = {}
+        """The claimed messages that are not settled, taken or not, by their ids."""
+
+    async def load(self) -> None:
+        """Count the messages that an earlier use of the name has left. Raises StoreError."""
+        stored = await self._committer.store.outbox.waiting(self.queue)
+        self._live = Amount(stored.new + stored.retries, stored.new_bytes + stored.retry_bytes)
+
+    @property
+    def count(self) -> int:
+        """How many messages await a retry, or are being retried."""
+        return self._live.messages
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no new message may be handled, because it could not be added if it failed."""
+        return self._live.messages >= RETRYING_MAX or self._live.bytes >= self._bytes_max
+
+    @property
+    def has_due(self) -> bool:
+        """Whether messages are due that ``take`` has not returned."""
+        return self._is_due or self._is_claiming or bool(self._untaken)
+
+    def look(self, queue: Backlog) -> None:
+        """Compare with the stored queue, in which messages become due, expire or are reissued."""
+        had_messages = self.count > 0
+        if not self._has_changed:
+            self._live.correct(queue.waiting + queue.claimed)
+        self._has_changed = self._uncommitted > 0
+        self._is_due = 0 < queue.oldest_due_ms <= self._committer.clock.now_ms()
+        if had_messages or self._is_due:
+            self._changed.set()
+
+    # ------------------------------------------------------------------------- first attempts
+
+    def add(self, message: InlineMessage, entry: Entry, failure: Failure, said: bytes) -> None:
+        """Store a message whose first attempt has failed, with the open batch."""
+        committer = self._committer
+        if self._is_closed:
+            return
+        if not (entry.qos or committer.takes_qos0):  # no window limits these messages (P12, P18)
+            self._metrics.drop(DropReason.SLOW_CLIENT)
+            return
+        now_ms = committer.clock.now_ms()
+        body = entry._replace(
+            flags=RETAINED if message.retain else 0,
+            origin=b"%d %s" % (arrived_ms(entry), message.id.encode()),
+        )
+        op = Enqueue(
+            self.queue,
+            body,
+            now_ms,
+            not_before_ms=self._schedule.due_ms(0, now_ms),
+            attempts_max=self._attempts_max,
+            failure=failure,
+            said=said,
+        )
+        committer.reserve(body.size)
+        self._submit(op, lambda _: committer.release(body.size), Wait.INTERVAL)
+        if failure is Failure.REJECTED:
+            return
+        if self._attempts_max == 1:
+            self._metrics.drop(DropReason.SINK_FAILED)
+        else:
+            self._live.add(body.size)
+
+    def _submit(self, op: Enqueue | Settle, then: Callable[[Outcome], None], wait: Wait) -> None:
+        def done(outcome: Outcome) -> None:
+            self._uncommitted -= 1
+            self._has_changed = True
+            then(outcome)
+
+        self._uncommitted += 1
+        self._has_changed = True
+        self._committer.submit(op, done, wait=wait)
+
+    # ------------------------------------------------------------------------- later attempts
+
+    def take(self) -> InlineMessage | None:
+        """Return a due message. If there is none, ask again after ``changed`` was set."""
+        if not self._untaken:
+            self._claim()
+            return None
+        claimed = self._untaken.popleft()
+        body = claimed.message
+        assert body is not None, "a claimed message has its body"
+        time_ms, _, message_id = body.origin.partition(b" ")
+        return InlineMessage(
+            message_id.decode(errors="replace"),
+            dated(body, int(time_ms) if time_ms.isdigit() else claimed.created_ms),
+            self._committer.timeline,
+            self._loop,
+            partial(self._settle, claimed),
+            retain=body.flags & RETAINED != 0,
+            dup=True,
+            is_retry=True,
+        )
+
+    def _claim(self) -> None:
+        if self._is_due and not self._is_claiming:
+            self._is_due, self._is_claiming = False, True
+            op = ClaimNext(self.queue, self._committer.clock.now_ms(), FOREVER_MS, CLAIM_MAX)
+            self._committer.submit(op, self._claimed, retry=False)
+
+    def _claimed(self, outcome: Outcome) -> None:
+        self._is_claiming = False
+        if not isinstance(outcome, Claimed):
+            return  # the committer has logged the error, and the next ``look`` tries again
+        self._metrics.drop(DropReason.EXPIRED, len(outcome.expired))
+        self._metrics.drop(DropReason.DAMAGED, len(outcome.unreadable))
+        self._is_due |= outcome.more
+        self._untaken += outcome.messages
+        self._leased |= {one.id: one for one in outcome.messages}
+        if self._is_closed:
+            self.close()
+        self._changed.set()
+
+    def _settle(
+        self, claimed: Message, _message: InlineMessage, entry: Entry, failure: Failure, said: bytes
+    ) -> None:
+        if self._leased.pop(claimed.id, None) is None:
+            return  # the subscription is closed
+        now_ms = self._committer.clock.now_ms()
+        due_ms = self._schedule.due_ms(claimed.attempts, now_ms)
+        op = Settle(claimed.credential, now_ms, failure, due_ms, said)
+        self._submit(op, partial(self._settled, failure, entry.size), Wait.SETTLEMENT)
+
+    def _settled(self, failure: Failure, size: int, outcome: Outcome) -> None:
+        if outcome is State.DEAD:
+            is_rejected = failure is Failure.REJECTED
+            self._metrics.drop(DropReason.REJECTED if is_rejected else DropReason.SINK_FAILED)
+        if isinstance(outcome, State) and outcome not in LIVE:
+            self._live.remove(size)
+            self._changed.set()
+
+    def close(self) -> None:
+        """Return the claimed messages to the queue, without counting an attempt."""
+        self._is_closed = True
+        for claimed in self._leased.values():
+            self._committer.submit(Release(claimed.credential, self._committer.clock.now_ms()))
+        self._leased.clear()
+        self._untaken.clear()

@@ -1,0 +1,66 @@
+"""What the tests of handlers and inline subscriptions share."""
+
+import asyncio
+
+from broker_ext.admin.problems import problems_of
+from tests.support.waiting import REPLY_TIMEOUT_S
+
+CLIENT_ID = b"$inline/app"
+
+
+def subscribe(broker, filters="s/#", **options):
+    return broker.core.inline.subscribe("app", filters, **options)
+
+
+async def create(broker, filters="s/#"):
+    async with subscribe(broker, filters) as messages:
+        assert not messages.session_present
+
+
+async def publish(broker, *payloads, topic=b"s/1", qos=1):
+    sensor = await broker.connect(clean=True)
+    await sensor.deliver(topic, *(str(one).encode() for one in payloads), qos=qos)
+    await sensor.quiet()
+    await broker.settled()
+
+
+async def take(messages, count, *, ack=True):
+    taken = []
+    async with asyncio.timeout(REPLY_TIMEOUT_S):
+        for _ in range(count):
+            taken.append(await anext(messages))
+            if ack:
+                taken[-1].ack()
+    return taken
+
+
+async def numbers(messages, count):
+    return [int(message.payload) for message in await take(messages, count)]
+
+
+async def crash_and_restart(broker):
+    """Also end the tasks of the handlers, as the end of the process would."""
+    inline = broker.core.inline
+    await broker.crash()
+    await inline.stop_handlers()
+    inline.close()
+    await inline.tasks.cancel()
+    await broker.start()
+
+
+def problems(broker):
+    """The text of each problem of the subscription, by its kind."""
+    return {one["kind"]: one["text"] for one in problems_of(broker.core, CLIENT_ID)}
+
+
+async def queue(broker):
+    """The counts of the subscription's outbox queue."""
+    await broker.settled()
+    (counts,) = await broker.core.store.outbox.backlog()
+    assert counts.queue == CLIENT_ID
+    return counts
+
+
+async def dead_letters(broker):
+    await broker.settled()
+    return await broker.core.store.outbox.dead_letters(CLIENT_ID)

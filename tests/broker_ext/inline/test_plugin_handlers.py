@@ -1,0 +1,62 @@
+"""A program that builds its own amqtt broker gets handlers from the plugin."""
+
+import asyncio
+
+import pytest
+from amqtt.broker import Broker
+
+from broker_ext import DurableSessionPlugin
+from tests.support.amqtt_broker import Running, configuration, running
+from tests.support.waiting import until
+
+
+async def test_a_handler_is_subscribed_before_the_first_client(tmp_path):
+    broker = Broker(configuration(tmp_path))
+    plugin, received = DurableSessionPlugin.of(broker), []
+
+    @plugin.handler("app", "s/#")
+    async def store(message):
+        received.append(message.payload)
+
+    await broker.start()
+    try:
+        assert plugin.broker.inline.open[b"$inline/app"].peer.is_open
+        sensor = await Running(broker).connect(b"sensor", clean=True)
+        await sensor.deliver(b"s/1", b"1")
+        await plugin.handlers_idle()
+        sensor.abort()
+    finally:
+        await broker.shutdown()
+    assert received == [b"1"]
+
+
+async def test_a_call_that_runs_at_a_stop_can_publish_and_is_not_repeated(tmp_path):
+    calls = []
+
+    async def relay(message):
+        calls.append(message.payload)
+        await asyncio.sleep(0.05)
+        await broker.plugin.publish("relayed", message.payload)
+
+    async with running(tmp_path) as broker:
+        await (await broker.subscriber(b"device", b"relayed")).disconnect()
+        broker.plugin.handler("app", "s/#")(relay)
+        await broker.plugin.handlers_idle()
+        await broker.plugin.publish("s/1", "1")
+        await until(lambda: calls)
+    async with running(tmp_path) as broker:
+        broker.plugin.handler("app", "s/#")(relay)
+        await broker.plugin.handlers_idle()
+        assert await (await broker.connect(b"device")).payloads(1) == calls == [b"1"]
+
+
+async def test_a_name_has_one_use(tmp_path):
+    async with running(tmp_path) as broker:
+        plugin = broker.plugin
+        plugin.handler("app", "s/#")(print)
+        with pytest.raises(ValueError, match="already a handler"):
+            plugin.handler("app", "t/#")(print)
+        with pytest.raises(RuntimeError, match="already open"):
+            await plugin.subscribe("app", "t/#").__aenter__()
+        with pytest.raises(TypeError, match="needs a name"):
+            plugin.handler(print)
