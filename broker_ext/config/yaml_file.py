@@ -130,7 +130,7 @@ def _check_extent(text: str, loader: type[yaml.SafeLoader | yaml.FullLoader]) ->
     parents = [_Extent(0, 0)]
     repeated = 0
     for event in yaml.parse(text, loader):
-        line = event.start_mark.line + 1
+        line = event.start_mark.line + 1 if event.start_mark else 1
         if isinstance(event, yaml.CollectionStartEvent):
             anchors[event.anchor] = _Extent(1, 1)
             parents.append(anchors[event.anchor])

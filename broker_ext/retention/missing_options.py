@@ -119,7 +119,7 @@ async def _options_at_risk(store: Store, opened: Opened) -> dict[str, bool]:
 
 def _keeps_more(name: str, value: Any, opened: Opened) -> bool:
     """Return whether an option's value keeps more data than the option's default."""
-    default = OPTIONS[name].default
+    default: Any = OPTIONS[name].default
     if name == "max_bytes":  # 0 means no limit, and the default depends on the disk
         return value is not None and (value or math.inf) > (opened.bytes_max or math.inf)
     return bool(value > default if isinstance(value, int | float) else value != default)
