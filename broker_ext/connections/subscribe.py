@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED, gives_retained
+from broker_ext.sessions.first_messages import (
+    acknowledge_with_retained,
+    is_backlog_coming,
+    wait_for_backlog,
+)
 from broker_ext.sessions.follower import StartPositionError, ask_of
 from broker_ext.sessions.peer import CloseKind, CloseReason, Grant, refused
 from broker_ext.sessions.session import Session
@@ -42,12 +48,12 @@ NOT_SAVED: Final = CloseReason(CloseKind.UNSUBSCRIBE_NOT_SAVED)
 
 
 def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -> bool:
-    """Subscribe at once, if no plugin is asked and nothing is saved.
+    """Subscribe at once, if no plugin is asked, nothing is saved, and no backlog goes first.
 
     So the client receives every message that is published after its SUBSCRIBE. Returns False if the
     packet has to wait.
     """
-    if len(packet.filters) > FILTERS_AT_ONCE:
+    if len(packet.filters) > FILTERS_AT_ONCE or _follows_backlog(session):
         return False
     if packet.properties and packet.properties.get(Property.USER_PROPERTY):
         return False
@@ -58,7 +64,14 @@ def subscribe_now(connection: Connection, session: Session, packet: Subscribe) -
     for grant, code in zip(grants, codes, strict=True):
         _tell_plugins(connection, grant, code)
     _acknowledge(connection, session, packet, codes, NO_REASON_STRING)
+    if connection.ended is None:
+        session.subscriptions.suback_sent()
     return True
+
+
+def _follows_backlog(session: Session) -> bool:
+    """Return whether a SUBSCRIBE has to wait for the first part of the backlog."""
+    return not session.subscriptions.has_answered and is_backlog_coming(session.subscriber)
 
 
 async def completed(request: LongRequest, version: int) -> Subscribe | Unsubscribe:
@@ -79,6 +92,8 @@ async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
 
 async def subscribe(connection: Connection, session: Session, packet: Subscribe) -> None:
     """Ask the topic plugins, save the subscriptions, and answer."""
+    if _follows_backlog(session):
+        await wait_for_backlog(session.subscriber)
     grants = [grant async for grant in _paced(_grants(connection, session, packet))]
     async for i, grant in _paced(enumerate(grants)):
         if not (grant.code or (answer := await connection.hooks.may_subscribe(grant.filter))):
@@ -99,7 +114,22 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
             codes, reason_string = await session.subscriptions.read_history(grants, ask)
     async for grant, code in _paced(zip(grants, codes, strict=True)):
         _tell_plugins(connection, grant, code)
-    _acknowledge(connection, session, packet, codes, reason_string)
+    acknowledge = partial(_acknowledge, connection, session, packet, codes, reason_string)
+    if _is_pipelined(connection):
+        acknowledge()
+    else:
+        await acknowledge_with_retained(session.subscriber, acknowledge)
+    if connection.ended is None:
+        session.subscriptions.suback_sent()
+
+
+def _is_pipelined(connection: Connection) -> bool:
+    """Return whether another SUBSCRIBE directly follows the SUBSCRIBE that is being handled.
+
+    The next SUBSCRIBE then shares a commit with the retained messages, instead of waiting for them.
+    """
+    inbox = None if connection.inbound is None else connection.inbound.inbox
+    return inbox is not None and len(inbox.packets) > 1 and type(inbox.packets[1]) is Subscribe
 
 
 def _grants(connection: Connection, session: Session, packet: Subscribe) -> Iterator[Grant]:
@@ -165,7 +195,6 @@ def _acknowledge(
     if Reason.NOT_AUTHORIZED in codes:
         session.denials.note_refused(packet.filters[codes.index(Reason.NOT_AUTHORIZED)][0])
     connection.send(Suback(packet.packet_id, bytes(codes), reason_properties(reason_string)))
-    session.subscriptions.suback_sent()
 
 
 async def unsubscribe(connection: Connection, session: Session, packet: Unsubscribe) -> None:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
@@ -89,6 +89,7 @@ class Sender:
     deferred: live QoS 0 deliveries, each with the offset that the cursor must pass first.
     has_follower: the client reads the history from a position of its own, and must see no gap.
     last_stored_qos0: the offset of the newest stored QoS 0 message that the session was offered.
+    on_send: called before each attempt to send from the queues, and at the end of the session.
     packet_bytes_max: the largest packet that the client accepts, or 0 for no limit.
     """
 
@@ -109,6 +110,7 @@ class Sender:
         "deferred",
         "has_follower",
         "last_stored_qos0",
+        "on_send",
         "packet_bytes_max",
         "shared",
     )
@@ -124,6 +126,7 @@ class Sender:
         self._overtaking: deque[InFlightMessage] | None = None
         self._latest_qos0: LatestQueued[InFlightMessage] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
+        self.on_send: Callable[[], None] | None = None
         self.has_follower = False
         self.last_stored_qos0 = 0
         self._has_moved = False
@@ -173,6 +176,8 @@ class Sender:
 
     def send(self) -> None:
         """Send from the queues, as far as possible."""
+        if self.on_send is not None:
+            self.on_send()
         if self._client.state is not ONLINE:
             return
         if self._overtaking:
@@ -610,6 +615,8 @@ class Sender:
 
     def end(self) -> None:
         """Stop the timer, and count the queued QoS 0 messages that are lost with the connection."""
+        if self.on_send is not None:
+            self.on_send()
         self.authorizer = None
         self._client.parts.queue_limit.forget(self)
         if self._stall_timer is not None:

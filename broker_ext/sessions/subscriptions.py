@@ -75,9 +75,20 @@ def downgraded(wanted: Subscription, had: Subscription, last: int) -> Subscripti
 
 
 class Subscriptions:
-    """Changes the subscriptions of one session, in the store and in the router."""
+    """Changes the subscriptions of one session, in the store and in the router.
 
-    __slots__ = ("_changing", "_client", "_counted", "_followers", "_subscriber", "denials")
+    has_answered: this connection has been sent a SUBACK.
+    """
+
+    __slots__ = (
+        "_changing",
+        "_client",
+        "_counted",
+        "_followers",
+        "_subscriber",
+        "denials",
+        "has_answered",
+    )
 
     def __init__(self, subscriber: Subscriber) -> None:
         self._subscriber = subscriber
@@ -86,6 +97,7 @@ class Subscriptions:
         self._counted = {s.filter for s in subscriber.subscriptions.values() if s.qos}
         """The filters that the router counts as durable for this session."""
         self._changing = asyncio.Lock()
+        self.has_answered = False
         self.denials = Denials(subscriber, self._changing)
         subscriber.followers = self._followers
 
@@ -351,6 +363,7 @@ class Subscriptions:
 
     def suback_sent(self) -> None:
         """Start the retained messages [MQTT-3.3.1-6] and followers that waited for SUBACK."""
+        self.has_answered = True
         if self._subscriber.retained:
             self._subscriber.cursor.live = False
             self._subscriber.cursor.pump()

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import pytest
 
+from broker_ext.sessions import first_messages
 from tests.support.mqtt import Broker
 
 
 @pytest.mark.parametrize("change", ["subscribe", "unsubscribe"])
 async def test_delivery_continues_when_a_change_is_saved_during_a_read(
-    broker: Broker, change: str
+    broker: Broker, change: str, monkeypatch
 ) -> None:
     """The read used the old filters, so the session must discard the result and read again."""
+    monkeypatch.setattr(first_messages, "WAIT_MAX_S", 0)
     await broker.offline_session(b"device", b"a")
     await broker.offline_session(b"other", b"b")
     sensor = await broker.connect()
