@@ -193,6 +193,8 @@ class Connection(asyncio.Protocol):
             self.connack_watch.observe(packets)
             if self.connack_watch.is_read:
                 self.connack_watch = None
+        if self.throttle is not None:
+            self.throttle.observe(packets)
         self.inbound.handle(packets)
 
     def _read_unaccepted(self, size: int, packets: list[Packet]) -> None:

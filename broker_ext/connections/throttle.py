@@ -11,6 +11,11 @@ Retransmissions must not be charged, or a client that retransmits every second, 
 would never catch up. A retransmission of a message that still waits is neither charged nor routed.
 But behind a full inbox, retransmissions are read only after the PUBACK, and must be routed as new
 messages [MQTT-4.3.2-2]. So each delayed message has a limited number of *free copies*.
+
+A PINGREQ behind a full inbox is not read either, so the client gets an unrequested PINGRESP. Paho
+for Java disconnects at that packet, but accepts acknowledgements as a sign of life. ESP-IDF pings
+on a fixed timer, and accepts only a PINGRESP. So the PINGRESP is left out while acknowledgements
+flow, unless the client has shown that it behaves differently from Paho for Java.
 """
 
 from __future__ import annotations
@@ -21,7 +26,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.access.rate_limits import PublishBudget
-from broker_ext.wire import PINGRESP, LongRequest, Packet, Publish, Subscribe, Unsubscribe
+from broker_ext.wire import PINGRESP, LongRequest, Packet, Pingreq, Publish, Subscribe, Unsubscribe
 
 if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection
@@ -38,6 +43,8 @@ The first applies per second that the message waits at the front of the inbox, t
 """
 DELAYED_MAX: Final = 128
 """How many delayed messages a connection remembers."""
+SMALL_WINDOW: Final = 10
+"""How many unacknowledged messages Paho for Java has by default."""
 
 _REQUESTS: Final = frozenset({Subscribe, Unsubscribe, LongRequest})
 """Messages that follow such a packet may go into the inbox, where they are charged one by one."""
@@ -50,11 +57,13 @@ class Throttle:
     """
 
     __slots__ = (
+        "_acknowledged_s",
         "_budget",
         "_client_id",
         "_clock",
         "_connection",
         "_free_copies",
+        "_has_own_timer",
         "_lifts_s",
         "_ping_s",
         "_pinged_s",
@@ -71,6 +80,11 @@ class Throttle:
         self._clock = connection.registry.committer.clock
         self._ping_s = keep_alive_s / 2 or inf
         self._pinged_s = self._clock.monotonic()
+        """When the last PINGRESP was sent."""
+        self._acknowledged_s = -inf
+        """When the last message with QoS 1 or 2 passed."""
+        self._has_own_timer = False
+        """The client has pinged or retransmitted long before its Keep Alive was over."""
         self._lifts_s = inf
         self._waited_s = 0.0
         """How long the next message has already waited in ``wait_for_credit``."""
@@ -83,6 +97,17 @@ class Throttle:
     def is_waiting(self) -> bool:
         """Whether a message waits for the limit."""
         return self._woken is not None
+
+    def observe(self, packets: list[Packet]) -> None:
+        """Learn from newly read packets whether the client needs unrequested PINGRESPs."""
+        inbound, now_s = self._connection.inbound, self._clock.monotonic()
+        inbox = None if inbound is None else inbound.inbox
+        for packet in packets:
+            if type(packet) is Pingreq:
+                self._has_own_timer |= now_s < self._pinged_s + 1.5 * self._ping_s
+                self._pinged_s = now_s
+            elif inbox is not None and inbox.has_original(packet):
+                self._has_own_timer = True
 
     def admits(self, packets: list[Packet]) -> bool:
         """Charge the messages and return True, if all of them may be handled at once."""
@@ -97,6 +122,8 @@ class Throttle:
         if self._budget.debt_s(self._client_id, now_s, len(sizes) - 1, sum(sizes) - sizes[-1]):
             return False
         self._budget.charge(self._client_id, now_s, len(sizes), sum(sizes))
+        if any(type(one) is Publish and one.qos for one in packets):
+            self._acknowledged_s = now_s
         return True
 
     async def admit(self, packet: Publish) -> None:
@@ -111,6 +138,8 @@ class Throttle:
             self._budget.charge(self._client_id, self._clock.monotonic(), 1, _size(packet))
         else:
             self._budget.advance(self._client_id, self._clock.monotonic())
+        if packet.qos:
+            self._acknowledged_s = self._clock.monotonic()
 
     async def wait_for_credit(self) -> None:
         """Wait on behalf of a message that is not in memory yet. Call ``admit`` afterwards."""
@@ -135,14 +164,11 @@ class Throttle:
             del free_copies[next(iter(free_copies))]
 
     async def _wait(self, seconds: float, now_s: float) -> None:
-        """Sleep for up to ``seconds``, with the Keep Alive timeout suspended.
-
-        A client whose pings are not being read still gets a PINGRESP, or it would disconnect.
-        """
+        """Sleep for up to ``seconds``, with the Keep Alive timeout suspended."""
         connection = self._connection
         problems = connection.connection_set.events.problems
         problems.throttled(self._client_id, self._budget.rate, self._clock.now_ms())
-        if connection.channel.paused and now_s >= self._pinged_s + self._ping_s:
+        if self._needs_pingresp(now_s):
             self._pinged_s = now_s
             connection.write(PINGRESP)
         self._woken = asyncio.Event()
@@ -151,6 +177,16 @@ class Throttle:
                 await self._woken.wait()
         self._woken = None
         connection.timer.restart_keep_alive()
+
+    def _needs_pingresp(self, now_s: float) -> bool:
+        """Return whether the client may soon disconnect, because its PINGREQ is not being read."""
+        connection = self._connection
+        if not connection.channel.paused or now_s < self._pinged_s + self._ping_s:
+            return False
+        inbox = None if connection.inbound is None else connection.inbound.inbox
+        has_large_window = inbox is not None and len(inbox.packets) > SMALL_WINDOW
+        is_silent = now_s >= self._acknowledged_s + self._ping_s
+        return is_silent or has_large_window or self._has_own_timer
 
     def lift(self, after_s: float = 0) -> None:
         """Let the waiting messages pass at full speed, because the connection is about to end.

@@ -33,6 +33,7 @@ SUBPROTOCOLS: Final = (Subprotocol("mqtt"), Subprotocol("mqttv3.1"))
 SPARE_BYTES: Final = 1 << 20
 """A message may be this much larger than ``max_packet_bytes``."""
 HEARTBEAT_S: Final = 20.0
+"""A Pong is sent after this time without any other frame."""
 
 _LONG_HEADER: Final = struct.Struct("!BBQ")
 """The header of an unmasked frame with more than 65,535 bytes (RFC 6455, 5.2)."""
@@ -102,9 +103,11 @@ class WebSocket(asyncio.Protocol):
         "_frame_bytes_left",
         "_heartbeat",
         "_is_lost",
+        "_loop",
         "_protocol",
         "_request",
         "_socket",
+        "_written_s",
     )
 
     def __init__(self, socket: Transport, make: Callable[[Transport], MqttProtocol]) -> None:
@@ -121,9 +124,9 @@ class WebSocket(asyncio.Protocol):
         self._protocol = ServerProtocol(
             subprotocols=SUBPROTOCOLS, max_size=max_size, logger=frames_log
         )
-        self._heartbeat = connection.connection_set.loop.call_later(
-            HEARTBEAT_S, self._send_heartbeat
-        )
+        self._loop = connection.connection_set.loop
+        self._written_s = self._loop.time()
+        self._heartbeat = self._loop.call_later(HEARTBEAT_S, self._send_heartbeat, self._written_s)
 
     # --------------------------------------------------------------------------- from the socket
 
@@ -191,19 +194,24 @@ class WebSocket(asyncio.Protocol):
             log.info("client %s: no WebSocket handshake (%s)", connection.peername, why)
         connection.connection_lost(None)
 
-    def _send_heartbeat(self) -> None:
+    def _send_heartbeat(self, idle_since_s: float) -> None:
         """Send an unsolicited Pong, so that proxies do not close an idle connection.
 
         A Pong needs no answer (RFC 6455, 5.5.3). paho would answer a Ping with an unmasked frame,
-        which would end its connection.
+        which would end its connection. Paho for Java disconnects even at a Pong, so a connection
+        with other traffic gets none.
+
+        idle_since_s: the time of the last write when the timer was set.
         """
         assert self._connection is not None
-        if self._protocol.state is OPEN and not self._connection.congested:
-            self._protocol.send_pong(b"")
-            self._flush()
-        self._heartbeat = self._connection.connection_set.loop.call_later(
-            HEARTBEAT_S, self._send_heartbeat
-        )
+        now_s = self._loop.time()
+        if self._written_s == idle_since_s:
+            self._written_s = now_s
+            if self._protocol.state is OPEN and not self._connection.congested:
+                self._protocol.send_pong(b"")
+                self._flush()
+        delay_s = max(self._written_s + HEARTBEAT_S - now_s, 0)
+        self._heartbeat = self._loop.call_later(delay_s, self._send_heartbeat, self._written_s)
 
     def _flush(self) -> None:
         frames = self._protocol.data_to_send()
@@ -224,6 +232,7 @@ class WebSocket(asyncio.Protocol):
     def write(self, data: bytes | memoryview) -> None:
         if self._protocol.state is not OPEN or self._is_lost:
             return
+        self._written_s = self._loop.time()
         if self._frame_bytes_left:
             self._frame_bytes_left -= len(data)
             self._socket.write(bytes(data))

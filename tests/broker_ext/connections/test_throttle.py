@@ -160,6 +160,44 @@ async def test_a_client_whose_pings_are_not_read_gets_pingresp_and_memory_is_bou
         await meter.next(Pingresp)
 
 
+@pytest.mark.parametrize(
+    ("trait", "gets_pingresp"),
+    [
+        ("none", False),
+        ("pings when idle", False),
+        ("pings on a timer", True),
+        ("retransmits", True),
+        ("has a large window", True),
+    ],
+)
+async def test_acknowledgements_replace_the_unrequested_pingresp(trait, gets_pingresp):
+    """Paho for Java disconnects at such a PINGRESP, and ESP-IDF disconnects without one."""
+    size, count = (10_000, 60) if trait == "has a large window" else (100_000, 10)
+    async with limited({"bytes_per_second": size}) as broker:
+        meter = await broker.connect(b"meter", keep_alive=4)
+        if trait.startswith("pings"):
+            broker.clock.advance(ms=4000 if trait == "pings when idle" else 2000)
+            await meter.quiet()
+        if trait == "retransmits":
+            await meter.deliver(b"m", bytes(2 * size))
+            waiting = meter.publish(b"m", b"waits")
+            await throttled_after(broker, 1)
+            meter.publish(b"m", b"waits", packet_id=waiting, dup=True)
+            await meter.quiet()
+        for _ in range(count):
+            meter.publish(b"m", bytes(size))
+        peer, kinds = broker.session(b"meter").peer, []
+        for _ in range(4):
+            await broker.turns(lambda: peer.channel.paused and peer.throttle.is_waiting)
+            published = peer.published
+            broker.clock.advance(ms=1000)
+            peer.throttle.lift(3600)  # only ends the wait, which is by the real clock
+            await broker.turns(lambda: peer.published > published)  # noqa: B023
+        while kinds.count(Puback) < peer.published - (trait == "retransmits"):
+            kinds.append(type(await meter.any()))
+        assert (Pingresp in kinds) == gets_pingresp
+
+
 async def test_throttled_messages_survive_the_close_of_their_connection():
     async with limited() as broker:
         meter = await broker.connect(b"meter", clean=True, will=will(b"m"))

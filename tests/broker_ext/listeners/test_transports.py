@@ -215,6 +215,26 @@ async def test_paho_stays_connected_through_the_heartbeats_of_a_websocket(servin
         )
 
 
+async def test_a_websocket_gets_a_pong_only_after_a_whole_period_of_silence(serving, monkeypatch):
+    """Paho for Java disconnects at a Pong, and avoids Pongs by a short Keep Alive."""
+    period_s = 0.2
+    monkeypatch.setattr(websocket, "HEARTBEAT_S", period_s)
+    async with serving("ws") as (_, device):
+        framed, now = device._writer, asyncio.get_running_loop().time
+
+        async def read_until(opcode):
+            while not any(one.opcode is opcode for one in framed.protocol.events_received()):
+                framed.protocol.receive_data(await framed.reader.read(100))
+
+        await read_until(Opcode.PONG)
+        await asyncio.sleep(period_s / 2)
+        published_s = now()
+        device.publish(b"a")
+        await read_until(Opcode.BINARY)
+        await read_until(Opcode.PONG)
+        assert now() - published_s > 0.9 * period_s
+
+
 async def test_a_websocket_message_may_come_in_fragments(serving):
     async with serving("ws") as (_, device):
         device._writer.write(b"\x32\x05\x00", fin=False)
