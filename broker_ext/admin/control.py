@@ -2,8 +2,8 @@
 
 The Unix socket ``control.sock`` in the data directory serves the admin API. No token is needed,
 because the socket has mode 0600 before it accepts connections. ``broker_ext.admin.client`` is the
-client. ``broker_ext.admin.control_port`` replaces the socket on Windows, and wherever the path is
-too long for a socket.
+client. ``broker_ext.admin.control_port`` replaces the socket on Windows, on a file system without
+sockets, and wherever the path is too long for a socket.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 
 from broker_ext.admin.access import AdminAccess
 from broker_ext.admin.client import SOCKET_NAME, TOKEN_NAME
-from broker_ext.admin.control_port import open_port
+from broker_ext.admin.control_port import is_exposed, open_port
 from broker_ext.admin.health import Readiness
 from broker_ext.admin.operations import AdminApi, Caller
 from broker_ext.admin.server import BACKLOG, CallerOf, Server
@@ -56,11 +56,12 @@ class Control:
 
     def _open(self) -> tuple[socket.socket, CallerOf]:
         if not IS_WINDOWS:
+            _must_be_unused(self.path)
             try:
                 return self._open_unix()
-            except OSError as error:
-                if error.errno != errno.ENAMETOOLONG:
-                    raise
+            except OSError as error:  # file systems without sockets disagree on the error number
+                reason = error.strerror or error
+                log.info("commands use a loopback port instead of %s: %s", self.path, reason)
             # Clients would try a stale socket file instead of the port.
             self.path.unlink(missing_ok=True)
         return self._open_port()
@@ -69,15 +70,19 @@ class Control:
         self.path = self.path.with_name(TOKEN_NAME)
         opened, token = open_port(self.path, self._undo)
         access = AdminAccess(token, is_open=False)
-        return opened, lambda headers, _: access.caller(headers, OWNER.name)
+        may_write = not is_exposed(self.path)
+        if not may_write:
+            log.warning(
+                "commands cannot change anything, because other users can read %s: mount the file"
+                " system with umask=077",
+                self.path,
+            )
+        return opened, lambda headers, _: access.caller(headers, OWNER.name)._replace(
+            may_write=may_write
+        )
 
     def _open_unix(self) -> tuple[socket.socket, CallerOf]:
         path = self.path
-        if path.exists() and not stat.S_ISSOCK(path.lstat().st_mode):
-            raise OSError(errno.EEXIST, "another file already has this name")
-        # The stale socket of a killed broker is replaced, but a socket in use is left alone.
-        if _is_listening(path):
-            raise OSError(errno.EADDRINUSE, "another process answers there")
         fresh = path.with_name(f"{SOCKET_NAME}.new")
         fresh.unlink(missing_ok=True)
         opened = socket.socket(socket.AF_UNIX)
@@ -90,6 +95,7 @@ class Control:
             opened.listen(BACKLOG)
         except BaseException:
             opened.close()
+            fresh.unlink(missing_ok=True)  # a failed `bind` can leave a regular file
             raise
         return opened, lambda *_: OWNER
 
@@ -107,6 +113,22 @@ def _remove(path: Path, inode: int) -> None:
     with contextlib.suppress(OSError):  # the file or its disk is already gone
         if path.lstat().st_ino == inode:
             path.unlink()
+
+
+def _must_be_unused(path: Path) -> None:
+    """Raise OSError unless ``path`` is free, or is the stale socket of a killed broker."""
+    if not path.exists():
+        return
+    if not stat.S_ISSOCK(path.lstat().st_mode):
+        raise OSError(errno.EEXIST, "another file already has this name")
+    try:
+        is_in_use = _is_listening(path)
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:
+            raise
+        is_in_use = False  # no client could connect either
+    if is_in_use:
+        raise OSError(errno.EADDRINUSE, "another process answers there")
 
 
 def _is_listening(path: Path) -> bool:

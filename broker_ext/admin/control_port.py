@@ -13,6 +13,7 @@ import errno
 import os
 import secrets
 import socket
+import stat
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -39,6 +40,16 @@ def open_port(file: Path, undo: ExitStack) -> tuple[socket.socket, str]:
         opened.close()
         raise
     return opened, token
+
+
+def is_exposed(file: Path) -> bool:
+    """Return whether users who cannot change the store can read the token. Raises OSError.
+
+    On FAT and in some shared folders, the mount options give all files the same permissions.
+    """
+    mode = file.stat().st_mode
+    classes = ((stat.S_IRGRP, stat.S_IWGRP), (stat.S_IROTH, stat.S_IWOTH))
+    return any(mode & read and not mode & write for read, write in classes)
 
 
 def _withdraw(file: Path, fd: int) -> None:

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import http.client
 import importlib
 import json
@@ -15,6 +16,7 @@ import logging
 import os
 import socket
 import stat
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -198,6 +200,50 @@ async def test_without_proc_a_long_path_gets_the_control_port(
         assert stat.S_IMODE((deep / "control.token").stat().st_mode) == 0o600
     with pytest.raises(NoBroker):
         await ask(deep, "echo", word="a")
+
+
+def without_sockets(monkeypatch, number):
+    """Let the binding of Unix sockets fail, and leave a regular file, as some FUSE drivers do."""
+    bind = socket.socket.bind
+
+    def failing(self, where):
+        if self.family != socket.AF_UNIX:
+            return bind(self, where)
+        Path(os.fsdecode(where)).touch()
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(socket.socket, "bind", failing)
+
+
+@pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EPERM, errno.EIO])
+async def test_a_file_system_without_sockets_gets_the_control_port(
+    broker, tmp_path, monkeypatch, number
+):
+    without_sockets(monkeypatch, number)
+    async with controlled(broker, tmp_path):
+        assert await ask(tmp_path, "echo", word="a") == "a"
+    assert os.listdir(tmp_path) == []  # noqa: PTH208
+
+
+@pytest.mark.parametrize(
+    ("mode", "may_write"), [(0o700, True), (0o777, True), (0o750, False), (0o755, False)]
+)
+async def test_the_control_port_gives_other_users_no_more_than_the_files_do(
+    broker, tmp_path, monkeypatch, mode, may_write
+):
+    """FAT gives every file the same mode."""
+
+    def create(file):
+        fd = os.open(file, os.O_WRONLY | os.O_CREAT)
+        os.fchmod(fd, mode)
+        return fd
+
+    without_sockets(monkeypatch, errno.EPERM)
+    monkeypatch.setattr("broker_ext.admin.control_port.native.create_private", create)
+    async with controlled(broker, tmp_path):
+        assert (await ask(tmp_path, "sessions"))["sessions"] == []
+        with nullcontext() if may_write else pytest.raises(OperationRefused, match="token"):
+            await ask(tmp_path, "kick", client_id="nobody")
 
 
 async def test_a_stale_control_port_does_not_hide_the_socket(
