@@ -67,7 +67,8 @@ def test_the_brokers_benchmark_reports_every_scenario_without_loss(tmp_path: Pat
 
 
 def test_the_everyday_benchmark_measures_serve_and_the_embedded_plugin(tmp_path):
-    text, figures = bench(tmp_path, "everyday", "--stores", "sqlite", "--scenarios", "1000")
+    arguments = ("--stores", "sqlite", "--scenarios", "1000", "--gateway")
+    text, figures = bench(tmp_path, "everyday", *arguments)
     assert list(figures) == ["durable sqlite", "durable sqlite embedded"]
     assert all(total(runs["1000 QoS 1"], "p50 ms") > 0 for runs in figures.values())
     assert "1000 QoS 1: GB a day" in text

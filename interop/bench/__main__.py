@@ -56,7 +56,7 @@ def _arguments() -> argparse.Namespace:
             "page",
         ),
         default="brokers",
-        help="everyday: CPU, latency and disk writes at ordinary rates, for --seconds [10]; "
+        help="everyday: CPU, latency and disk writes at ordinary rates, for --seconds [64]; "
         "waiting: clients that wait for each answer, for --seconds [1] each; "
         "fleet: many devices with one message in flight each, beside other brokers; "
         "memory: what one more connection takes under load; "
@@ -113,6 +113,17 @@ def _arguments() -> argparse.Namespace:
         type=float,
         metavar="SECONDS",
         help="everyday, waiting: this option for the brokers of this source",
+    )
+    parser.add_argument(
+        "--page-size",
+        type=int,
+        metavar="BYTES",
+        help="everyday, waiting: this option for the brokers of this source",
+    )
+    parser.add_argument(
+        "--gateway",
+        action="store_true",
+        help="everyday, waiting: each of ours with the gateway recipe of its own manual",
     )
     arguments = parser.parse_args()
     for file in (arguments.mosquitto_sqlite, arguments.mosquitto):
@@ -198,9 +209,14 @@ def _everyday(arguments: argparse.Namespace) -> tuple[list[str], Any]:
     kinds = [kind for kind in kinds if is_chosen(kind.name, _words(arguments.only))]
     if arguments.checkout:
         kinds += [brokers.of_checkout(kind, arguments.checkout) for kind in kinds if kind.store]
-    if arguments.commit_interval is not None:
-        options = {"commit_interval": arguments.commit_interval}
-        kinds = [replace(kind, options=options) if kind.is_this_source else kind for kind in kinds]
+    if arguments.gateway:
+        kinds = [everyday.with_gateway_recipe(kind) if kind.store else kind for kind in kinds]
+    given = {"commit_interval": arguments.commit_interval, "page_size": arguments.page_size}
+    options = {name: value for name, value in given.items() if value is not None}
+    kinds = [
+        replace(kind, options=kind.options | options) if kind.is_this_source else kind
+        for kind in kinds
+    ]
     known = traffic.SCENARIOS if arguments.what == "everyday" else waiting.SCENARIOS
     chosen = {name: known[name] for name in known if is_chosen(name, _words(arguments.scenarios))}
     devices = arguments.devices or everyday.DEVICES

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
+
+import yaml
 
 from interop.bench.brokers import Broker, Kind, fresh
 from interop.bench.comparing import Runs, tell
@@ -12,7 +15,15 @@ from interop.bench.scenarios import Figures
 from interop.bench.table import median, number, table
 
 DEVICES: Final = 500
-SECONDS: Final = {"everyday": 10.0, "waiting": 1.0}
+SECONDS: Final = {"everyday": 64.0, "waiting": 1.0}
+"""The length of a run. With one commit a second, the store indexes its messages every 64 s."""
+
+
+def with_gateway_recipe(kind: Kind) -> Kind:
+    """Give our broker the options that the manual of its checkout recommends for a gateway."""
+    page = (kind.checkout / "broker_ext/docs/gateway.md").read_text(encoding="utf-8")
+    recipe = yaml.safe_load(page.partition("```yaml")[2].partition("```")[0])
+    return replace(kind, options=recipe["plugins"]["broker_ext.DurableSessionPlugin"])
 
 
 def run(

@@ -6,19 +6,27 @@ import os
 import random
 import select
 import statistics
+import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 from interop.bench.brokers import Broker
 from interop.bench.fleet.load import Client, Fleet
 from interop.bench.scenarios import Figures
+from storage.engine.reads.block_ranges import RUN_BLOCKS
 
 SECTOR_BYTES: Final = 512
 DAY_S: Final = 86_400
+WRITTEN_SECTORS_FIELD: Final = 6
+FLUSHES_FIELD: Final = 15
+"""Positions in a block device's file ``stat``. Linux has counted flushes since version 5.5."""
+WARM_UP_S: Final = 2.0
+
+TrafficKind: TypeAlias = Literal["retained", "queued", "qos1"]
 
 
 def publish_randomly(
@@ -45,23 +53,41 @@ def publish_randomly(
 def _usage(broker: Broker) -> Figures:
     """Return counters that give each figure when they are divided by the elapsed seconds.
 
-    Linux overstates the writes of a process that maps its file, as LMDB does. The device's counter
-    is exact, but includes all other processes.
+    The device's counters show what wears a flash card. They include the file system's journal, and
+    all other processes that use the device. The counter of the process lacks the journal, and
+    overstates the writes of a process that maps its file, as LMDB does.
     """
     process = Path(f"/proc/{broker.pid}")
     cpu_ns = sum(int(one.read_text().split()[0]) for one in process.glob("task/*/schedstat"))
     written = int((process / "io").read_text().partition("write_bytes:")[2].split()[0])
-    usage = {"% of a core": cpu_ns / 1e7, "GB a day": written * DAY_S / 1e9}
+    usage = {"% of a core": cpu_ns / 1e7, "GB a day, process": written * DAY_S / 1e9}
     device = broker.data.parent.stat().st_dev
     counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
     if counters.exists():
-        sectors = int(counters.read_text(encoding="ascii").split()[6])
-        usage["GB a day, whole device"] = sectors * SECTOR_BYTES * DAY_S / 1e9
+        fields = [int(one) for one in counters.read_text(encoding="ascii").split()]
+        usage["GB a day, device"] = fields[WRITTEN_SECTORS_FIELD] * SECTOR_BYTES * DAY_S / 1e9
+        # Linux counts flushes only for a whole disk, and not for its partitions
+        if (counters.parent / "partition").exists():
+            whole = counters.resolve().parents[1] / "stat"
+            fields = [int(one) for one in whole.read_text(encoding="ascii").split()]
+        if len(fields) > FLUSHES_FIELD:
+            usage["flushes a second, device"] = fields[FLUSHES_FIELD]
     return usage
 
 
+def _warm_up(fleet: Fleet, publishers: Sequence[Client], kind: TrafficKind) -> None:
+    """Bring the store into the state that it has after some minutes of this traffic."""
+    for number, device in enumerate(publishers):  # every topic exists
+        device.publish(b"f/%d/up" % number, qos=int(kind == "qos1"), retain=kind == "retained")
+    fleet.until(lambda: not fleet.answers_due)
+    if kind == "queued":  # the index begins only after this many commits
+        for _ in range(RUN_BLOCKS):
+            publishers[0].publish(b"f/0/up")
+            fleet.until(lambda: not fleet.answers_due)
+
+
 def measure(
-    kind: Literal["retained", "queued", "qos1"],
+    kind: TrafficKind,
     rate: int,
     broker: Broker,
     devices: int,
@@ -72,17 +98,22 @@ def measure(
     kind: retained QoS 0 without a subscriber, QoS 0 for an offline backend, or QoS 1 for an online
         backend. The latency ends when the backend has the message.
     """
-    qos = 1 if kind == "qos1" else 0
+    qos, retain = int(kind == "qos1"), kind == "retained"
     latencies_s: list[float] = []
     with closing(Fleet(broker.port)) as fleet:
         fleet.on_message = lambda _, sent_s: latencies_s.append(time.monotonic() - sent_s)
-        (backend,) = fleet.connect("backend", 1, "" if kind == "retained" else "f/+/up")
+        (backend,) = fleet.connect("backend", 1, "" if retain else "f/+/up")
         if not qos:
             backend.leave()
         publishers = fleet.connect("device", devices, "f/{n}/down")
-        time.sleep(min(seconds, 0.5))
+        publish = partial(publish_randomly, fleet, publishers, rate, qos=qos, retain=retain)
+        _warm_up(fleet, publishers, kind)
+        # otherwise the device would count what the start and the previous run have written
+        subprocess.run(["sync", "--file-system", broker.data.parent], check=True)
+        publish(min(seconds, WARM_UP_S))
+        latencies_s.clear()
         before, began_s = _usage(broker), time.monotonic()
-        publish_randomly(fleet, publishers, rate, seconds, qos=qos, retain=kind == "retained")
+        publish(seconds)
         after, took_s = _usage(broker), time.monotonic() - began_s
         if qos:
             fleet.drain()
