@@ -11,7 +11,7 @@ from typing import Literal
 from storage.api import Batch, Opened, Position, Store
 from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
 from storage.disk.store import DurableStore
-from storage.disk.support import require_lmdb
+from storage.disk.support import PAGE_SIZES, require_lmdb
 from storage.encryption.keys import Keyring
 
 __all__ = [
@@ -34,6 +34,7 @@ def open_store(
     map_bytes_max: int | None = None,
     keyring: Keyring | None = None,
     seal_topics: bool = False,
+    page_size: int | None = None,
 ) -> DurableStore:
     """Create a store object. Call ``await store.open(now_ms=...)`` before using the store.
 
@@ -45,12 +46,16 @@ def open_store(
     map_bytes_max: the maximum size of an LMDB file. None means 64 GiB, or what the disk has.
     keyring: the keys for encrypting messages at rest.
     seal_topics: whether to encrypt topic names and filters, too.
+    page_size: the size of SQLite's pages, 1024 or 4096 bytes. Opening converts a database that has
+        another size. With None, a database keeps its page size, and a new database gets 4096.
 
     Opening a store of an earlier release upgrades the store. Only the chosen backend is imported,
     so the packages of the other backend need not be installed.
     """
     if seal_topics and keyring is None:
         raise ValueError("seal_topics needs keys: set seal_key_file or seal_key_env")
+    if page_size is not None and page_size not in PAGE_SIZES:
+        raise ValueError(f"page_size is 1024 or 4096, not {page_size!r}")
     store: DurableStore
     if kind == "memory":
         scratch = Path(tempfile.mkdtemp(prefix="amqtt-durable-"))
@@ -70,6 +75,7 @@ def open_store(
         from storage.disk.sqlite import SqliteStore  # noqa: PLC0415
 
         store = SqliteStore(data_dir, durability=durability, keyring=keyring)
+        store.page_bytes = page_size
     else:
         raise ValueError(f"a store is 'lmdb' or 'sqlite', not {kind!r}")
     store.seal_topics = seal_topics

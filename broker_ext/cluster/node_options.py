@@ -46,6 +46,7 @@ LOCAL: Final = frozenset(
         "data",
         "store",
         "map_bytes_max",
+        "page_size",
         "seal_key_file",
         "seal_key_env",
         "cluster",

@@ -34,6 +34,7 @@ from broker_ext.config.validation import (
 from broker_ext.system import IS_WINDOWS, ONLY_SINGLE_BROKER
 from broker_ext.wire import has_control_character, valid_filter
 from storage.api import Headroom
+from storage.disk.support import PAGE_SIZES
 from storage.encryption.keys import looks_like_a_key
 
 
@@ -55,6 +56,12 @@ def _option(
     """
     about = {"meaning": meaning, "low": low, "high": high, "read": read}
     return field(default=default, metadata=about)
+
+
+def _page_size(size: int) -> int:
+    if size not in PAGE_SIZES:
+        raise ValueError(f"page_size must be 1024 or 4096, not {size}")
+    return size
 
 
 def _topic_filters(names: Iterable[str]) -> tuple[str, ...]:
@@ -137,6 +144,13 @@ class Settings:
         "Maximum size of the LMDB file. If unset, the limit is 64 GiB or the size of the disk, "
         "whichever is smaller.",
         1 << 20,
+    )
+    page_size: Bytes | None = _option(
+        None,
+        "Size of SQLite's pages, 1024 or 4096 bytes. Small pages halve the disk writes of light "
+        "traffic, but large messages need twice the CPU time. The broker converts an existing "
+        "store when it starts. If unset, a store keeps its page size, and a new store gets 4096.",
+        read=_page_size,
     )
     commit_interval_s: Seconds = _option(
         0.01,

@@ -119,6 +119,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """The cluster node. Its module is imported only if a cluster is configured."""
         self._own_shard: Shard | None = None
         """The shard. Its module is imported only if shards are configured."""
+        self._disk: DurableStore | None = None
         self._rekeying: Rekeying | None = None
         """Handles key rotation, if the store is encrypted."""
         self._access: AccessControl | None = None
@@ -443,7 +444,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 map_bytes_max=config.map_bytes_max,
                 keyring=keyring,
                 seal_topics=config.seal_topics,
+                page_size=config.page_size,
             )
+            self._disk = disk
             if config.cluster is not None:
                 from broker_ext.cluster.node import ClusterNode  # noqa: PLC0415 - cluster only
 
@@ -580,6 +583,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
                 log.info("%s", line)
         if self._member is not None:
             self._member.serve(self._listeners)
+        if self._disk is not None:
+            await self._disk.preallocate()
         if self.broker is not None:
             self.broker.inline.start_handlers()
 

@@ -9,8 +9,8 @@ backup or a console, holds the write lock, a commit waits for up to BUSY_MS.
 
 The writer runs checkpoints between commits. A second connection must not run them: before SQLite
 3.51.3, 3.50.7 and 3.44.6, a checkpoint that starts while a commit resets the WAL makes later
-checkpoints skip committed pages. Commits overwrite the WAL's old content. When the store opens, a
-transaction that is rolled back grows the WAL to its working size.
+checkpoints skip committed pages. Commits overwrite the WAL's old content. Once the broker has
+started, a transaction that is rolled back grows the WAL to its working size.
 
 After a failed sync, Linux marks the pages as clean, so they reach the disk only if they are written
 again. A failed commit is repeated in full. But SQLite would resume a failed checkpoint after the
@@ -39,8 +39,10 @@ from weakref import ref
 import aiosqlite
 
 from storage.api.errors import StoreFull, StoreUnavailable, StoreUnusable
+from storage.disk import page_size
 from storage.disk.space import RESERVE_BYTES_MAX, reserve_bytes
 from storage.disk.store import Durability, DurableStore
+from storage.disk.support import DEFAULT_PAGE_BYTES
 from storage.disk.thread import StoreThread
 from storage.disk.trees import ENDS, PREFIXES, trees
 from storage.disk.wal_index import WalIndex
@@ -72,7 +74,6 @@ CHECKPOINT_BYTES: Final = 4 << 20
 The WAL is preallocated to this size: syncing a file that has not grown skips the file system's
 journal, and takes half the time.
 """
-PAGE_BYTES: Final = 4096
 READERS_MS: Final = 50
 """How long a checkpoint waits for readers.
 
@@ -86,10 +87,13 @@ LOW_LOG_BYTES: Final = 1 << 20
 
 log = logging.getLogger("amqtt_durable.store")
 
-VACUUM_PAGES: Final = 512
-"""Free pages that one batch gives back: 2 MiB."""
-LOW_VACUUM_PAGES: Final = 64
-"""The free pages that are given back between two checkpoints, if disk space is low."""
+VACUUM_BYTES: Final = 2 << 20
+"""The size of the free pages that one batch gives back."""
+LOW_VACUUM_BYTES: Final = 256 << 10
+"""The size of the free pages that are given back between two checkpoints, if disk space is low."""
+
+_COPIED_BYTES_MAX: Final = 4096
+"""Up to this size, copying a value into a ``bytearray`` saves time (see ``_place``)."""
 
 _NAMES: Final = trees("meta")
 """The table of each space."""
@@ -169,7 +173,7 @@ class _SqliteTxn:
         return None if row is None else row[0]
 
     def put(self, space: Space, key: bytes, value: bytes) -> None:
-        bound = bytearray(value) if len(value) <= PAGE_BYTES else value  # see ``_place``
+        bound = bytearray(value) if len(value) <= _COPIED_BYTES_MAX else value
         self._execute(_PUT[space], (_place(space, key), bound))
 
     def delete(self, space: Space, key: bytes) -> bool:
@@ -217,14 +221,23 @@ class SqliteDatabase:
         self._frames_left = 0
         """Frames that the last checkpoint left in the WAL."""
         self._is_shrinking = False
+        self.page_bytes = DEFAULT_PAGE_BYTES
+        """The page size of the file, after ``prepare``."""
 
     def prepare(
-        self, durability: Durability, *, create: bool, writes: bool, erases: bool = False
+        self,
+        durability: Durability,
+        *,
+        create: bool,
+        writes: bool,
+        erases: bool = False,
+        page_bytes: int = DEFAULT_PAGE_BYTES,
     ) -> None:
         """Set up the connection. Make the tables, or check that they are there.
 
         writes: False means that the connection only reads.
         erases: deleted rows are overwritten.
+        page_bytes: the page size of a database that is created.
 
         Raises MetaDamaged, StoreUnusable, StoreUnavailable.
         """
@@ -232,7 +245,7 @@ class SqliteDatabase:
         try:
             if not create:  # first, because the file may be of another program
                 self._must_be_ours(writes=writes)
-            self._set_up(durability, create=create, erases=erases)
+            self._set_up(durability, create=create, erases=erases, page_bytes=page_bytes)
         except sqlite3.Error as error:
             if _code(error) in _DAMAGE:
                 raise MetaDamaged(str(error)) from error
@@ -256,12 +269,14 @@ class SqliteDatabase:
         if strange or (writes and len(found) < len(_TABLES)):
             raise MetaDamaged(f"the file is not an amqtt-durable database{''.join(strange[:1])}")
 
-    def _set_up(self, durability: Durability, *, create: bool, erases: bool) -> None:
+    def _set_up(
+        self, durability: Durability, *, create: bool, erases: bool, page_bytes: int
+    ) -> None:
         execute = self._connection.execute
         synchronous = "FULL" if durability == "fsync" else "NORMAL"
         execute(_SQL["pragma_fullfsync"])
         if create:
-            execute(_SQL["pragma_page"])
+            execute(_SQL["pragma_page"].format(bytes=page_bytes))
             execute(_SQL["pragma_vacuum"])
         execute(_SQL["pragma_journal"])
         execute(_SQL["pragma_synchronous"].format(synchronous=synchronous))
@@ -274,14 +289,13 @@ class SqliteDatabase:
             for sql in _TABLES.values():
                 execute(sql)
             execute(_COMMIT)
+        ((self.page_bytes,),) = execute(_SQL["page_bytes"]).fetchall()
 
-    def start_log(self) -> None:
-        """Checkpoint the WAL, and then preallocate it to make commits faster.
+    def preallocate(self, *, syncs: bool) -> None:
+        """Grow the WAL to its working size, to make commits faster.
 
-        The checkpoint is needed because the WAL may end with a commit that the previous process
-        failed to sync.
+        syncs: put the WAL on disk now, so that the next commit does not wait for that.
         """
-        self.checkpoint()
         is_low, _ = self._free_space()
         if is_low:
             return
@@ -293,7 +307,9 @@ class SqliteDatabase:
             finally:
                 if self._connection.in_transaction:
                     execute(_ROLLBACK)
-        except sqlite3.Error as error:
+            if syncs:
+                sync_file(Path(f"{self._path()}-wal"))  # SQLite holds no lock on this file
+        except (sqlite3.Error, OSError) as error:
             # no harm: commits are slower
             log.warning("the write-ahead log could not be made longer: %s", error)
 
@@ -318,7 +334,7 @@ class SqliteDatabase:
             raise _mapped(error) from error
         if wal.frames < self._frames_left:  # SQLite has restarted the WAL
             self._frames_left = 0
-        log_bytes = (wal.frames - self._frames_left) * PAGE_BYTES
+        log_bytes = (wal.frames - self._frames_left) * self.page_bytes
         if log_bytes > CHECKPOINT_BYTES or (is_low and (frees or log_bytes > LOW_LOG_BYTES)):
             self.checkpoint()
         if frees or self._is_shrinking:
@@ -374,7 +390,7 @@ class SqliteDatabase:
             (free,) = self._connection.execute(_SQL["free_pages"]).fetchone()
         except sqlite3.Error as error:
             raise _mapped(error) from error
-        return int(free) * PAGE_BYTES
+        return int(free) * self.page_bytes
 
     def sync(self) -> None:
         """Put every commit on disk. Raises StoreUnavailable."""
@@ -393,19 +409,20 @@ class SqliteDatabase:
         through the log, so on a nearly full disk they go a few at a time.
         """
         execute = self._connection.execute
-        step = LOW_VACUUM_PAGES if is_low else VACUUM_PAGES
+        pages_max = VACUUM_BYTES // self.page_bytes
+        step = LOW_VACUUM_BYTES // self.page_bytes if is_low else pages_max
         self._is_shrinking = False
         try:
             (free,) = execute(_SQL["free_pages"]).fetchone()
             (pages,) = execute(_SQL["pages"]).fetchone()
-            if free <= max(VACUUM_PAGES, pages // 4) and not is_full:
+            if free <= max(pages_max, pages // 4) and not is_full:
                 return
-            for _ in range(0, min(free, VACUUM_PAGES), step):
+            for _ in range(0, min(free, pages_max), step):
                 # a vacuum returns an empty row after each page, and ``fetchall`` would stop there
                 self._connection.executescript(_SQL["vacuum"].format(pages=step))
                 if is_low:
                     self.checkpoint()
-            self._is_shrinking = free > VACUUM_PAGES
+            self._is_shrinking = free > pages_max
         except sqlite3.Error as error:
             # no harm: the batch is committed, and the next one tries again
             log.warning("no vacuum: %s", error)
@@ -546,15 +563,33 @@ class SqliteStore(DurableStore):
     """A ``DurableStore`` on SQLite."""
 
     name = "sqlite"
+    page_bytes: int | None = None
+    """Set it before opening to choose the page size. With None, a database keeps its page size."""
+
+    async def preallocate(self) -> None:
+        syncs = self.durability == "fsync"
+        if self._writer is not None:
+            await self._writer.run(partial(SqliteDatabase.preallocate, syncs=syncs))
 
     def _parts(self) -> tuple[str, ...]:
         return (f"{self._file.name}-wal",)
 
     async def _connect(self, file: Path, *, create: bool) -> None:
+        was_interrupted = page_size.remove_copy(file)  # first, because the disk may be full
         self._writer = writer = await self._connected(file, create=create, writes=True)
+        if self.page_bytes is not None and self.page_bytes != writer.database.page_bytes:
+            if was_interrupted:
+                log.warning(
+                    "the store keeps its page size, because the last conversion was interrupted;"
+                    " the next start tries again"
+                )
+            else:
+                await self._disconnect()
+                await page_size.convert(file, self.page_bytes)
+                self._writer = writer = await self._connected(file, create=False, writes=True)
         self._reader = await self._connected(file, create=False, writes=False)
-        if not create:
-            await writer.run(SqliteDatabase.start_log)
+        if not create:  # the WAL may end with a commit that the previous process failed to sync
+            await writer.run(SqliteDatabase.checkpoint)
 
     async def _connected(self, file: Path, *, create: bool, writes: bool) -> _SqliteThread:
         worker = _SqliteThread(file, create=create)
@@ -568,6 +603,7 @@ class SqliteStore(DurableStore):
             create=create,
             writes=writes,
             erases=self.keyring is not None,
+            page_bytes=self.page_bytes or DEFAULT_PAGE_BYTES,
         )
         try:
             await worker.run(prepare)

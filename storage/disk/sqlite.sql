@@ -7,7 +7,11 @@
 -- name: pragma_page
 -- Before anything else in a new file. A commit writes whole pages: for one entry and one consumer
 -- 21 KiB with pages of 4 KiB, 37 with 8, 70 with 16; for a hundred entries 58, 74 and 130.
-PRAGMA page_size = 4096;
+PRAGMA page_size = {bytes};
+
+-- name: page_bytes
+-- The page size of the file.
+PRAGMA page_size;
 
 -- name: pragma_vacuum
 -- Before the first table: the store gives free pages back to the disk step by step.

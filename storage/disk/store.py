@@ -317,6 +317,13 @@ class DurableStore(ABC):
         sync_directory(self.directory)
         log.info("created a new %s store in %s", self.name, self.directory.resolve())
 
+    async def preallocate(self) -> None:  # noqa: B027 - only SQLite has such a file
+        """Grow the store's log file to its working size, which makes the first commits faster.
+
+        This writes some megabytes, so it is no part of ``open``: a start that fails may be repeated
+        every second. A failure is only logged.
+        """
+
     async def sync(self) -> None:
         """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
         await self._ask(self._writer, lambda database: database.sync())

@@ -1,11 +1,16 @@
-"""Refuses the LMDB store on a system that cannot run it, and so lacks the package ``lmdb``."""
+"""What each backend supports. This module imports neither ``lmdb`` nor ``sqlite3``."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 from storage.api.errors import StoreUnusable
 from storage.system.platform import native
+
+DEFAULT_PAGE_BYTES: Final = 4096
+PAGE_SIZES: Final = (1024, DEFAULT_PAGE_BYTES)
+"""The page sizes that a SQLite store can be given (storage.disk.page_size)."""
 
 
 def require_lmdb(directory: Path) -> None:

@@ -2,7 +2,8 @@
 
 A directory holds one database, ``history.mdb`` or ``history.sqlite``, and the files that belong to
 it: the sidecar (storage.disk.identity), the marker (storage.disk.marker), LMDB's ``-lock``,
-SQLite's ``-wal`` and ``-shm``. The name of a database that is being built ends with ``.incoming``.
+SQLite's ``-wal`` and ``-shm``, and ``-journal`` after an interrupted change of the page size. The
+name of a database that is being built ends with ``.incoming``.
 
 ``put_in_place`` is the last step of a restore, a migration and a repair. At each moment the
 directory holds a whole database, either old or new. During a migration it may hold both, and then
@@ -30,8 +31,9 @@ from storage.api.errors import StoreCorrupt, StoreUnavailable, StoreUnusable
 from storage.disk.identity import SIDECAR, Sidecar
 from storage.disk.lock import DirectoryLock
 from storage.disk.ownership import own
+from storage.disk.page_size import page_bytes_of
 from storage.disk.store import FILES
-from storage.disk.support import require_lmdb
+from storage.disk.support import DEFAULT_PAGE_BYTES, require_lmdb
 from storage.encryption.database import unlock, with_encryption
 from storage.encryption.keys import Keyring
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
@@ -147,13 +149,15 @@ def _remove(files: Iterable[Path]) -> None:
 
 
 def open_database(
-    file: Path, kind: Kind, *, create: bool = False, is_whole: bool = True
+    file: Path, kind: Kind, *, create: bool = False, is_whole: bool = True, like: Path | None = None
 ) -> Database:
     """Open a database file in this thread.
 
     Unlike opening a store, this changes neither the identity nor the sessions.
 
     is_whole: with False, a damaged database is accepted if it can be opened at all.
+    like: a database file whose page size a new SQLite database gets. This process loses its locks
+        on that file.
 
     Raises StoreCorrupt, StoreOfOtherVersion, StoreUnavailable.
     """
@@ -170,12 +174,13 @@ def open_database(
             from storage.disk.lmdb import LmdbDatabase  # noqa: PLC0415 - SQLite needs no LMDB
 
             return LmdbDatabase(file, "fsync", None, create=create)
-        return _open_sqlite(file, create=create, is_whole=is_whole)
+        page_bytes = DEFAULT_PAGE_BYTES if like is None else page_bytes_of(like)
+        return _open_sqlite(file, create=create, is_whole=is_whole, page_bytes=page_bytes)
     except MetaDamaged as error:
         raise StoreCorrupt(str(file.parent), f"{file.name} cannot be used: {error}") from error
 
 
-def _open_sqlite(file: Path, *, create: bool, is_whole: bool) -> Database:
+def _open_sqlite(file: Path, *, create: bool, is_whole: bool, page_bytes: int) -> Database:
     from storage.disk.sqlite import SqliteDatabase  # noqa: PLC0415
 
     try:
@@ -189,7 +194,7 @@ def _open_sqlite(file: Path, *, create: bool, is_whole: bool) -> Database:
         raise StoreUnavailable(f"{file}: {error}") from error
     database = SqliteDatabase(connection, file.parent)
     try:
-        database.prepare("fsync", create=create, writes=is_whole)
+        database.prepare("fsync", create=create, writes=is_whole, page_bytes=page_bytes)
     except Exception:
         connection.close()
         raise
@@ -269,7 +274,7 @@ def put_in_place(
     if old and keep_in is not None:
         keep(old, keep_in)
     # these files belong to the old database, and must not be used with the new database
-    _remove(directory / f"{file.name}{suffix}" for suffix in ("-wal", "-shm", "-lock"))
+    _remove(directory / f"{file.name}{suffix}" for suffix in ("-wal", "-shm", "-journal", "-lock"))
     sync_file(incoming)
     sync_directory(directory)
     native.replace(incoming, file)

@@ -120,11 +120,13 @@ def repair(
 def _build(data: Path, kind: Kind, incoming: Path, keyring: Keyring | None, mints: str) -> Repaired:
     """Build the new database. Raises StoreCorrupt, SealKeyWrong and others."""
     sidecar, _ = read_sidecar(data, kind)
+    damaged = database_file(data, kind)
     with ExitStack() as files:
-        target = files.enter_context(closing(open_database(incoming, kind, create=True)))
+        target = open_database(incoming, kind, create=True, like=damaged)
+        files.enter_context(closing(target))
         source: Database | None = None
         with suppress(StoreCorrupt):  # if the file cannot be opened, the new database is empty
-            source = open_database(database_file(data, kind), kind, is_whole=False)
+            source = open_database(damaged, kind, is_whole=False)
             files.enter_context(closing(source))
         done = _identified(Salvage(source), sidecar, mints)
         if source is not None and keyring is not None:

@@ -89,7 +89,7 @@ class _Control:
 
 
 async def _nothing(*_):
-    """A webhook needs no HTTP client here."""
+    """A webhook needs no HTTP client here, and a store no preallocated log."""
 
 
 async def _post(_webhook, outgoing):
@@ -129,6 +129,7 @@ def install():
     jwt.api_jwt.datetime = _Datetime
     DiskSpace.of = staticmethod(lambda _: CURRENT.get().machine.space())
     SqliteStore._connect = machine.connect
+    SqliteStore.preallocate = _nothing
     broker_ext.plugin.plugin.Control = _Control
     Webhook.open = Webhook.close = _nothing
     Webhook.send = _post

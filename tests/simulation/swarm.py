@@ -132,6 +132,7 @@ _OF_ONE_PACKET = "it refuses one packet, whatever has happened before: tests/bro
 IRRELEVANT = {
     "store": "one engine serves both kinds, and tests/storage compares them",
     "map_bytes_max": "LMDB reports it as a full disk, which is a fault here",
+    "page_size": "only SQLite sees pages: tests/storage/disk",
     "seal_key_env": "it gives the same keys as seal_key_file",
     "admin": "operators call the operations without HTTP",
     "expand_env": "it only changes how the file is read",

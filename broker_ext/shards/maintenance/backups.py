@@ -114,7 +114,8 @@ def _empty(shard: Path, index: int, model: Path, scratch: Path) -> Iterator[Path
 
     with TemporaryDirectory(dir=scratch) as name:
         empty = Path(name)
-        with closing(open_database(database_file(empty, kind), kind, create=True)) as database:
+        file, like = database_file(empty, kind), database_file(model, kind)
+        with closing(open_database(file, kind, create=True, like=like)) as database:
             database.write(first)
         _write(empty / LABEL, label)
         yield empty

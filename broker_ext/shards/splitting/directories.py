@@ -203,7 +203,7 @@ def _build(
         identity = with_new_generation(identity)
     make_directory_for(directory.parent, directory)
     file = database_file(directory, source.kind)
-    with closing(open_database(file, source.kind, create=True)) as database:
+    with closing(open_database(file, source.kind, create=True, like=source.file)) as database:
         database.write(partial(put_rows, Space.META, source.key_rows))
         target = opened_with(source.keyring, database, directory)
         builder = ShardBuilder(

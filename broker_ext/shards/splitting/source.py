@@ -93,8 +93,9 @@ def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: S
     step(f"copying {original}")
     make_directory_for(scratch.parent, scratch)
     _copy_file(original, file)
-    if (wal := original.with_name(f"{original.name}-wal")).exists():
-        _copy_file(wal, scratch / wal.name)
+    for suffix in ("-wal", "-journal"):
+        if (part := original.with_name(original.name + suffix)).exists():
+            _copy_file(part, scratch / part.name)
     try:
         _upgrade_if_old(file, kind, keyring, directory, step)
         with closing(open_database(file, kind)) as database:

@@ -21,9 +21,11 @@ from amqtt.errors import BrokerError
 
 from broker_ext.wire import Puback
 from storage import open_store
+from storage.disk.page_size import page_bytes_of
 from tests.support.amqtt_broker import Running, configuration, running
 from tests.support.mqtt import Client
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 START_S = 60
 STORES = ["sqlite", "lmdb"]
@@ -87,6 +89,35 @@ async def test_a_listener_that_cannot_bind_releases_the_store(
     assert "the broker does not start" in caplog.text
     async with running(tmp_path / "data"):
         pass
+
+
+@pytest.mark.linux("it reads /proc")
+async def test_only_a_start_that_succeeds_preallocates_the_log(tmp_path: Path) -> None:
+    """A supervisor may repeat a failed start every second, which must not wear out a flash card."""
+
+    def written() -> int:
+        return int(Path("/proc/self/io").read_text().partition("wchar:")[2].split()[0])
+
+    options = {"store": "sqlite"}
+    async with running(tmp_path / "other", options=options) as other:
+        wal = tmp_path / "other" / "history.sqlite-wal"
+        await until(lambda: wal.stat().st_size >= 3 << 20)
+        await other.connect(b"device")  # its commit follows the preallocation
+        taken = {"default": {"type": "tcp", "bind": f"127.0.0.1:{other.port()}"}}
+        broker = Broker(configuration(tmp_path / "data", listeners=taken, options=options))
+        before = written()
+        with pytest.raises(BrokerError, match="address already in use"):
+            await broker.start()
+        assert written() - before < 1 << 20
+
+
+async def test_the_option_page_size_converts_the_store_and_keeps_sessions(tmp_path: Path) -> None:
+    starts = [({}, 4096), ({"page_size": "1KiB"}, 1024), ({}, 1024), ({"page_size": 4096}, 4096)]
+    for number, (given, size) in enumerate(starts):
+        options = given | {"store": "sqlite", "on_generation_change": "reset"}
+        async with running(tmp_path, options=options) as broker:
+            assert (await broker.connect(b"device")).connack.session_present == (number > 0)
+        assert page_bytes_of(tmp_path / "history.sqlite") == size
 
 
 async def test_one_broker_object_starts_again_after_it_stopped(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ from storage.api.errors import StoreUnusable
 from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.expiry import APPLIED_EXPIRY
 from storage.api.outbox import SESSIONS, Trim
+from storage.disk.page_size import convert, page_bytes_of
 from storage.disk.space import HISTORY_BYTES_MIN, DiskSpace
 from storage.engine.reporting import stale
 from storage.rows.checksum import with_crc
@@ -64,6 +65,13 @@ def old(tmp_path):
 @pytest.fixture
 def new(tmp_path):
     return tmp_path / "new"
+
+
+async def test_the_shards_get_the_page_size_of_the_store(old, new):
+    await write_fleet(old, "sqlite")
+    await convert(old / "history.sqlite", 1024)
+    await split(old, 2, new)
+    assert [page_bytes_of(file) for file in new.glob("*/history.sqlite")] == [1024, 1024]
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "lmdb"])
