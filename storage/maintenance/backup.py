@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
-from storage.disk.identity import as_record, read_json, with_new_generation
+from storage.disk.identity import SIDECAR, as_record, read_json, with_new_generation
 from storage.disk.ownership import open_own, open_regular, own
-from storage.disk.store import FILES, SIDECAR
+from storage.disk.store import FILES
 from storage.disk.support import require_lmdb
 from storage.encryption.keys import Keyring
 from storage.engine.check import check
