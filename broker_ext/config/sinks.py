@@ -23,6 +23,7 @@ from broker_ext.config.validation import (
     option_types,
     read_values,
     shown,
+    unquoted,
 )
 from broker_ext.wire import valid_filter
 from storage.api.outbox import DAY_OF_RETRIES_MS, QUEUE_BYTES_MAX, RETRY_DELAYS_MS
@@ -319,6 +320,7 @@ def _sink(name: str, options: object) -> SinkSettings:
 
 def tls_settings(given: object) -> TlsSettings | None:
     """Read the ``tls`` option. Raises ValueError."""
+    given = unquoted(given)
     if given is None or isinstance(given, bool):
         return TlsSettings() if given else None
     if not isinstance(given, dict):

@@ -21,6 +21,7 @@ NUMBERS: Final = {
     if TYPES[name] in {"int", "float", "Seconds", "WholeSeconds", "Bytes"}
 }
 SECONDS: Final = [name for name, text in TYPES.items() if text in {"float", "Seconds"}]
+BRIDGE: Final = {"type": "bridge", "host": "127.0.0.1", "filters": ["a"]}
 
 
 def refused(tmp_path: Path, **options: Any) -> BaseException:
@@ -36,6 +37,7 @@ def refused(tmp_path: Path, **options: Any) -> BaseException:
     [
         ({"admin": "on"}, {"admin": True}),
         ({"admin": "off"}, {"admin": False}),
+        ({"sinks": {"up": BRIDGE | {"tls": "on"}}}, {"sinks": {"up": BRIDGE | {"tls": True}}}),
         ({"access": {"allow_anonymous": "False"}}, {"access": {"allow_anonymous": False}}),
         ({"max_inflight": "5", "max_age": "1.5"}, {"max_inflight": 5, "max_age": 1.5}),
         ({"filters": {"a": {"expire_after": "60"}}}, {"filters": {"a": {"expire_after": 60}}}),
