@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, Self, TypeAlias, TypedDict, TypeVar, Unpack
@@ -21,8 +21,9 @@ from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import parse_bind
 from broker_ext.config.yaml_file import read_config
 from broker_ext.hosting.configuration import complete_config, plugin_options
-from broker_ext.hosting.program import run_program
+from broker_ext.hosting.program import run_program, until_cancelled
 from broker_ext.hosting.start import create_broker, root_cause, start_broker
+from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, check_name
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.plugin.plugin import DurableSessionPlugin
@@ -30,6 +31,7 @@ from broker_ext.plugin.process import on_failed_start
 from storage.system.tasks import schedule
 
 PathName: TypeAlias = str | os.PathLike[str]
+Function = TypeVar("Function", bound=HandlerFunction)
 Resource = TypeVar(
     "Resource", bound=Callable[[], AsyncIterator[object] | AbstractAsyncContextManager[object]]
 )
@@ -82,9 +84,43 @@ class DurableBroker:
         **options: Any,
     ) -> None:
         self._config = checked_config(data, bind, config, options)
+        self._handlers: dict[str, Handler] = {}
+        self._has_late_handler = False
+        """Whether a handler was added to the running broker, and may not be subscribed yet."""
         self._resources: list[Callable[[], AbstractAsyncContextManager[object]]] = []
         self._opened: AsyncExitStack | None = None
         self._instance: _Instance | None = None
+
+    def handler(
+        self,
+        name: str,
+        *filters: str,
+        retry: Sequence[float | str] | None = None,
+        concurrency: int = 1,
+        on_loss: LossFunction | None = None,
+    ) -> Callable[[Function], Function]:
+        """Return a decorator that has a function called for each message of a durable subscription.
+
+        The function acknowledges the message by returning. If the function raises, the message is
+        retried later. ``DurableSessionPlugin.handler`` explains the arguments and the errors.
+        """
+
+        def add(function: Function) -> Function:
+            handler = Handler(name, filters, function, retry, concurrency, on_loss)
+            if name in self._handlers:
+                raise ValueError(f"there is already a handler named {name!r}")
+            if self._instance is not None:
+                self._instance.plugin.add_handler(handler)
+                self._has_late_handler = True
+            self._handlers[name] = handler
+            return function
+
+        check_name(name)
+        return add
+
+    async def handlers_idle(self) -> None:
+        """Wait until each received message was handled, or has moved to the outbox. For tests."""
+        await self.plugin.handlers_idle()
 
     def resource(self, function: Resource) -> Resource:
         """Register an async generator that opens something for the handlers, such as a database.
@@ -102,9 +138,14 @@ class DurableBroker:
         self._resources.append(asynccontextmanager(opener) if is_generator else opener)
         return function
 
-    def subscribe(self, name: str, filters: str | Iterable[str]) -> InlineSubscription:
-        """Return a subscription for an ``async with`` block, as ``plugin.subscribe`` does."""
-        return self.plugin.subscribe(name, filters)
+    def subscribe(
+        self, name: str | None, filters: str | Iterable[str], *, max_inflight: int | None = None
+    ) -> InlineSubscription:
+        """Return a subscription for an ``async with`` block, for strict order or for batches.
+
+        ``DurableSessionPlugin.subscribe`` explains the arguments and the errors.
+        """
+        return self.plugin.subscribe(name, filters, max_inflight=max_inflight)
 
     def publish(
         self, topic: str, payload: bytes | str = b"", **options: Unpack[PublishOptions]
@@ -121,7 +162,7 @@ class DurableBroker:
                 "publish() must be awaited in the broker's event loop: in a thread or a plain "
                 "`def`, call publish_blocking()"
             )
-        return plugin.publish(topic, payload, **options)
+        return self._publish(plugin, topic, payload, options)
 
     def publish_blocking(
         self, topic: str, payload: bytes | str = b"", **options: Unpack[PublishOptions]
@@ -134,7 +175,20 @@ class DurableBroker:
         loop, plugin = self._running()
         if _running_loop() is loop:
             raise RuntimeError("publish_blocking() would block the broker: use `await publish()`")
-        asyncio.run_coroutine_threadsafe(plugin.publish(topic, payload, **options), loop).result()
+        publishing = self._publish(plugin, topic, payload, options)
+        asyncio.run_coroutine_threadsafe(publishing, loop).result()
+
+    async def _publish(
+        self,
+        plugin: DurableSessionPlugin,
+        topic: str,
+        payload: bytes | str,
+        options: PublishOptions,
+    ) -> None:
+        if self._has_late_handler and plugin.broker is not None:
+            await plugin.broker.inline.handlers_subscribed()  # or the handler misses the message
+            self._has_late_handler = False
+        await plugin.publish(topic, payload, **options)
 
     @property
     def port(self) -> int:
@@ -146,14 +200,19 @@ class DurableBroker:
         """The plugin, while the broker runs. Each start creates a new plugin."""
         return self._running().plugin
 
-    def run(self) -> None:
+    def run(self, main: Coroutine[Any, Any, object] | None = None) -> None:
         """Run the broker until SIGTERM or Ctrl-C, and then stop it normally.
+
+        main: a coroutine that runs once the broker has started, and is cancelled before the broker
+            stops. If the coroutine returns or raises, the broker stops, too.
 
         SIGHUP reloads files. Unless the program has set up logging, warnings and errors are
         printed to stderr. If the broker fails, the cause is logged, and SystemExit ends the program
         with code 1.
         """
-        run_program(self._start, self._stop, self._config)
+        if not (main is None or inspect.iscoroutine(main)):
+            raise TypeError("run() takes a coroutine, as in broker.run(main())")
+        run_program(self._start, self._stop, self._config, main or until_cancelled())
 
     @asynccontextmanager
     async def lifespan(self, _app: object = None, /) -> AsyncIterator[None]:
@@ -181,9 +240,11 @@ class DurableBroker:
                 raise BrokerError(f"the broker cannot start: {root_cause(error)}") from error
             on_failed_start(broker, on_failure)
             plugin = DurableSessionPlugin.of(broker)
+            for handler in self._handlers.values():
+                plugin.add_handler(handler)
             # A handler can be called, and can publish, before the start has returned.
             self._instance = _Instance(asyncio.get_running_loop(), plugin)
-            await _start_whole(broker, opened)
+            await _start_broker(broker, opened)
         except BaseException:
             await self._stop()
             raise
@@ -205,25 +266,25 @@ class DurableBroker:
         return self._instance
 
 
-async def _start_whole(broker: Broker, opened: AsyncExitStack) -> None:
-    """Start a broker, and add its shutdown to ``opened``.
-
-    A cancelled start is finished first, because amqtt would leave the store open. A cluster node
-    may wait for NATS for ever, so it handles a cancellation itself.
-    """
+async def _start_broker(broker: Broker, opened: AsyncExitStack) -> None:
+    """Start a broker, and add its shutdown to ``opened``."""
 
     async def start() -> None:
         await start_broker(broker)
-        opened.push_async_callback(broker.shutdown)
+        opened.push_async_callback(lambda: _uninterrupted(broker.shutdown()))
 
-    if DurableSessionPlugin.of(broker).config.cluster is not None:
-        await start()
-        return
-    starting = schedule(start())
+    # A cluster node may wait for NATS for ever, so it handles a cancellation itself.
+    is_node = DurableSessionPlugin.of(broker).config.cluster is not None
+    await (start() if is_node else _uninterrupted(start()))
+
+
+async def _uninterrupted(step: Coroutine[Any, Any, None]) -> None:
+    """Finish a start or a shutdown before passing on a cancellation, which leaves a store open."""
+    task = schedule(step)
     try:
-        await asyncio.shield(starting)
+        await asyncio.shield(task)
     except asyncio.CancelledError:
-        await starting
+        await task
         raise
 
 

@@ -24,37 +24,53 @@ Start: TypeAlias = Callable[[Callable[[], None]], Awaitable[DurableSessionPlugin
 
 
 def run_program(
-    start: Start, stop: Callable[[], Awaitable[None]], config: Mapping[str, Any]
+    start: Start,
+    stop: Callable[[], Awaitable[None]],
+    config: Mapping[str, Any],
+    main: Coroutine[Any, Any, object],
 ) -> None:
-    """Run a broker until a signal. Raises SystemExit if the broker fails."""
+    """Run a broker until a signal or the end of ``main``. Raises SystemExit if the broker fails."""
     if not log.hasHandlers():
         logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
         log.setLevel(logging.INFO)  # only for the line that says where the broker listens
     raise_open_files_limit()
     try:
-        run_loop(_until_signal(_serve(start, stop, config)))
+        run_loop(_until_signal(_serve(start, stop, config, main)))
     except BrokerError as error:
         log.critical("%s", error)
         raise SystemExit(1) from None
+    finally:
+        main.close()  # after a failed start, Python would warn that it was never awaited
+
+
+async def until_cancelled() -> None:
+    """Wait for ever."""
+    await asyncio.Event().wait()
 
 
 async def _until_signal(serve: Coroutine[Any, Any, None]) -> None:
     """Cancel ``serve`` at SIGTERM or SIGINT, also while it is still starting."""
-    if not _is_main_thread():
-        await serve
-        return
-    signalled = stop_on_signals()
-    serving = schedule(serve)
-    waiting = schedule(signalled.wait())
-    await asyncio.wait([serving, waiting], return_when=asyncio.FIRST_COMPLETED)
-    serving.cancel()
-    await asyncio.wait([serving])
-    if not (serving.cancelled() and signalled.is_set()):
-        serving.result()
+    await _until(stop_on_signals() if _is_main_thread() else asyncio.Event(), serve)
+
+
+async def _until(event: asyncio.Event, work: Coroutine[Any, Any, object]) -> None:
+    """Run a coroutine, but cancel it when an event is set. Returns when the coroutine has ended."""
+    working, waiting = schedule(work), schedule(event.wait())
+    try:
+        await asyncio.wait([working, waiting], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        waiting.cancel()
+        is_interrupted = working.cancel()
+        await asyncio.wait([working])
+        if not (is_interrupted and working.cancelled()):
+            working.result()
 
 
 async def _serve(
-    start: Start, stop: Callable[[], Awaitable[None]], config: Mapping[str, Any]
+    start: Start,
+    stop: Callable[[], Awaitable[None]],
+    config: Mapping[str, Any],
+    main: Coroutine[Any, Any, object],
 ) -> None:
     failed = asyncio.Event()
     try:
@@ -66,10 +82,11 @@ async def _serve(
         if _is_main_thread():
             handle_signals(plugin.reload, *RELOAD_SIGNALS)
         log.info("%s", _summary(plugin, config))
-        await failed.wait()
+        await _until(failed, main)
     finally:
         await stop()
-    raise BrokerError("the cluster node has failed, so the program ends")
+    if failed.is_set():
+        raise BrokerError("the cluster node has failed, so the program ends")
 
 
 def _summary(plugin: DurableSessionPlugin, config: Mapping[str, Any]) -> str:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar, Unpack
 
 from amqtt.errors import PluginError
 
-from broker_ext.hosting.broker import DurableBroker
+from broker_ext.hosting.broker import DurableBroker, Function, PublishOptions
 from broker_ext.hosting.configuration import PLUGIN
+from broker_ext.inline.handlers import LossFunction
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.testing.isolation import isolated
 from storage.maintenance.generation import start_new_generation
@@ -33,8 +34,6 @@ class _Serving(NamedTuple):
 class BackgroundBroker:
     """A broker that runs in its own thread during a ``with`` block.
 
-    application: your program's ``DurableBroker``, which then runs here with its handlers and
-        resources, but with none of its configuration.
     port: the TCP port. With 0, the first start chooses a free port, which later starts keep.
     options: options of the plugin, as in the YAML file. By default, the store is in a temporary
         directory, ``durability`` is ``os``, and anonymous clients are allowed.
@@ -43,14 +42,22 @@ class BackgroundBroker:
 
     host: Final = "127.0.0.1"
 
-    def __init__(
-        self, application: DurableBroker | None = None, /, *, port: int = 0, **options: Any
-    ) -> None:
+    def __init__(self, *, port: int = 0, **options: Any) -> None:
         self.port = port
-        self._broker = application or DurableBroker("replaced by each start")
+        self._broker = DurableBroker("replaced by each start")
         self._options = options
         self._directory: TemporaryDirectory[str] | None = None
         self._serving: _Serving | None = None
+
+    @classmethod
+    def of(cls, application: DurableBroker, /, *, port: int = 0, **options: Any) -> Self:
+        """Return a background broker that runs your application's ``DurableBroker``.
+
+        The application keeps its handlers and resources, but none of its configuration.
+        """
+        background = cls(port=port, **options)
+        background._broker = application
+        return background
 
     def __enter__(self) -> Self:
         try:
@@ -89,6 +96,36 @@ class BackgroundBroker:
         """Stop the broker, and start it again on the same port. Persistent sessions resume."""
         self.stop()
         self.start()
+
+    def handler(
+        self,
+        name: str,
+        *filters: str,
+        retry: Sequence[float | str] | None = None,
+        concurrency: int = 1,
+        on_loss: LossFunction | None = None,
+    ) -> Callable[[Function], Function]:
+        """Add a handler, as ``DurableBroker.handler`` does. The handler stays across restarts."""
+        add = self._broker.handler(
+            name, *filters, retry=retry, concurrency=concurrency, on_loss=on_loss
+        )
+
+        async def subscribe(function: Function) -> Function:
+            add(function)
+            await self._broker.handlers_idle()
+            return function
+
+        return lambda function: self.run(subscribe(function)) if self._serving else add(function)
+
+    def handlers_idle(self) -> None:
+        """Block until each received message was handled, or has moved to the outbox."""
+        self.run(self.plugin.handlers_idle())
+
+    def publish(
+        self, topic: str, payload: bytes | str = b"", **options: Unpack[PublishOptions]
+    ) -> None:
+        """Publish a message, and block until it is stored, as ``publish_blocking`` does."""
+        self._broker.publish_blocking(topic, payload, **options)
 
     def forget(self, client_id: str) -> None:
         """Cause a 410: delete a client's session, and disconnect the client if it is online.

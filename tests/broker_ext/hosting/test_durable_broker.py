@@ -2,6 +2,8 @@
 
 import asyncio
 import socket
+import threading
+import time
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from broker_ext import DurableBroker
 from tests.broker_ext.access.deployment import TLS, Authority, dial, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.ports import free_port, is_listening
+from tests.support.waiting import until
 
 ANY_PORT = "127.0.0.1:0"
 
@@ -180,3 +183,57 @@ def test_a_resource_without_yield_is_refused():
 
     with pytest.raises(TypeError, match="yield"):
         DurableBroker("data").resource(connect)
+
+
+def test_a_handlers_mistakes_are_refused_when_it_is_declared():
+    broker = DurableBroker("data")
+    broker.handler("readings", "a")(print)
+    with pytest.raises(ValueError, match="already a handler named 'readings'"):
+        broker.handler("readings", "b")(print)
+    with pytest.raises(ValueError, match="not a valid topic filter"):
+        broker.handler("other", "a/#/b")(print)
+    with pytest.raises(TypeError, match="needs a name"):
+        broker.handler(print)
+
+
+async def test_a_running_handler_keeps_its_resource_and_can_publish_during_a_stop():
+    broker, steps = DurableBroker("data", bind=ANY_PORT), []
+    has_begun = threading.Event()
+
+    @broker.resource
+    async def pool():
+        yield
+        steps.append("closed")
+
+    @broker.handler("relay", "in")
+    def relay(message):
+        has_begun.set()
+        time.sleep(0.1)
+        broker.publish_blocking("out", message.payload)
+        steps.append("published")
+
+    async with broker:
+        async with broker.subscribe("reader", "out"):
+            await broker.publish("in", "last")
+        await until(has_begun.is_set)
+    assert steps == ["published", "closed"]
+    async with broker, broker.subscribe("reader", "out") as messages:
+        assert (await anext(messages)).payload == b"last"
+
+
+async def test_a_handler_that_is_added_later_stays_for_the_next_start():
+    broker, payloads = DurableBroker("data", bind=ANY_PORT), []
+    async with broker:
+        broker.handler("late", "a")(lambda message: payloads.append(message.payload))
+        await broker.publish("a", "1")
+        await broker.handlers_idle()
+        assert payloads == [b"1"]
+    async with broker:
+        await broker.publish("a", "2")
+        await broker.handlers_idle()
+    assert payloads == [b"1", b"2"]
+
+
+def test_run_refuses_a_function_instead_of_its_coroutine():
+    with pytest.raises(TypeError, match=r"run\(main\(\)\)"):
+        DurableBroker("data").run(asyncio.sleep)

@@ -84,3 +84,31 @@ def test_the_broker_runs_in_a_thread(tmp_path):
     run = "thread = threading.Thread(target=broker.run); thread.start(); thread.join()"
     with program(tmp_path, run=run) as (_, output):
         assert is_listening(listening_port(output))
+
+
+MAIN = """
+async def main():
+    try:
+        await broker.publish("a")
+        {work}
+    finally:
+        await broker.publish("a")
+        print("ended", flush=True)
+
+broker.run(main())
+"""
+
+
+def test_sigterm_cancels_main_while_the_broker_still_runs(tmp_path):
+    run = MAIN.format(work="print('working', flush=True); await asyncio.Event().wait()")
+    with program(tmp_path, run=run) as (process, output):
+        wait_until(lambda: "working" in output())
+        process.terminate()
+        assert process.wait(TIMEOUT_S) == 0
+    assert output().endswith("ended\nclosed\n")
+
+
+def test_an_exception_in_main_stops_the_broker_and_ends_the_program(tmp_path):
+    with program(tmp_path, run=MAIN.format(work="1 / 0")) as (process, output):
+        assert process.wait(TIMEOUT_S) == 1
+    assert "ended\nclosed\nTraceback" in output()

@@ -95,3 +95,17 @@ async def test_an_isolated_broker_uses_none_of_the_applications_configuration(tm
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(BrokerError, match="missing"):
         await application.__aenter__()
+
+
+def test_handlers_are_added_and_awaited_without_an_event_loop():
+    broker, early, late = BackgroundBroker(), [], []
+    broker.handler("early", "a")(lambda message: early.append(message.payload))
+    with broker:
+        broker.publish("a", "1")
+        broker.handler("late", "a")(lambda message: late.append(message.payload))
+        publish.single("a", "2", qos=1, port=broker.port)
+        broker.handlers_idle()
+        broker.restart()
+        broker.publish("a", "3", qos=0)
+        broker.handlers_idle()
+        assert (early, late) == ([b"1", b"2", b"3"], [b"2", b"3"])
