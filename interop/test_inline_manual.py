@@ -1,44 +1,137 @@
-"""The inline subscriptions of the README and of the page `receiving`, as printed."""
+"""The manual's programs with handlers and subscriptions, as printed except for their port."""
 
 import asyncio
 import re
+import shutil
 import sqlite3
+import subprocess
 import sys
-from contextlib import closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
 from paho.mqtt import publish
 
-from tests.broker_ext.access.deployment import printed, server
-from tests.support.amqtt_broker import running
+from broker_ext import DurableBroker, DurableSessionPlugin
+from tests.broker_ext.access.deployment import dial, printed, server, write
+from tests.support.amqtt_broker import configuration
+from tests.support.manual import blocks, made_by, sh
 from tests.support.ports import free_port
-from tests.support.waiting import REPLY_TIMEOUT_S
+from tests.support.waiting import until
 
 README = Path(__file__).parents[1] / "README.md"
+EXAMPLES = Path(__file__).parent / "examples"
 
 
-async def test_the_readme_subscription_receives_a_reading(tmp_path):
-    blocks = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
-    saved = asyncio.Queue()
-    program = {"save": lambda *row: saved.put(row)}
-    exec(next(block for block in blocks if "plugin.subscribe" in block), program)  # noqa: S102
-    async with running(tmp_path) as broker:
-        await broker.plugin.publish("sensors/1", "21.5", retain=True)
-        storing = asyncio.create_task(program["store_readings"](broker.broker))
-        assert (await saved.get())[:2] == ("sensors/1", b"21.5")
-    await storing
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@asynccontextmanager
+async def program(text):
+    """Provide the port of a program, and check that SIGTERM ends the program normally."""
+    port = free_port()
+    write("program.py", text.replace("1883", str(port)))
+    async with server(sys.executable, "-u", "program.py", port=port) as process:
+        yield port
+        process.terminate()
+        assert await process.wait() == 0
+
+
+async def send(port, *payloads, topic="sensors/1"):
+    messages = [(topic, payload, 1) for payload in payloads]
+    await asyncio.to_thread(publish.multiple, messages, port=port)
+
+
+def rows(file, query):
+    with closing(sqlite3.connect(file)) as db, suppress(sqlite3.OperationalError):
+        return db.execute(query).fetchall()
+    return []
 
 
 @pytest.mark.campaign
-async def test_the_program_of_the_guide_stores_a_reading(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    port = free_port()
-    (tmp_path / "store.py").write_text(printed("receiving", "store.py").replace("1883", str(port)))
-    async with server(sys.executable, "store.py", port=port), asyncio.timeout(REPLY_TIMEOUT_S):
-        await asyncio.to_thread(publish.single, "sensors/1", "21.5", 1, retain=True, port=port)
-        with closing(sqlite3.connect("store.db")) as db:
-            query = "SELECT topic, payload FROM readings"
-            while not (row := db.execute(query).fetchone()):  # noqa: ASYNC110 - another process
-                await asyncio.sleep(0.05)
-    assert row == ("sensors/1", b"21.5")
+async def test_the_readme_program_handles_a_reading_after_a_bad_one(capfd):
+    (text,) = re.findall(
+        r"```python\n(from broker_ext import DurableBroker.*?)```", README.read_text(), re.DOTALL
+    )
+    async with program(text.replace('("data")', '("data", bind="127.0.0.1:1883")')) as port:
+        await send(port, "n/a", "21.5")
+        await until(lambda: "sensors/1 21.5 20" in capfd.readouterr().out)
+
+
+@pytest.mark.campaign
+async def test_the_thermostat_switches_the_heating_on():
+    async with program(printed("embedding", "thermostat.py")) as port:
+        heating = await dial(port)
+        await heating.connect(b"heating")
+        await heating.subscribe(b"rooms/+/heating")
+        await send(port, "n/a", "18", topic="rooms/kitchen/temperature")
+        assert await heating.payloads(1) == [b"on"]
+        heating.abort()
+
+
+@pytest.mark.campaign
+async def test_the_archive_opens_its_database_as_a_resource():
+    async with program(printed("embedding", "archive.py")) as port:
+        await send(port, b"\xff")
+        assert await until(lambda: rows("archive.db", "SELECT * FROM messages")) == [
+            ("sensors/1", b"\xff")
+        ]
+
+
+@pytest.mark.campaign
+async def test_the_handler_stores_a_reading_and_the_commands_show_a_failure():
+    async with program(printed("receiving", "store.py")) as port:
+        await send(port, "n/a", "21.5")
+        await until(lambda: rows("store.db", "SELECT value FROM readings") == [(21.5,)])
+        for command in blocks("receiving", "sh")[0].splitlines():
+            await asyncio.to_thread(sh, f"{command} | grep -F '$inline/readings'")
+
+
+@pytest.mark.campaign
+async def test_batches_skip_a_bad_reading_and_lose_none_at_sigterm():
+    text, query = printed("receiving", "batches.py"), "SELECT value FROM readings"
+    async with program(text) as port:
+        # Unlike a handler, the loop subscribes after the start. It then gets retained messages.
+        await asyncio.to_thread(publish.single, "sensors/0", "0", 1, retain=True, port=port)
+        await until(lambda: rows("batches.db", query))
+        await send(port, "1", "n/a", "2")
+    async with program(text):
+        await until(lambda: rows("batches.db", query) == [(0,), (1,), (2,)])
+
+
+async def test_a_request_gets_its_reply_and_leaves_no_session():
+    ask = made_by("receiving", "ask")
+    broker = DurableBroker("data", bind="127.0.0.1:0")
+
+    @broker.handler("device", "cmd/7")
+    async def answer(message):
+        await broker.publish(message.response_topic, b"done: " + message.payload)
+
+    async with broker:
+        assert await ask(broker, 7, "open") == b"done: open"
+        sessions = await broker.plugin.broker.store.consumers(None)
+        assert [one.client_id for one in sessions] == [b"$inline/device"]
+
+
+async def test_a_handler_is_added_to_amqtts_own_broker(tmp_path):
+    broker = await made_by("amqtt", "start")(configuration(tmp_path))
+    try:
+        plugin = DurableSessionPlugin.of(broker)
+        async with plugin.subscribe(None, "pong") as answers:
+            await plugin.publish("ping", "hello")
+            assert (await anext(answers)).payload == b"hello"
+    finally:
+        await broker.shutdown()
+
+
+@pytest.mark.campaign
+def test_the_tests_of_a_handler_pass_and_leave_the_real_data_alone():
+    shutil.copy(EXAMPLES / "web_readings.py", ".")
+    write("conftest.py", printed("testing", "conftest.py"))
+    write("test_readings.py", printed("testing", "test_readings.py"))
+    fixture = "async def test_fixture(durable_broker):\n    await durable_broker.publish('a')\n"
+    write("test_fixture.py", f"import pytest\n@pytest.mark.asyncio\n{fixture}")
+    assert "3 passed" in subprocess.check_output([sys.executable, "-m", "pytest"], text=True)
+    assert not Path("data").exists()

@@ -1,4 +1,4 @@
-"""`examples/web_readings.py` stores every acknowledged reading, although it is killed.
+"""`examples/web_readings.py` stores every good reading, despite kills, bad payloads and an outage.
 
 WEB_READINGS_KILLS in the environment sets the number of kills.
 """
@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import paho.mqtt.client as mqtt
 import pytest
 
-from tests.support.ports import HOST, free_port
+from tests.support.ports import HOST, free_port, is_listening
 from tests.support.processes import background
 from tests.support.waiting import wait_until
 
@@ -27,9 +27,9 @@ DEVICES, READINGS_PER_KILL, TIMEOUT_S = 4, 160, 60
 
 
 @contextmanager
-def application(folder, port, stdout=None):
+def application(folder, port):
     command = [sys.executable, "-m", "uvicorn", "web_readings:app", "--port", str(port)]
-    with background(command, cwd=folder, stdout=stdout) as process:
+    with (folder / "log").open("a") as log, background(command, cwd=folder, stderr=log) as process:
         yield process
 
 
@@ -49,48 +49,47 @@ def device(number, port, acknowledged):
 
 def stored(folder):
     with closing(sqlite3.connect(folder / "readings.db")) as db, suppress(sqlite3.OperationalError):
-        return {int(payload) for (payload,) in db.execute("SELECT payload FROM readings")}
+        return {value for (value,) in db.execute("SELECT value FROM readings")}
     return set()
 
 
+def rename_table(folder, old, new):
+    with closing(sqlite3.connect(folder / "readings.db", timeout=TIMEOUT_S)) as db:
+        db.execute(f"ALTER TABLE {old} RENAME TO {new}")
+
+
+def failed(folder):
+    """Whether the handler has failed on a good reading."""
+    return "has raised OperationalError" in (folder / "log").read_text()
+
+
 @pytest.mark.timeout(120 + 30 * KILLS)
-def test_no_acknowledged_reading_is_missing_after_kills(tmp_path):
+def test_every_good_reading_is_stored(tmp_path):
     mqtt_port, http_port, chance = free_port(), free_port(), random.Random(1)  # noqa: S311
     (tmp_path / EXAMPLE.name).write_text(EXAMPLE.read_text().replace("1883", str(mqtt_port)))
     acknowledged, total = [], KILLS * READINGS_PER_KILL
     with ExitStack() as stack:
         devices = [stack.enter_context(device(n, mqtt_port, acknowledged)) for n in range(DEVICES)]
-        # This message is stored as soon as the subscription exists.
-        devices[0].publish("sensors/first", -1, qos=1, retain=True)
         for first in range(0, total, READINGS_PER_KILL):
             with application(tmp_path, http_port):
-                wait_until(lambda: stored(tmp_path))
+                wait_until(lambda: all(one.is_connected() for one in devices))
+                if is_outage := first == 0:
+                    rename_table(tmp_path, "readings", "hidden")
+                devices[0].publish("sensors/bad", chance.choice(["n/a", "", b"\xff"]), qos=1)
                 for number in range(first, first + READINGS_PER_KILL):
                     devices[number % DEVICES].publish("sensors/reading", number, qos=1)
+                if is_outage:
+                    wait_until(lambda: failed(tmp_path))
+                    rename_table(tmp_path, "hidden", "readings")
                 kill_at = first + chance.randrange(2, READINGS_PER_KILL)
                 wait_until(lambda kill_at=kill_at: len(acknowledged) >= kill_at)
+            wait_until(lambda: not any(one.is_connected() for one in devices))
         with application(tmp_path, http_port) as process:
-            devices[0].publish("sensors/last", total, qos=1)
-            wait_until(lambda: stored(tmp_path) == set(range(-1, total + 1)))
+            wait_until(lambda: stored(tmp_path) == set(range(total)), timeout_s=TIMEOUT_S)
+            wait_until(lambda: is_listening(http_port))
             with urlopen(f"http://{HOST}:{http_port}/counts") as response:
-                assert json.load(response)["sensors/reading"] >= total
+                counts = json.load(response)
+            assert counts.keys() == {"sensors/reading"}
+            assert counts["sensors/reading"] >= total
             process.terminate()
             process.wait(TIMEOUT_S)
-
-
-def test_a_reading_is_stored_after_a_database_error(tmp_path):
-    port, output = free_port(), tmp_path / "output"
-    (tmp_path / EXAMPLE.name).write_text(EXAMPLE.read_text().replace("1883", str(port)))
-    with (
-        output.open("w") as stdout,
-        application(tmp_path, free_port(), stdout),
-        device(0, port, []) as sensor,
-        closing(sqlite3.connect(tmp_path / "readings.db")) as db,
-    ):
-        sensor.publish("sensors/first", 0, qos=1, retain=True)
-        wait_until(lambda: stored(tmp_path))
-        db.execute("ALTER TABLE readings RENAME TO hidden")
-        sensor.publish("sensors/reading", 1, qos=1)
-        wait_until(lambda: "trying again" in output.read_text())
-        db.execute("ALTER TABLE hidden RENAME TO readings")
-        wait_until(lambda: stored(tmp_path) == {0, 1})

@@ -1,11 +1,14 @@
 """Each command and program of the manual has a test, and these tests pass on an installed wheel."""
 
+import os
 import re
 import shutil
 import subprocess
 import sys
 import sysconfig
+import warnings
 from collections import Counter
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -21,6 +24,7 @@ TUTORIAL = "interop/test_tutorial.py"
 
 RUN_BY = {
     "README": (7, [TUTORIAL, CLI, INLINE]),
+    "amqtt": (1, [INLINE]),
     "backup": (5, [CLI]),
     "commands": (
         5,
@@ -38,7 +42,7 @@ RUN_BY = {
             f"{FOLLOWERS}::test_a_device_with_aiomqtt_learns_what_became_of_its_session",
         ],
     ),
-    "embedding": (2, [ACCESS]),
+    "embedding": (3, [ACCESS, INLINE]),
     "encryption": (2, [CLI]),
     "logins": (3, [ACCESS]),
     "metrics": (1, [CLI]),
@@ -52,9 +56,10 @@ RUN_BY = {
     "mqtt": (1, [CLI]),
     "production": (3, ["interop/test_production.py"]),
     "receiving": (
-        5,
+        8,
         [
             INLINE,
+            "interop/test_web_readings.py",
             CLI,
             "interop/test_fleet.py",
             f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
@@ -62,7 +67,7 @@ RUN_BY = {
         ],
     ),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
-    "testing": (2, [ACCESS]),
+    "testing": (3, [ACCESS, INLINE]),
     "tls": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
     "tutorial": (11, [TUTORIAL]),
@@ -106,4 +111,20 @@ def test_the_manual_runs_from_a_wheel(tmp_path):
         shutil.copy(ROOT / file, copy)
     where = [python, "-c", "import broker_ext; print(broker_ext.__file__)"]
     assert subprocess.check_output(where, cwd=copy, text=True).startswith(str(packages))
-    subprocess.run([python, "-m", "pytest", "-n0", *MANUAL_TESTS], cwd=copy, check=True)
+    check_types(python, tmp_path)
+    run = [python, "-m", "pytest", "-n0", *MANUAL_TESTS]
+    subprocess.run(run, cwd=copy, env={"WEB_READINGS_KILLS": "20", **os.environ}, check=True)
+
+
+def check_types(python, folder):
+    """Strict mypy accepts the FastAPI example, and finds a misspelt method in it."""
+    if find_spec("mypy") is None:  # it belongs to the extra `lint`
+        warnings.warn("the types of the example are not checked without mypy", stacklevel=1)
+        return
+    example = (ROOT / "interop" / "examples" / "web_readings.py").read_text()
+    (folder / "right.py").write_text(example)
+    (folder / "wrong.py").write_text(example.replace("broker.lifespan", "broker.lifspan"))
+    check = [python, "-m", "mypy", "--strict", "--no-error-summary", "right.py", "wrong.py"]
+    found = subprocess.run(check, cwd=folder, capture_output=True, text=True, check=False)
+    (line,) = found.stdout.splitlines()
+    assert re.match(r'wrong\.py:\d+: error: "DurableBroker" has no attribute "lifspan"', line)

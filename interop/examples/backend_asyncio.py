@@ -22,7 +22,7 @@ async def main():
     async with AsyncFollower("sensors/#", "127.0.0.1", 1883, position=load()) as messages:
         save(messages.position)
         async for message in messages:
-            print(message.topic, message.payload.decode(), flush=True)
+            print(message.topic, message.payload.decode(errors="replace"), flush=True)
             save(message.position)
 
 

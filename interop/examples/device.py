@@ -19,7 +19,9 @@ def on_connect(client, _userdata, flags, reason, properties):
 
 client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "device-7", protocol=mqtt.MQTTv5)
 client.on_connect = on_connect
-client.on_message = lambda _client, _userdata, message: print(message.payload.decode(), flush=True)
+client.on_message = lambda _c, _u, message: print(
+    message.payload.decode(errors="replace"), flush=True
+)
 session = Properties(PacketTypes.CONNECT)
 session.SessionExpiryInterval = 30 * 86_400
 client.connect("127.0.0.1", 1883, clean_start=False, properties=session)

@@ -25,7 +25,7 @@ async def main():
         if not client.session_status.is_complete:
             await client.publish("devices/7/resync", qos=1)
         async for message in client.messages:
-            print(message.payload.decode(), flush=True)
+            print(message.payload.decode(errors="replace"), flush=True)
 
 
 asyncio.run(main())

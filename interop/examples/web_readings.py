@@ -1,61 +1,34 @@
-"""A FastAPI application with its own broker, which stores every reading of sensors/# in SQLite.
+"""A FastAPI application with its own broker, which stores each reading of sensors/# in SQLite.
 
-Run `uvicorn web_readings:app`. After a crash, the last readings may be stored twice.
+Run `uvicorn web_readings:app`. If `store` raises, the broker retries the reading later.
 """
 
-import asyncio
-from contextlib import asynccontextmanager
+import sqlite3
+from contextlib import closing
+from typing import Any
 
-import aiosqlite
-from amqtt.broker import Broker
-from fastapi import FastAPI, Request
+from fastapi import FastAPI
 
-from broker_ext import DurableSessionPlugin, MessagesLost, StoreUnavailable
+from broker_ext import DurableBroker, InlineMessage
 
-OPTIONS = {"data": "data", "access": {"allow_anonymous": True}}
-CONFIG = {
-    "listeners": {"default": {"bind": "127.0.0.1:1883"}},
-    "plugins": {"broker_ext.DurableSessionPlugin": OPTIONS},
-}
+broker = DurableBroker("data", bind="127.0.0.1:1883")
+app = FastAPI(lifespan=broker.lifespan)
 
 
-async def store_readings(plugin, db):
-    while True:
-        try:
-            async with plugin.subscribe("readings", ["sensors/#"]) as messages:
-                async for message in messages:
-                    row = message.topic, message.payload, message.time.isoformat()
-                    await db.execute("INSERT INTO readings VALUES (?, ?, ?)", row)
-                    await db.commit()
-                    message.ack()
-                return  # the broker has shut down
-        except MessagesLost as loss:
-            print("readings are missing:", loss)
-        except (aiosqlite.OperationalError, StoreUnavailable) as error:
-            # An uncaught exception would stop the broker, but leave the web server running.
-            print("cannot store readings, trying again:", error, flush=True)
-            await db.rollback()
-            await asyncio.sleep(1)
+def sql(statement: str, *values: object) -> list[Any]:
+    with closing(sqlite3.connect("readings.db")) as db, db:
+        return db.execute(statement, values).fetchall()
 
 
-@asynccontextmanager
-async def lifespan(_app):
-    async with aiosqlite.connect("readings.db") as db, asyncio.TaskGroup() as tasks:
-        await db.execute("CREATE TABLE IF NOT EXISTS readings (topic, payload, time)")
-        broker = Broker(CONFIG)
-        await broker.start()
-        storing = tasks.create_task(store_readings(DurableSessionPlugin.of(broker), db))
-        try:
-            yield {"db": db}
-        finally:
-            storing.cancel()
-            await broker.shutdown()
+sql("CREATE TABLE IF NOT EXISTS readings (id PRIMARY KEY, topic, value, time)")
 
 
-app = FastAPI(lifespan=lifespan)
+@broker.handler("readings", "sensors/#")
+def store(message: InlineMessage) -> None:
+    row = message.id, message.topic, float(message.payload), message.time.isoformat()
+    sql("INSERT OR IGNORE INTO readings VALUES (?, ?, ?, ?)", *row)
 
 
 @app.get("/counts")
-async def counts(request: Request):
-    query = "SELECT topic, count(*) FROM readings GROUP BY topic"
-    return dict(await request.state.db.execute_fetchall(query))
+def counts() -> dict[str, int]:
+    return dict(sql("SELECT topic, count(*) FROM readings GROUP BY topic"))

@@ -3,7 +3,6 @@
 import asyncio
 import re
 import shlex
-import signal
 import subprocess
 import sys
 
@@ -195,23 +194,10 @@ async def test_statistics_are_published():
         await client.disconnect()
 
 
-async def test_the_asyncio_example_publishes_and_stops_on_sigint():
-    write("clock.py", at(printed("embedding", "clock.py"), port := free_port()))
-    async with server(sys.executable, "clock.py", port=port) as process:
-        client = await dial(port)
-        await client.connect(b"id")
-        await client.subscribe(b"clock")
-        assert re.search(rb"\d\d:\d\d:\d\d", (await client.payloads(1))[0])
-        process.send_signal(signal.SIGINT)
-        await client.closed()
-        assert await process.wait() == -signal.SIGINT
-
-
 @pytest.mark.campaign
 async def test_fastapi_keeps_an_accepted_command_through_a_kill():
     port, http = free_port(), free_port()
-    write("clock.py", at(printed("embedding", "clock.py"), port))
-    write("app.py", printed("embedding", "app.py"))
+    write("app.py", at(printed("embedding", "app.py"), port))
     uvicorn = (sys.executable, "-m", "uvicorn", "app:app", "--port", str(http))
     async with server(*uvicorn, port=http):
         device = await dial(port)
