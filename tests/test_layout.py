@@ -209,7 +209,7 @@ def test_a_task_that_outlives_its_caller_is_started_by_spawn() -> None:
 
 def test_the_commands_for_a_store_need_no_package_of_the_extra_cluster() -> None:
     program = "import sys; sys.modules.update(nats=None, lz4=None); "
-    program += "import broker_ext.cli.maintenance, broker_ext.cli.stopped_shards; "
+    program += "import broker_ext.cli.maintenance, broker_ext.cli.stopped_store; "
     program += "import broker_ext.cli.encryption"
     subprocess.run([sys.executable, "-c", program], check=True)
 
