@@ -131,6 +131,7 @@ async def test_commits_write_into_preallocated_space(files: Files) -> None:
     """A sync then does not have to record a new file length."""
     db = files.database()
     await db.open()
+    await db.store.preallocate()
     await db.append(message())
     log = files.file.with_name(f"{files.file.name}-wal")
     grows = log if files.kind == "sqlite" else files.file
