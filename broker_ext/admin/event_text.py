@@ -41,6 +41,7 @@ TEMPLATES: Final = {
     "assigned": "An operator gave the session of {client} to {owner}.",
     "will_recovered": "The will of {client} from before a restart became due: {outcome}.",
     "handshake_failed": "A handshake{origin} failed on listener {listener}: {reason}.",
+    "connect_timeout": "A connection{origin} sent no CONNECT within connect_timeout.",
     "reloaded": "The broker reloaded its files.",
     "reload_failed": "A reload failed: {reason}.",
     "sink_paused": "Sink {sink} cannot deliver to {to}: {why}.",

@@ -59,6 +59,7 @@ PROBLEMS: Final = {
     "upload_waits": ProblemNames("upload waits", "waiting to upload a large message"),
     "no_expiry": ProblemNames("no expiry", "MQTT 5 with Clean Start 0, but no session expiry"),
     "refused": ProblemNames("refused logins", "refused logins with the id of an online client"),
+    "connect_timeout": ProblemNames("connect timeout", "sending no CONNECT in time"),
 }
 
 

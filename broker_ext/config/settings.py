@@ -257,7 +257,7 @@ class Settings:
         64 << 20, "Maximum total size of one user's delayed wills, including their topics.", 0
     )
     connect_timeout_s: Seconds = _option(
-        10.0,
+        30.0,
         "Time allowed for the TLS handshake. The client then has the same time again to send "
         "CONNECT.",
         0.1,

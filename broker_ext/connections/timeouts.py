@@ -54,7 +54,7 @@ def check_timeouts(connection: Connection, now_s: float) -> float:
     if connection.state is ConnectionState.CONNECTED:
         connection.finish(UNREAD if connection.channel.paused else KEEP_ALIVE)
     elif connection.state is ConnectionState.NEW:
-        log.info("client %s sent no CONNECT in time; closing", connection.peername)
+        connection.connection_set.events.add("connect_timeout", address=connection.peername)
         connection.finish(LOST)
     else:
         log.warning("client %s: its last packets were not handled in time", connection.peername)

@@ -41,6 +41,7 @@ LEVELS: Final = {
     "assigned": logging.INFO,
     "will_recovered": logging.INFO,
     "handshake_failed": logging.INFO,
+    "connect_timeout": logging.INFO,
     "reloaded": logging.INFO,
     "reload_failed": logging.ERROR,
     "sink_paused": logging.WARNING,
@@ -57,7 +58,7 @@ LEVELS: Final = {
     "store_writes": logging.NOTSET,
 }
 """The log level of each kind of event."""
-UNAUTHENTICATED: Final = frozenset({"refused", "handshake_failed"})
+UNAUTHENTICATED: Final = frozenset({"refused", "handshake_failed", "connect_timeout"})
 """Kinds that anybody who reaches a listener can cause. They are limited by kind, not by client."""
 
 log = logging.getLogger("amqtt_durable.events")

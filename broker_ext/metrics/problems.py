@@ -5,7 +5,7 @@ ACL denials and missing acknowledgements, are reported by the code that notices 
 kept only in memory.
 
 Each kind has its own table of up to CLIENTS_MAX clients, which evicts the least recent client.
-Unauthenticated connections can cause only refusals, so they cannot evict other kinds of problems.
+Unauthenticated connections can cause only refusals and timeouts, so they evict no other problems.
 
 A problem is *current* for RECENT_MS after it last occurred. The gap of a follower or a handler
 means lost messages, and therefore stays current for the longer GAP_MS.
@@ -88,6 +88,8 @@ class ProblemKind(StrEnum):
     """The client uses MQTT 5 with Clean Start 0, but without a Session Expiry Interval."""
     REFUSED = "refused"
     """The client is online, and another CONNECT with its client id was refused."""
+    CONNECT_TIMEOUT = "connect_timeout"
+    """Connections were closed before their CONNECT. They share a row with an empty client id."""
 
 
 RANKS: Final = {kind: rank for rank, kind in enumerate(ProblemKind)}
@@ -283,6 +285,7 @@ class ClientProblems:
         self._ignored_names = _Recurrences(1, _ignored_name_text)
         self._throttled = _Recurrences(1, _throttled_text)
         self._waiting_uploads = _Recurrences(1, _waiting_upload_text)
+        self._connect_timeouts = _Recurrences(1, _connect_timeout_text)
         self._gaps = _Recurrences(1, _gap_text, GAP_MS)
         self.followers = Followers()
         self._recurring: dict[ProblemKind, _Recurrences[Any]] = {
@@ -294,6 +297,7 @@ class ClientProblems:
             ProblemKind.NAME_IGNORED: self._ignored_names,
             ProblemKind.THROTTLED: self._throttled,
             ProblemKind.UPLOAD_WAITS: self._waiting_uploads,
+            ProblemKind.CONNECT_TIMEOUT: self._connect_timeouts,
         }
         for kind in INLINE_KINDS:
             lasts_ms = GAP_MS if kind is ProblemKind.HANDLER_GAP else RECENT_MS
@@ -308,6 +312,8 @@ class ClientProblems:
             self._disconnected(event)
         elif event.kind == "refused":
             self._refusals.extend(event)
+        elif _is_connect_timeout(event):
+            self._connect_timeouts.add(b"", event.address, event.at_ms)
         elif event.kind == "forgotten":
             self._refusals.pop(event.client_id[: self._refused_id_max], None)
             self._takeovers.pop(event.client_id, None)
@@ -479,6 +485,12 @@ class ClientProblems:
             yield from ((kind, *problem) for problem in table.current(now_ms))
 
 
+def _is_connect_timeout(event: Event) -> bool:
+    if event.kind == "handshake_failed":
+        return str(event.about.get("reason")).endswith("within connect_timeout")
+    return event.kind == "connect_timeout"
+
+
 def _is_recent(streak: Streak, now_ms: int) -> bool:
     return now_ms - streak.last.at_ms < RECENT_MS
 
@@ -602,6 +614,15 @@ def _waiting_upload_text(_waits: _Recurrence[None]) -> str:
     return (
         "A large message had to wait, because memory and temporary files were at their limits. "
         "Free disk space, raise the limit on open files, or raise commit_bytes_max."
+    )
+
+
+def _connect_timeout_text(timeouts: _Recurrence[str]) -> str:
+    connections = "1 connection" if timeouts.times == 1 else f"{timeouts.times:,} connections"
+    return (
+        f"{connections} closed, because no CONNECT arrived within connect_timeout. The last came "
+        f"from {timeouts.last or 'a proxy'}. If that is a device on a slow link, raise the option. "
+        "Port scanners cause this too."
     )
 
 

@@ -28,6 +28,7 @@ const PROBLEMS = {
   name_ignored: { label: "name ignored", one: "sends an unverified user name", many: "send unverified user names" },
   no_expiry: { label: "no expiry", one: "sets no session expiry", many: "set no session expiry" },
   refused: { label: "refused logins", one: "shares its id with a refused client", many: "share their ids with refused clients" },
+  connect_timeout: { label: "connect timeout", one: "sent no CONNECT in time", many: "sent no CONNECT in time" },
 };
 
 /** A newer broker may have kinds that this page, still open from before an upgrade, does not know. */

@@ -303,7 +303,7 @@ class UnroutedClient(asyncio.Protocol):
         self._end()
 
     def _timed_out(self) -> None:
-        log.info("client %s sent no CONNECT in time; closing", self.peername)
+        self.connection_set.events.add("connect_timeout", address=self.peername)
         self.give_way()
 
     def give_way(self) -> None:

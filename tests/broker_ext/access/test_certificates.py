@@ -98,6 +98,8 @@ async def test_a_client_that_starts_no_handshake_is_closed_and_reported():
     async with deployed({"default": TLS}, {"allow_anonymous": True}, connect_timeout=0.1) as broker:
         await (await broker.dial()).closed()
         assert "connect_timeout" in (await broker.event("handshake_failed")).about["reason"]
+        current = broker.core.events.problems.current(broker.core.clock.now_ms(), ())
+        assert list(current) == [("connect_timeout", 1, "")]
 
 
 async def test_a_reloaded_crl_disconnects_and_refuses_only_the_revoked(ca):

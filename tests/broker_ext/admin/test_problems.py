@@ -27,6 +27,30 @@ async def sample(broker, after_s):
     await broker.core._sample()
 
 
+async def test_a_slow_modem_is_admitted_and_a_slower_modem_is_reported(broker):
+    def wait(seconds):
+        broker.clock.advance(ms=seconds * 1000)
+        broker.core.connection_set.check_deadlines(broker.clock.monotonic())
+
+    slow, *slower = [await broker.dial() for _ in range(3)]
+    await broker.turns(lambda: len(broker.core.connection_set.connections) == 3)
+    wait(25)
+    assert (await slow.connect(b"slow")).reason == 0
+    assert await listed(broker) == []
+    wait(10)
+    for modem in slower:
+        await modem.closed()
+    assert await listed(broker) == [("", "connect_timeout", 2)]
+    (row,) = (await problems(broker.core))["problems"]
+    assert "connect_timeout. The last came from 127.0.0.1:" in row["text"]
+    rows = (await events(broker.core, kind="connect_timeout"))["events"]
+    assert {one["address"] for one in rows} == {modem._name for modem in slower}
+    assert "no CONNECT within connect_timeout" in rows[0]["text"]
+    assert [one["client_id"] for one in (await sessions(broker.core))["sessions"]] == ["slow"]
+    broker.clock.advance(ms=RECENT_MS)
+    assert await listed(broker) == []
+
+
 async def test_a_locked_out_device_is_named_until_it_logs_in(broker):
     await broker.offline_session(b"a-healthy-one", b"a")
     await broker.offline_session(b"device", b"a")

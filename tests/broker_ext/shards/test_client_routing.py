@@ -234,6 +234,7 @@ async def test_unrouted_clients_have_the_limits_of_unauthenticated_connections(b
         assert (await client.next(Connack)).reason == 1
     async with both(connect_timeout=0.1) as (other, _):
         await (await client_of(other)).closed()
+        assert (await other.event("connect_timeout")).address.startswith("127.0.0.1:")
 
 
 @pytest.mark.promise("P12")
