@@ -84,4 +84,5 @@ def test_the_workflow_covers_each_declared_python_version():
     declared = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8"))
     workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_bytes())
     jobs = workflow["jobs"]["tests"]["strategy"]["matrix"]["include"]
-    assert [job["python"] for job in jobs] == declared
+    assert declared
+    assert {job["python"] for job in jobs} >= set(declared)

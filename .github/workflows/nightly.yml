@@ -17,10 +17,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include: # the versions that pyproject.toml declares
+        include: # at least the versions that pyproject.toml declares
           - { python: "3.11", campaigns: true }
           - { python: "3.12", campaigns: true }
           - { python: "3.13", campaigns: true }
+          - { python: "3.14", campaigns: false }
+          - { python: "3.15", campaigns: false }
     container:
       image: python:${{ matrix.python }}-bookworm
       options: --init --shm-size 4g # the tests keep their stores in /dev/shm
