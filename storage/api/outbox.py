@@ -204,7 +204,7 @@ class Message(NamedTuple):
     destination: the receiver, such as a client id, if the queue has several receivers.
     attempts: the number of attempts so far.
     attempts_max: the maximum number of attempts, or 0 for no limit.
-    created_ms: when the message was enqueued.
+    created_ms: when the message was enqueued. A reissue keeps this time.
     due_ms: when the next attempt is due, or when the last attempt was due.
     until_ms: when the lease ends, or 0.
     ended_ms: when the message reached its final state, or 0.

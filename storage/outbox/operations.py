@@ -426,6 +426,7 @@ def reissue(tables: Tables, op: Reissue) -> ReissueOutcome:
         queue,
         body,
         op.now_ms,
+        created_ms=old.created_ms,
         attempts_max=old.attempts_max,
         offset=old.offset,
         key=old.key,

@@ -452,6 +452,7 @@ async def test_a_reissue_is_a_fresh_message_and_is_recorded(outbox: Outbox) -> N
     assert (fresh.state, fresh.message, fresh.destination) == (State.WAITING, message(), b"d")
     assert (fresh.attempts, fresh.attempts_max, fresh.reissue_of) == (0, 1, old.id)
     assert (fresh.due_ms, fresh.failure, fresh.claim) == (outbox.now_ms, Failure.NONE, 0)
+    assert fresh.created_ms == old.created_ms, "a webhook's receiver compares this time"
     before = await outbox.show(old.id)
     assert (before.state, before.message, before.reissued_as) == (State.REISSUED, None, 2)
     assert (await outbox.enqueue(key=b"k")).id == 2

@@ -374,7 +374,7 @@ class OutboxModel:
             offset=old.offset,
             destination=old.destination,
             attempts_max=old.attempts_max,
-            created_ms=op.now_ms,
+            created_ms=old.created_ms,
             due_ms=op.now_ms,
             reissue_of=old.id,
             generation=old.generation,
