@@ -21,6 +21,7 @@ from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.history.followers import expire_unconfigured
 from broker_ext.history.losses import Losses
 from broker_ext.metrics.counters import DropReason
+from broker_ext.wire.home import INLINE
 from storage.api import SINK_PREFIX, LogState
 from storage.api.outbox import Backlog, ExpireWaiting, Purge, Reap, Trim
 
@@ -127,12 +128,12 @@ class Sinks:
             await self._trim(list(queues.values()))
             if any(one.waiting for one in queues.values()):
                 await self._expire()
-        for sink in self.sinks:
-            if queue := queues.get(sink.name.encode()):
-                await self._purge_delivered(queue)
-        # A sink's leases last until the broker stops, so only other queues have leases to end.
         sinks = {sink.name.encode() for sink in self.sinks}
-        is_leased = any(one.claimed for one in queues.values() if one.queue not in sinks)
+        own = {name for name in queues if name in sinks or name.startswith(INLINE)}
+        for name in sorted(own):
+            await self._purge_delivered(queues[name])
+        # The leases of sinks and handlers last until the broker stops.
+        is_leased = any(one.claimed for one in queues.values() if one.queue not in own)
         if is_leased and self.committer.failing_since is None:
             await self._reap()
 
@@ -179,7 +180,7 @@ class Sinks:
             self.losses.events.add("capped", why=why)
 
     async def _purge_delivered(self, queue: Backlog) -> None:
-        """Delete a sink's oldest records of ended messages, whatever ``keep_done`` says.
+        """Delete a sink's or handler's oldest records of ended messages, despite ``keep_done``.
 
         The records are limited by ``max_dead_bytes``, and all are deleted on a nearly full disk.
         Other queues keep their records, which hold the idempotency keys of plugins.

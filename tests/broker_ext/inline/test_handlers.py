@@ -12,6 +12,7 @@ from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_reissue, outbox_show, redact_message
 from broker_ext.inline import retries, runner
 from broker_ext.inline.handlers import Handler
+from broker_ext.sinks import sinks
 from storage.api.outbox import DAY_OF_RETRIES_MS
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
@@ -217,6 +218,24 @@ async def test_at_the_limit_of_retries_the_handler_waits(readings, monkeypatch, 
         readings.is_down = False
         await idle(broker, after_ms=HOUR_MS)
         assert sorted(readings.stored) == list(range(8))
+
+
+async def test_the_records_of_successful_retries_are_limited(monkeypatch):
+    monkeypatch.setattr(sinks, "STEP_MAX", 1)
+    monkeypatch.setattr(sinks, "RECORDS_KEPT_MIN", 2)
+
+    async def fail_once(message):
+        if not message.dup:
+            raise ConnectionError
+
+    async with running(max_dead_bytes=0) as broker:
+        await add(broker, fail_once)
+        await publish(broker, *range(5))
+        await idle(broker)
+        await idle(broker, after_ms=HOUR_MS)
+        assert (await queue(broker)).done == 5
+        await broker.core.sinks.look()
+        assert (await queue(broker)).done == 2
 
 
 async def test_a_plain_function_runs_in_one_other_thread(broker):
