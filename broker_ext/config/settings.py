@@ -147,9 +147,11 @@ class Settings:
     )
     page_size: Bytes | None = _option(
         None,
-        "Size of SQLite's pages, 1024 or 4096 bytes. Small pages halve the disk writes of light "
+        "Size of SQLite's pages, either 1024 or 4096. Small pages halve the disk writes of light "
         "traffic, but large messages need twice the CPU time. The broker converts an existing "
         "store when it starts. If unset, a store keeps its page size, and a new store gets 4096.",
+        min(PAGE_SIZES),
+        max(PAGE_SIZES),
         read=_page_size,
     )
     commit_interval_s: Seconds = _option(

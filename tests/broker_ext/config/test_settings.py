@@ -62,6 +62,11 @@ def test_every_number_has_a_range() -> None:
     assert not [name for name, (low, _) in NUMBERS.items() if low is None]
 
 
+def test_a_page_size_between_the_two_sizes_is_refused() -> None:
+    with pytest.raises(ValueError, match="page_size must be 1024 or 4096, not 2000"):
+        read_settings({"page_size": 2000})
+
+
 @pytest.mark.parametrize("name", WORDS)
 async def test_a_value_outside_the_choices_is_refused(tmp_path: Path, name: str) -> None:
     error = refused(tmp_path, **{name: "hope"})
