@@ -291,6 +291,8 @@ def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):
     deployment = RecordedDeployment(tmp_path, "12-sqlite-plain")
     ended = deployment.run("outbox", "backlog", "--json", "--data", deployment.data)
     assert [queue["queue"] for queue in json.loads(ended.out)] == ["hook", "mail"]
+    deployment.must_be_unchanged()
+    ended = deployment.run("forget", "--all", "--data", deployment.data)
     assert str(deployment.data / "format-12") in ended.err
 
 

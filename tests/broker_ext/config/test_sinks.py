@@ -104,7 +104,7 @@ def test_a_bridge_is_read() -> None:
             "headers is a mapping with an item of the wrong type",
         ),
         ({**HOOK, "headers": {"x": "1"}, "header_files": {"x": "/f"}}, "in headers and in"),
-        ({**HOOK, "tls": "yes"}, "tls is 'yes'; it must be true, false or a mapping"),
+        ({**HOOK, "tls": "maybe"}, "tls is 'maybe'; it must be true, false or a mapping"),
         (
             {**HOOK, "tls": {"insecure": True}},
             "tls has no option 'insecure'; the options are",

@@ -234,6 +234,7 @@ async def test_the_records_of_successful_retries_are_limited(monkeypatch):
         await idle(broker)
         await idle(broker, after_ms=HOUR_MS)
         assert (await queue(broker)).done == 5
+        broker.clock.advance(ms=1000)
         await broker.core.sinks.look()
         assert (await queue(broker)).done == 2
 
