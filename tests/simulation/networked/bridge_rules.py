@@ -51,7 +51,7 @@ NO_DOWNLOAD = cite("no download", "bridges", "keeps its old value until the topi
 DELETED_AT_ONCE = cite(
     "set and deleted", "broker_ext/bridges/README.md", "the value may remain on one side only"
 )
-OLD_STORE = cite("restored values", "bridges", "A restore can bring old values back")
+OLD_STORE = cite("restored values", "backup", "A restore can bring old values back")
 LEFT_OVER = cite("left over", "broker_ext/bridges/README.md", "a value may be delivered twice")
 NEXT_DOWNLOAD = cite(
     "next download", "broker_ext/bridges/README.md", "that download also delivers the values again"

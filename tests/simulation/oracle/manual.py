@@ -73,7 +73,7 @@ MEMBER_CONGESTED = cite(
 # Why a CONNACK gives no reason
 REPORTS_END = cite("reports end", "guarantees", "if it loses three CONNACKs in a row")
 SESSION_MISSING = cite(
-    "session missing", "guarantees", "a session that the restored store does not contain"
+    "session missing", "backup", "a session that the restored store does not contain"
 )
 NOTICE_EXPIRES = cite("notice expired", "configuration", "ten times the session's expiry interval")
 
