@@ -36,8 +36,9 @@ RUN_BY = {
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL]),
     "devices": (
-        1,
+        2,
         [
+            "interop/test_sleeping_device.py::test_each_wake_gets_its_command_and_the_retained_flag",
             f"{RESUME}::test_a_device_learns_what_became_of_its_session",
             f"{FOLLOWERS}::test_a_device_with_aiomqtt_learns_what_became_of_its_session",
         ],
@@ -71,7 +72,7 @@ RUN_BY = {
     "tls": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
     "tutorial": (11, [TUTORIAL]),
-    "webhooks": (1, [CLI]),
+    "webhooks": (2, [CLI]),
 }
 """For each page: how many blocks of sh, Python and JavaScript it has, and the tests that run them.
 

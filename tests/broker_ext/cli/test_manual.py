@@ -11,10 +11,11 @@ from typing import Final
 
 import pytest
 import yaml
+from standardwebhooks import Webhook
 
 from broker_ext.cli.demo.broker import BrokerProcess
 from broker_ext.connections.authentication import Accepted, Challenge
-from broker_ext.sinks.webhook import sign
+from broker_ext.sinks.webhook import sign, signing_key
 from tests.support.device import Device
 from tests.support.manual import blocks, made_by, sh
 from tests.support.processes import serving
@@ -77,6 +78,15 @@ def test_the_webhook_example_verifies_signatures() -> None:
     assert is_genuine(headers, b"{}", secret)
     assert not is_genuine(headers, b"{ }", secret)
     assert not is_genuine({**headers, "webhook-timestamp": str(now_s - 999)}, b"{}", secret)
+
+
+def test_the_secret_of_the_manual_works_with_the_reference_library(folder: Path) -> None:
+    (command,) = blocks("webhooks", "sh")
+    sh(command)
+    line, now_s = (folder / "webhook.secret").read_text().strip(), int(time.time())
+    headers = {"webhook-id": "1", "webhook-timestamp": str(now_s)}
+    headers["webhook-signature"] = sign([signing_key(line.encode())], "1", now_s, b"[1]")
+    assert Webhook(line).verify(b"[1]", headers) == [1]
 
 
 async def test_the_authentication_method_example_accepts_only_its_token() -> None:
