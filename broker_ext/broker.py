@@ -132,7 +132,7 @@ class Broker:
         log_state = opened.log
         if opened.minted:
             level = logging.INFO if opened.minted == CREATED else logging.WARNING
-            log.log(level, "database generation %s minted: %s", log_state.generation, opened.minted)
+            log.log(level, "new database generation %s: %s", log_state.generation, opened.minted)
         if self.cluster is None:
             self.settings = await self._missing_options.apply(
                 self.settings, self.store, opened, self.clock.now_ms()
@@ -342,7 +342,7 @@ class Broker:
         except TimeoutError:
             # A traceback would not explain why the disk is stalled.
             log.error(  # noqa: TRY400
-                "the store does not take the last writes; they were never acknowledged"
+                "the last writes were not committed before the stop; they were never acknowledged"
             )
 
     def _note_health(self, error: StoreError | None) -> None:
@@ -368,7 +368,7 @@ class Broker:
                         await result
                 except StoreError as error:
                     # The committer logs the error, and the next interval tries again.
-                    log.debug("%s is put off: %s", call.__name__, error)
+                    log.debug("%s is postponed: %s", call.__name__, error)
                 except Exception:
                     log.exception("%s failed", call.__name__)
 

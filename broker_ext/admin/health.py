@@ -111,7 +111,7 @@ class Health:
         committer = self._broker.committer
         if committer.failing_since is None and not self._broker.is_writing:
             log = "the log of the cluster" if self._broker.shard is None else "the shared log"
-            return Check("store", "failing", f"{log} takes no records")
+            return Check("store", "failing", f"{log} does not accept writes")
         if committer.failing_since is None and committer.is_nearly_full:
             # still ready: the devices that fetch their backlogs free the space
             return Check("store", "warning", "the disk is nearly full: publishers wait")
@@ -134,7 +134,7 @@ class Health:
     async def _sessions(self) -> Check:
         """Warn if the backlogs approach a history limit, at which sessions lose messages."""
         usage = history_usage(self._broker, await self._broker.store.log())
-        reason = f"the history takes {usage.share:.0%} of {usage.limit}"
+        reason = f"the history uses {usage.share:.0%} of {usage.limit}"
         if usage.share >= NEAR and self._broker.settings.retain_for_s:
             usage = await self._owed.get(COUNT_TIMEOUT_S) or usage
         if usage.share >= NEAR:
@@ -167,8 +167,8 @@ def _tokens(issuers: Sequence[SigningKeys]) -> Check:
     if not all(keys.current for keys in issuers):
         return Check("tokens", "warning", "no keys could be read yet: tokens are refused")
     if any(keys.failure for keys in issuers):
-        return Check("tokens", "warning", "the keys cannot be read again: new ones are unknown")
-    return Check("tokens", "ok", "the keys for tokens are read")
+        return Check("tokens", "warning", "the keys cannot be reloaded: new keys are unknown")
+    return Check("tokens", "ok", "the keys for tokens are loaded")
 
 
 def _cluster(cluster: Cluster) -> Check:

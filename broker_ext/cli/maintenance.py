@@ -125,7 +125,9 @@ def backup(store: StoreOptions, target: Path, *, is_checked: bool) -> bool:
         if data in empty:
             typer.echo(f"{empty[data]}; the backup has an empty store for {data.name}")
             continue
-        checked = "not checked" if manifest.violations < 0 else "damaged" if violations else "sound"
+        checked = (
+            "not checked" if manifest.violations < 0 else "damaged" if violations else "intact"
+        )
         if data in lagging:
             checked += f", but may lack acknowledged messages: {lagging[data]}"
         elif data in behind:
@@ -283,7 +285,10 @@ def _migrate(store: StoreOptions, source: Kind, target: Kind, to_data: Path | No
         except StoreOfOtherVersion:
             _upgrade(store)
             rows, kept = run()
-    typer.echo(f"migrated {rows} rows from {source} to {target} in {to_data or data}; it is sound")
+    typer.echo(
+        f"migrated {rows} rows from {source} to {target} in {to_data or data}; the new store is "
+        "intact"
+    )
     if kept is not None:
         typer.echo(f"the {source} files are kept in {kept}")
     else:
@@ -383,7 +388,7 @@ def _repair(store: StoreOptions) -> tuple[Inspection, Repaired | None, Path | No
 
 def _print_findings(data: Path, found: Inspection) -> None:
     count = len(found.violations)
-    what = "sound" if not count else f"{count} violation{'s' if count > 1 else ''}"
+    what = "intact" if not count else f"{count} violation{'s' if count > 1 else ''}"
     typer.echo(f"{found.kind} store in {data}: {what}")
     _list(found.violations)
     if found.log is not None:
@@ -409,9 +414,9 @@ def _print_findings(data: Path, found: Inspection) -> None:
 
 
 def _print_repair(done: Repaired, kept: Path | None) -> None:
-    typer.echo("repaired: it is sound now")
+    typer.echo("repaired: the store is intact now")
     if done.lost_through:
-        typer.echo(f"the history up to {done.lost_through} is gone")
+        typer.echo(f"the history up to offset {done.lost_through} is lost")
     typer.echo(f"damaged rows that were left out: {len(done.left_out)}")
     _list(done.left_out)
     typer.echo(f"sessions that are reset at their next CONNECT: {len(done.resets)}")

@@ -63,7 +63,7 @@ class Fenced(StoreRefusal):
     """The write has an outdated incarnation: the consumer was taken over or deleted."""
 
     consumer_id: int
-    text = "consumer {consumer_id}: the incarnation is no longer on the record"
+    text = "consumer {consumer_id}: the session was taken over or deleted"
 
 
 @dataclass
@@ -104,7 +104,7 @@ class ReissueRefused(StoreRefusal):
 
     def __str__(self) -> str:
         if self.live:
-            return f"message {self.message_id} has a newer one in its place: {self.live}"
+            return f"message {self.message_id} is superseded by a newer message: {self.live}"
         if self.found == "gone":
             return f"there is no message {self.message_id}"
         return f"message {self.message_id} cannot be reissued: it is {self.found}"

@@ -32,7 +32,11 @@ def follow_wall_clock(committer: Committer) -> None:
     timeline = before.observed(ClockReading.of(clock), clock.now_ms())
     if timeline.shifts != before.shifts:
         step_s = (timeline.shifts[-1].by_ms - before.shifts[-1].by_ms) / 1000
-        log.warning("the wall clock was set by %+.0f s: dates follow it, deadlines stay", step_s)
+        log.warning(
+            "the system clock was changed by %+.0f s: timestamps follow the new time, and "
+            "deadlines are not affected",
+            step_s,
+        )
         committer.timeline = timeline
         committer.submit(SaveTimeline(timeline))
 

@@ -139,7 +139,7 @@ class IdentityFile:
         try:
             self._found = Sidecar.read(sidecar)
         except ValueError:
-            self._damage = "sidecar damaged"
+            self._damage = "the identity file is damaged"
 
     def compare(self, identity: Identity, head: int) -> str:
         """Compare the database with its sidecar and markers, and update a sidecar that agrees.
@@ -194,7 +194,7 @@ class IdentityFile:
             sidecar.write(self._path)
         except OSError as error:
             # no harm: the sidecar has an older head, which is also true
-            log.warning("the sidecar could not be written: %s", error.strerror)
+            log.warning("the identity file could not be written: %s", error.strerror)
             return False
         return True
 
@@ -234,14 +234,14 @@ def with_new_generation(identity: Identity) -> Identity:
 def changed(was: Sidecar | None, now: Sidecar) -> str:
     """Return how a database differs from what its sidecar has recorded, or "" if they agree."""
     if was is None:
-        return "sidecar missing"
+        return "the identity file is missing"
     boot, head = now.boot, now.head
     findings = {
-        "replaced: the sidecar is of another database": was.db_id != now.db_id,
-        f"restored from a backup: boot {boot}, the sidecar says {was.boot}": boot < was.boot,
-        f"sidecar is old: boot {boot}, the sidecar says {was.boot}": boot > was.boot + 1,
-        "replaced: the sidecar is of another generation": was.generation != now.generation,
-        f"restored from a backup: head {head}, the sidecar says {was.head}": head < was.head,
+        "replaced: the identity file belongs to another database": was.db_id != now.db_id,
+        f"restored from a backup: boot {boot}, the identity file says {was.boot}": boot < was.boot,
+        f"outdated identity file: boot {boot}, the file says {was.boot}": boot > was.boot + 1,
+        "replaced: the identity file has another generation": was.generation != now.generation,
+        f"restored from a backup: head {head}, the identity file says {was.head}": head < was.head,
         "copied: from another machine": "" != was.machine != now.machine != "",
         "copied: the database is another file than before": was.inode != now.inode,
         f"copied: the original {was.path} is newer": _has_newer_original(was, now),

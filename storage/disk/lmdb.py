@@ -244,7 +244,7 @@ class LmdbDatabase:
         size = self._env.info()["map_size"]
         if size < self._max:
             return f"the process has no address space for a map above {size} bytes (ulimit -v)"
-        given = "map_bytes_max" if self._is_max_given else "which the disk has"
+        given = "map_bytes_max" if self._is_max_given else "the size of the disk"
         return f"its map is at its maximum, {self._max} bytes, {given}"
 
     def _lengthen(self) -> None:
@@ -335,7 +335,7 @@ class LmdbDatabase:
                 self._set_map_bytes(self._max)
             except StoreUnavailable as error:
                 # no harm: the batch is committed, and the next one tries again
-                log.warning("the map keeps its reserve: %s", error)
+                log.warning("the LMDB map could not be resized: %s", error)
 
     def _set_map_bytes(self, size: int) -> None:
         """Resize the map while no read is running. Raises StoreUnavailable."""

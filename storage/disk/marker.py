@@ -100,7 +100,9 @@ class Markers:
             os.close(open_own(self._directory / name))
             sync_directory(self._directory)
         except OSError as error:
-            log.warning("the marker that reveals a restore was not written: %s", error.strerror)
+            log.warning(
+                "the marker file that detects a restore could not be written: %s", error.strerror
+            )
 
     def advance(self, head: int) -> None:
         """Record a later committed head, if the file system has extended attributes."""

@@ -311,7 +311,7 @@ class SqliteDatabase:
                 sync_file(Path(f"{self._path()}-wal"))  # SQLite holds no lock on this file
         except (sqlite3.Error, OSError) as error:
             # no harm: commits are slower
-            log.warning("the write-ahead log could not be made longer: %s", error)
+            log.warning("the write-ahead log could not be extended: %s", error)
 
     def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         connection = self._connection
@@ -425,7 +425,7 @@ class SqliteDatabase:
             self._is_shrinking = free > pages_max
         except sqlite3.Error as error:
             # no harm: the batch is committed, and the next one tries again
-            log.warning("no vacuum: %s", error)
+            log.warning("the database file could not be shrunk: %s", error)
 
     def read(self, work: Callable[[ReadTxn], T]) -> T:
         connection = self._connection

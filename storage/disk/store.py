@@ -359,8 +359,8 @@ class DurableStore(ABC):
         identity, counters = history.identity, history.counters
         if database.read(read_applied).sequence:  # other nodes may have more records
             reason = (
-                "it belongs to a cluster: start it with the option `cluster`; or have a copy of it"
-                " go on by itself, with `amqtt-durable backup` and `restore`"
+                "it belongs to a cluster: start it with the option `cluster`; or make a "
+                "standalone copy with `amqtt-durable backup` and `restore`"
             )
             raise StoreUnusable(str(self.directory), reason)
         minted = self._identity_file.compare(identity, counters.head)

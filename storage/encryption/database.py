@@ -143,7 +143,8 @@ class DatabaseKeys:
         if len(self._logged) < LOGGED_MAX:
             self._logged.add((space, key))
         security.error(
-            "a row of kind %s does not open (key %s): it was changed, or comes from another place",
+            "a row of kind %s cannot be decrypted (key %s): it was changed, or comes from "
+            "another place",
             space.name.lower(),
             key.hex()[:80],
         )
@@ -216,8 +217,8 @@ def unlock(
     rows = database.read(key_rows)
     if keyring is None and rows:
         reason = (
-            "the database is sealed; name its keys with seal_key_file or seal_key_env, those of a"
-            " command with --key-file or --key-env"
+            "the store is encrypted; name its keys with seal_key_file or seal_key_env, or for a "
+            "command with --key-file or --key-env"
         )
         raise SealKeyMissing(path, reason, _id_in(rows[0][0]))
     if keyring is None or (is_readonly and not rows):
@@ -271,15 +272,15 @@ def _known(key: bytes, raw: bytes, keyring: Keyring, path: str) -> tuple[Xaes, b
     known = keyring.get(key_id)
     if known is None:
         reason = (
-            "something in the database is sealed with it: put it back among the keys; `rekey` makes"
-            " it needless"
+            "data in the store is encrypted with this key: put the key back; after `rekey`, the "
+            "key is no longer needed"
         )
         raise SealKeyMissing(path, reason, key_id)
     bound_id, encrypted = raw[:_ID_BYTES], raw[_ID_BYTES:-CRC_BYTES]
     cipher = _new_cipher(known, number_in(encrypted))
     content = cipher.try_decrypt(encrypted, _bound(bound_id, Space.META, key))
     if content is None:
-        raise SealKeyWrong(path, "the database was sealed with another key of this id", key_id)
+        raise SealKeyWrong(path, "the store was encrypted with another key of this id", key_id)
     return cipher, content
 
 

@@ -66,7 +66,7 @@ def check(txn: ReadTxn) -> list[str]:
         counters = read_counters(txn)
     except MetaDamaged as damage:
         return [f"the database cannot be used: {damage}"]
-    faults = [] if txn.is_in_order() else ["a page is in the place of another one"]
+    faults = [] if txn.is_in_order() else ["a database page was overwritten by another page"]
     try:
         journal, filter_states = _state(txn, counters)
     except MetaDamaged as damage:
@@ -107,7 +107,7 @@ def _counters(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
     if (marked := CompactionTask.ENDED.next(txn, counters.ended + 1)) is not None:
         yield f"entry {marked} is marked as ended, and none above {counters.ended} should be"
     rows = Counter({Space.JOURNAL: counters.journal_next - counters.journal_first})
-    yield from surplus(txn, rows, rows, "the ends")
+    yield from surplus(txn, rows, rows, "the sequence counters")
 
 
 # ---------------------------------------------------------------------------------- history

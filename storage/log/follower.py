@@ -92,7 +92,9 @@ class LogFollower:
             return
         found = await self._log.entry(at.sequence)
         if found is not None and digest(found) != at.digest:
-            raise self.mismatch(f"the log has another record {at.sequence}")
+            raise self.mismatch(
+                f"record {at.sequence} of the log differs from the record that it has applied"
+            )
         self.upgrades = True  # unless the record is there to say otherwise
         with suppress(ValueError):
             self.upgrades = read_head(found or b"").store_format < meta.FORMAT
@@ -172,12 +174,18 @@ class LogFollower:
             self.at = at
             return
         if head.format > FORMAT:
-            raise self.too_old(f"record {number} has format {head.format}, and it knows {FORMAT}")
+            raise self.too_old(
+                f"record {number} has format {head.format}, and this node reads up to format "
+                f"{FORMAT}"
+            )
         if head.store_format > meta.FORMAT:
             found = f"record {number} is of store format {head.store_format}"
-            raise self.too_old(f"{found}, and it knows {meta.FORMAT}")
+            raise self.too_old(f"{found}, and this node reads up to format {meta.FORMAT}")
         if head.before != self.at.digest:
-            raise self.mismatch(f"record {at.sequence} of the log follows another one than it has")
+            raise self.mismatch(
+                f"record {at.sequence} of the log does not follow the last record that it has "
+                "applied"
+            )
         if self._fragments and read_head(self._fragments[0]).mark != head.mark:
             self._fragments.clear()  # their writer did not finish
         self._fragments.append(record)
@@ -193,7 +201,9 @@ class LogFollower:
             try:
                 return unpack(fragments, self.disk.keyring)
             except ValueError as error:
-                raise self.too_old(f"record {number} has what it does not know") from error
+                raise self.too_old(
+                    f"record {number} has content that this node cannot read"
+                ) from error
             except SealKeyMissing as error:
                 if self.disk.keyring is None:
                     raise
@@ -225,7 +235,7 @@ class LogFollower:
             try:
                 await self.disk.follow(batches, ends[-1])
             except StoreUnavailable as error:
-                self._report(f"the replica cannot take record {ends[-1].sequence}: {error}")
+                self._report(f"the replica cannot apply record {ends[-1].sequence}: {error}")
                 await asyncio.sleep(1)
             except Exception as error:
                 # The owner could apply these batches, so the replicas differ or there is a bug.
@@ -253,7 +263,7 @@ class LogFollower:
 
     def too_old(self, reason: str) -> StoreUnusable:
         where = str(self.disk.directory)
-        return StoreUnusable(where, f"use the version of the other nodes; of this one, {reason}")
+        return StoreUnusable(where, f"use the version of the other nodes: {reason}")
 
 
 def store_of(state: LogState | TakeOver) -> str:

@@ -245,7 +245,10 @@ class JetStream:
             return is_disabled
         if "insufficient storage" in error.description:
             size = self._bytes_max or LOG_BYTES_MAX
-            return f"NATS has no room for a log of {size} bytes: lower `cluster.log_max_bytes`"
+            return (
+                f"NATS does not have enough storage for a log of {size} bytes: lower "
+                "`cluster.log_max_bytes`"
+            )
         if error.status in (None, 503) or error.number == requests.NO_PEERS:
             return ""
         return f"JetStream says: {error.description}"

@@ -76,7 +76,7 @@ DOUBT_HEARTBEATS: Final = SILENT_HEARTBEATS - 2
 """An owner that received its own heartbeat within this many intervals has no successor."""
 FETCH_AGAIN_S_MAX: Final = 60.0
 STARTING: Final = "it is starting"
-NOT_TAKEN: Final = "the store did not take what the log has"
+NOT_TAKEN: Final = "the store could not apply the records of the log"
 AGAIN_S: Final = 0.05
 STUCK_S: Final = 1.5
 """An append that takes longer is logged as an error."""
@@ -365,7 +365,8 @@ class ReplicatedStore:
             is_store_near = any(node.heartbeat.store for node in self.others.near())
             if not self.follower.store and (is_store_near or not self.may_bootstrap):
                 raise StoreUnavailable(
-                    "it is empty; the node with the store or `bootstrap` begins it"
+                    "it is empty; only a node with an existing store or with `bootstrap` can "
+                    "start the log"
                 )
             generation = later_generation() if state.boot else uuid.uuid4().hex
             minted = "a log begins with this store" if state.boot else CREATED
@@ -475,8 +476,8 @@ class ReplicatedStore:
         while not self._log.append(at.sequence, record):
             if not is_told and self._clock.monotonic() - begun_s > STUCK_S:
                 is_told = True
-                self._trouble = "the log takes no records"
-                log.error("the log takes no records: nothing is acknowledged until it does")
+                self._trouble = "the log does not accept writes"
+                log.error("the log does not accept writes: nothing is acknowledged until it does")
             try:
                 found = self._log.look(at.sequence + 1)
             except StoreUnavailable:
@@ -497,7 +498,7 @@ class ReplicatedStore:
         if is_told:
             self._trouble = ""
             seconds = self._clock.monotonic() - begun_s
-            log.warning("the log takes records again after %.1f s", seconds)
+            log.warning("the log accepts writes again after %.1f s", seconds)
         self._logged, self._appended_s = at.sequence + 1, begun_s
         return Applied(self._logged, digest(record))
 

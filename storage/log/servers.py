@@ -91,8 +91,8 @@ async def check(links: NatsLinks, expected: set[str], *, must_sync: bool) -> int
     if lazy and must_sync:
         raise StoreUnusable(
             f"NATS server {', '.join(lazy)}",
-            "it acknowledges before its disk has a message: set `sync_interval: always` there; or"
-            " `durability: os` here, if a power failure may take the last moments",
+            "it acknowledges before its disk has a message: set `sync_interval: always` there; "
+            "or `durability: os` here, if a power cut may lose the last commits",
         )
     if not found:
         log.info("the NATS servers do not tell whether they have `sync_interval: always`")

@@ -56,7 +56,7 @@ def faults(config: Mapping[str, Any], log_subject: str, heartbeat_subject: str) 
     if not any(_matches(pattern, log_subject) for pattern in subjects):
         yield f"its `subjects` lack {log_subject}"
     if any(_matches(pattern, heartbeat_subject) for pattern in subjects):
-        yield f"its `subjects` include {heartbeat_subject}, whose messages are no records"
+        yield f"its `subjects` include {heartbeat_subject}, whose messages are not records"
 
 
 def record_bytes_max(config: Mapping[str, Any], payload_bytes_max: int) -> int:
@@ -68,8 +68,8 @@ def record_bytes_max(config: Mapping[str, Any], payload_bytes_max: int) -> int:
     message_bytes_max = min([payload_bytes_max, *limits])
     if message_bytes_max < MESSAGE_BYTES_MIN:
         raise UnsuitableError(
-            f"NATS takes messages of {message_bytes_max} bytes, and {MESSAGE_BYTES_MIN} are"
-            " needed: raise `max_payload`, or the stream's `max_msg_size` or `max_bytes`"
+            f"NATS accepts messages of {message_bytes_max} bytes, and {MESSAGE_BYTES_MIN} are "
+            "needed: raise `max_payload`, or the stream's `max_msg_size` or `max_bytes`"
         )
     return min(message_bytes_max - HEADERS_BYTES, RECORD_BYTES_MAX)
 

@@ -285,7 +285,7 @@ def restore(
         must_not_be_a_backup(data)
     with replacing(data, kind) as incoming:
         if files_in(data) and keep_in is None:
-            reason = "it holds a database already; --force sets it aside and goes on"
+            reason = "it holds a database already; --force moves that database to replaced-<time>"
             raise StoreUnusable(str(data), reason)
         step("copying")
         with (

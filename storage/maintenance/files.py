@@ -90,8 +90,8 @@ def kind_in(directory: Path) -> Kind:
     reason = f"there is no database in it, neither {lmdb} nor {sqlite}"
     if found:
         reason = (
-            f"it holds {lmdb} and {sqlite}: an operation was interrupted in its last step. Both are"
-            " whole; run it again, or move the one that you do not want away"
+            f"it holds {lmdb} and {sqlite}: an operation was interrupted in its last step. Both "
+            "are complete; run it again, or move the one that you do not want away"
         )
     raise StoreUnusable(str(directory), reason)
 

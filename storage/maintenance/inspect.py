@@ -178,4 +178,4 @@ def read_sidecar(data: Path, kind: Kind) -> tuple[Sidecar | None, str]:
     try:
         return Sidecar.read(sidecar_file(data, kind)), ""
     except (ValueError, OSError):
-        return None, "sidecar damaged"
+        return None, "the identity file is damaged"

@@ -108,7 +108,7 @@ def repair(
             return found, None, None
         must_not_be_a_backup(data)
         if found.key_ids and keyring is None:
-            reason = "it is sealed: give its keys, so that damaged messages are found"
+            reason = "it is encrypted: give its keys, so that damaged messages are found"
             raise StoreUnusable(str(data), reason)
         done = _build(data, kind, incoming, keyring, found.mints)
         kept = put_in_place(incoming, kind, done.identity, done.head, keep_in=keep_in)
@@ -135,7 +135,7 @@ def _build(data: Path, kind: Kind, incoming: Path, keyring: Keyring | None, mint
             target = opened_with(keyring, target, data)
         _Rebuild(Salvage(source), target, sidecar, done).run()
         if left := target.read(check):
-            reason = f"it cannot be made sound ({left[0]}): nothing was changed, restore a backup"
+            reason = f"it cannot be repaired ({left[0]}): nothing was changed, restore a backup"
             raise StoreCorrupt(str(data), reason)
     return done
 
@@ -147,7 +147,7 @@ def _identified(source: Salvage, sidecar: Sidecar | None, mints: str) -> Repaire
     """
     identity = source.read(read_identity)
     if identity is None or source.read(read_counters) is None:
-        mints = "its identity or its ends were damaged"
+        mints = "its identity or its sequence counters were damaged"
     if identity is None and sidecar is not None:
         identity = Identity(sidecar.db_id, sidecar.generation, sidecar.boot)
     identity = identity or new_identity()

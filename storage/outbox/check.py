@@ -113,7 +113,7 @@ def _queue_faults(
     """
     for _, packed in txn.scan(Space.OUTBOX_QUEUE, NAME_PREFIX, COUNTS_PREFIX):
         if txn.get(Space.OUTBOX_QUEUE, COUNTS_PREFIX + packed) is None:
-            yield f"queue {int.from_bytes(packed, 'big')} of the outbox has no figures"
+            yield f"queue {int.from_bytes(packed, 'big')} of the outbox has no counters"
     for key, raw in txn.scan(Space.OUTBOX_QUEUE, COUNTS_PREFIX):
         number = int.from_bytes(key[1:], "big")
         expected = Queue(b"", 0) if counted is None else counted.pop(number, Queue(b"", 0))
@@ -128,7 +128,7 @@ def _queue_faults(
             yield f"queue {number} of the outbox is not found by its name"
         counts = expected.counts, expected.dead_bytes
         if counted is not None and (queue.counts, queue.dead_bytes) != counts:
-            yield f"the figures of queue {number} are not those of its messages"
+            yield f"the counters of queue {number} do not match its messages"
     if counted:
         yield f"messages of the outbox are in queues that do not exist: {sorted(counted)}"
 

@@ -193,7 +193,7 @@ class Queue:
         """Decode a queue's row. Raises MetaDamaged."""
         packed = checked(raw, number, _QUEUE)
         if packed is None:
-            raise MetaDamaged(f"the figures of queue {number} of its outbox are damaged")
+            raise MetaDamaged(f"the counters of queue {number} of its outbox are damaged")
         *counts, dead_bytes = _QUEUE.unpack_from(packed)
         return cls(packed[_QUEUE.size :], number, counts, dead_bytes)
 

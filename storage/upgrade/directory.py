@@ -104,7 +104,10 @@ def upgrade(data: Path, *, keyring: Keyring | None, seal_topics: bool = False, s
     file.with_name(f"{file.name}-lock").unlink(missing_ok=True)  # LMDB's readers of the old file
     rename(workspace / VERIFIED, file)
     shutil.rmtree(workspace)
-    step(f"done; delete the old database in {kept or data / 'format-*'} when you will not go back")
+    step(
+        f"done; delete the old database in {kept or data / 'format-*'} when you no longer need to "
+        "downgrade"
+    )
 
 
 def why_new_generation(old: OldStore, data: Path) -> str:

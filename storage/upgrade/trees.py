@@ -60,7 +60,7 @@ class _SqliteTrees:
         if self._execute(
             "SELECT 1 FROM sqlite_schema WHERE sql NOT LIKE 'CREATE TABLE%'"
         ).fetchone():
-            raise Damaged("its schema is not ours")
+            raise Damaged("its schema is not that of amqtt-durable")
         numbered = "SELECT name FROM sqlite_schema WHERE sql LIKE '%(k INTEGER PRIMARY KEY%'"
         self._numbered = {name for (name,) in self._execute(numbered)}
         """The tables whose keys are integers. Such a key stands for a u64."""

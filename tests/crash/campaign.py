@@ -218,7 +218,7 @@ class Campaign:
         try:
             problems = await store.check()
             minted = opened.minted if opened.minted not in ("created", "") else ""
-            if minted == "sidecar missing" and opened.log.head == 0:
+            if minted == "the identity file is missing" and opened.log.head == 0:
                 minted = ""  # the first start crashed before it served any client
             for problem in [*problems, f"a new generation: {minted}"] if minted else problems:
                 self.facts.fail("damaged-store", problem)

@@ -150,7 +150,7 @@ def test_a_session_of_another_generation_resumes_unchecked_only_once(
         s.stop()
         change(s.files)
         s.start()
-        assert s.logged("database generation", "minted") == 2
+        assert s.logged("new database generation") == 2
         assert device.connect().session_present is True
         s.counted(rebound=1, resumed=0)
         assert s.logged("'dev'", "is of generation", "unchecked client=") == 1
@@ -197,7 +197,7 @@ def test_an_older_copy_of_the_data_is_another_generation(
         s.publish("a", *numbered(6, 10))
         s.stop().restore(copy)
         s.start()
-        assert s.logged("minted", "restored from a backup") == 1
+        assert s.logged("new database generation", "restored from a backup") == 1
         assert newcomer.connect().session_present is False  # the copy lacks this session
         assert device.connect().session_present is (choice == "resume")
         assert device.texts(5 if choice == "resume" else 0) == (

@@ -203,11 +203,11 @@ async def test_an_outage_of_the_key_server_is_never_a_bad_password(outage):
         assert await answer(broker, token("EdDSA"), version=4) == 3
         assert await answer(broker, token()) == 0
         await known.quiet()
-        assert await health_of_tokens() == ("warning", "the keys cannot be read again")
+        assert await health_of_tokens() == ("warning", "the keys cannot be reloaded")
         server.body, server.status = jwks("ES256", "EdDSA"), 200
         while (reason := await answer(broker, token("EdDSA"))) != 0:
             assert reason == 0x88
-        assert await health_of_tokens() == ("ok", "the keys for tokens are read")
+        assert await health_of_tokens() == ("ok", "the keys for tokens are loaded")
 
 
 async def health_of_tokens():

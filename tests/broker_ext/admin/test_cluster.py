@@ -71,7 +71,7 @@ async def test_an_owner_that_cannot_write_is_not_ready(broker: Broker, tmp_path:
     cluster = broker.core.cluster = FakeCluster()
     async with admin_listener_of(broker, tmp_path) as operator:
         assert (await operator.ask("GET", "/health/ready"))[0] == 200
-        cluster.trouble = "the log takes no records"
+        cluster.trouble = "the log does not accept writes"
         assert (await operator.ask("GET", "/health/ready"))[0] == 503
         assert (await operator.call("history"))[1]["result"]["writing"] is False
 

@@ -170,7 +170,7 @@ async def test_on_a_stuck_log_qos0_flows_health_fails_and_a_node_stops(tmp_path:
         await until(lambda: "owns the sessions" in log.read_text(), timeout_s=60)
         for number in range(2):
             nodes.engine.kill(number)
-        await until(lambda: "the log takes no records" in log.read_text(), timeout_s=120)
+        await until(lambda: "the log does not accept writes" in log.read_text(), timeout_s=120)
         for name, expected in ((b"first", [b"first"]), (b"second", [b"first", b"second"])):
             streams = await open_connection(nodes.ports[nodes._owner])
             client = Client(cast("Broker", None), *streams)
@@ -184,7 +184,7 @@ async def test_on_a_stuck_log_qos0_flows_health_fails_and_a_node_stops(tmp_path:
             aiohttp.ClientSession() as session,
             session.get(dashboard + "/health/ready") as ready,
         ):
-            assert (ready.status, "takes no records" in await ready.text()) == (503, True)
+            assert (ready.status, "does not accept writes" in await ready.text()) == (503, True)
         nodes.engine.kill(2)
         nodes.send(signal.SIGTERM)
         assert await nodes.died(20)

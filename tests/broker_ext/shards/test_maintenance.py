@@ -64,7 +64,7 @@ async def test_a_backup_of_running_shards_restores_all_but_the_log(tmp_path, dat
         async with alone(data / "shard-0"), alone(data / "shard-1"):
             said = await command("backup", "--data", data, backup)
             assert "is in use" in await command("restore", backup, "--data", data, code=1)
-    assert said.count("the copy is sound\n") == 2
+    assert said.count("the copy is intact\n") == 2
     assert asked == ["shard-0", "shard-1"]
     assert "not an empty directory" in await command("backup", "--data", data, backup, code=1)
     await command("check", "--data", backup)
@@ -265,7 +265,7 @@ async def test_check_continues_after_a_shard_without_a_store(data):
     (data / "shard-0" / "history.sqlite").unlink()
     said = await command("check", "--data", data, code=1)
     assert "shard-0: there is no database" in said
-    assert "shard-1: sound" in said
+    assert "shard-1: intact" in said
 
 
 async def test_migrate_converts_the_remaining_shards_in_place(tmp_path, data):

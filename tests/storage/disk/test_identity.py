@@ -32,12 +32,15 @@ SIDECAR = Sidecar("d" * 32, "a" * 32, 7, 100, "machine", "/data/history.mdb", 42
         (replace(SIDECAR, head=99), ""),
         (replace(SIDECAR, boot=6), ""),  # a crash between the commit and the sidecar
         (replace(SIDECAR, machine=""), ""),
-        (None, "sidecar missing"),
+        (None, "the identity file is missing"),
         (replace(SIDECAR, db_id="e" * 32), "replaced"),
         (replace(SIDECAR, generation="b" * 32), "replaced"),
-        (replace(SIDECAR, boot=8), "restored from a backup: boot 7, the sidecar says 8"),
-        (replace(SIDECAR, boot=5), "sidecar is old"),
-        (replace(SIDECAR, head=101), "restored from a backup: head 100, the sidecar says 101"),
+        (replace(SIDECAR, boot=8), "restored from a backup: boot 7, the identity file says 8"),
+        (replace(SIDECAR, boot=5), "outdated identity file"),
+        (
+            replace(SIDECAR, head=101),
+            "restored from a backup: head 100, the identity file says 101",
+        ),
         (replace(SIDECAR, inode=43), "copied"),
         (replace(SIDECAR, machine="another"), "copied"),
         (replace(SIDECAR, path="/elsewhere/history.mdb"), ""),
@@ -65,7 +68,7 @@ async def test_without_its_sidecar_a_database_gets_a_new_generation_once(files: 
     await db.store.close()
     files.sidecar.unlink()
     opened = await db.reopen()
-    assert opened.minted == "sidecar missing"
+    assert opened.minted == "the identity file is missing"
     assert opened.log.db_id == first.db_id
     assert opened.log.generation != first.generation
     assert (await db.reopen()).minted == ""
@@ -78,7 +81,7 @@ async def test_a_damaged_sidecar_starts_a_new_generation(files: Files, text: str
     await db.open()
     await db.store.close()
     files.sidecar.write_text(text)
-    assert (await db.reopen()).minted == "sidecar damaged"
+    assert (await db.reopen()).minted == "the identity file is damaged"
     await db.stop()
 
 
@@ -94,7 +97,7 @@ async def test_an_older_file_put_back_in_place_is_a_restore(files: Files) -> Non
     with files.file.open("r+b") as file:  # the same inode
         file.truncate(0)
         file.write(backup.read_bytes())
-    assert (await db.reopen()).minted == "restored from a backup: boot 1, the sidecar says 2"
+    assert (await db.reopen()).minted == "restored from a backup: boot 1, the identity file says 2"
     await db.stop()
 
 
@@ -109,7 +112,7 @@ async def test_a_restored_backup_of_the_same_run_is_detected_by_its_head(files: 
     with files.file.open("r+b") as file:
         file.write(backup)
     files.sidecar.write_text(json.dumps(sidecar))
-    assert (await db.reopen()).minted == "restored from a backup: head 1, the sidecar says 2"
+    assert (await db.reopen()).minted == "restored from a backup: head 1, the identity file says 2"
     await db.stop()
 
 

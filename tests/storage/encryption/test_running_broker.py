@@ -235,7 +235,7 @@ def test_a_rekey_can_be_finished_after_a_kill(tmp_path: Path, kind: Kind, keys: 
         process.signal(signal.SIGTERM)
     keys.write_text(keys.read_text().splitlines()[0] + "\n")
     ended = ok(run("check", "--data", str(data), "--key-file", str(keys)))
-    assert "sound" in ended.out
+    assert "intact" in ended.out
     with (
         broker(data, kind, "--key-file", str(keys)) as process,
         Device(process.port, "sleeper") as c,

@@ -160,7 +160,7 @@ def counters(**values: int) -> Corruption:
         (flip(Space.STATE, 0), "state 0 is damaged"),
         (put(Space.CHORE, b"\x06" + U64.pack(1), b""), "entry 1 is marked as ended"),
         (flip(Space.OUTBOX, 9), "message 1 of the outbox is damaged"),
-        (drop(Space.OUTBOX), "the figures of queue 1 are not those of its messages"),
+        (drop(Space.OUTBOX), "the counters of queue 1 do not match its messages"),
         (row(1, has_body=1), "message 1 of the outbox: it has ended and has a body"),
         (row(2, has_body=0), "message 2 of the outbox: it is to be sent and has no body"),
         (row(2, until_ms=0), "message 2 of the outbox: it is claimed, and its times say"),
@@ -178,11 +178,14 @@ def counters(**values: int) -> Corruption:
         (drop(Space.OUTBOX_KEY), "its row of kind outbox_key is missing"),
         (
             put(Space.OUTBOX_QUEUE, b"nx", U64.pack(9)),
-            "queue 9 of the outbox has no figures",
+            "queue 9 of the outbox has no counters",
         ),
         (drop(Space.OUTBOX_QUEUE), "of the outbox is not found by its name"),
-        (put(Space.OUTBOX_QUEUE, b"q" + U64.pack(1), b"x"), "the figures of queue 1 of its outbox"),
-        (drop(Space.OUTBOX_QUEUE, last=True), "queue 2 of the outbox has no figures"),
+        (
+            put(Space.OUTBOX_QUEUE, b"q" + U64.pack(1), b"x"),
+            "the counters of queue 1 of its outbox",
+        ),
+        (drop(Space.OUTBOX_QUEUE, last=True), "queue 2 of the outbox has no counters"),
         (flip(Space.AUDIT, 5), "audit record 1 is damaged"),
     ],
 )

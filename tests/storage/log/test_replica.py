@@ -184,7 +184,7 @@ async def test_a_commit_waits_until_the_log_answers(hosts: list[Host]) -> None:
     writing = asyncio.ensure_future(one.database.append(message()))
     await until(lambda: one.replica._is_appending)
     one.clock.advance(ms=2000)
-    await until(lambda: one.replica.trouble == "the log takes no records")
+    await until(lambda: one.replica.trouble == "the log does not accept writes")
     assert not writing.done()
     one.member.is_cut = False
     assert len(await writing) == 1
@@ -207,7 +207,7 @@ async def test_an_owner_steps_down_if_its_disk_fails_after_the_log_append(
         await one.database.append(message())
     # Otherwise a client would be refused a change that the next owner applies.
     assert not one.replica.owns
-    with pytest.raises(LeadershipLost, match="did not take what the log has"):
+    with pytest.raises(LeadershipLost, match="could not apply the records of the log"):
         await one.database.append(message(b"another"))
     assert (await two.take_over()).log.head == 1
     await one.stop()
@@ -243,7 +243,7 @@ async def test_records_of_a_newer_version_are_refused(
     await two.stop()
     monkeypatch.setattr(records, "FORMAT", 3)
     await one.database.append(message())
-    with pytest.raises(StoreUnusable, match="has format 3, and it knows 2"):
+    with pytest.raises(StoreUnusable, match="has format 3, and this node reads up to format 2"):
         await two.start()
 
 
@@ -340,7 +340,7 @@ async def test_a_node_with_another_store_is_refused(hosts: list[Host], tmp_path:
     await other.take_over()
     await other.stop()
     other.shared = hosts[0].shared
-    with pytest.raises(ReplicaMismatch, match="has another record 1"):
+    with pytest.raises(ReplicaMismatch, match="record 1 of the log differs"):
         await other.start()
 
 

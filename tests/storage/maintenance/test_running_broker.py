@@ -83,7 +83,7 @@ def test_a_backup_under_load_is_consistent_and_does_not_stop_the_broker(
             acked_before = flood.acked
             target = tmp_path / f"backup-{number}"
             ended = ok(run("backup", str(target), "--data", str(data)))
-            assert "the copy is sound" in ended.out
+            assert "the copy is intact" in ended.out
             acked_after = flood.acked
             assert acked_after > acked_before, "the broker went on meanwhile"
             head = json.loads((target / MANIFEST).read_text())["head"]
@@ -96,7 +96,7 @@ def test_a_backup_under_load_is_consistent_and_does_not_stop_the_broker(
         assert process.signal(signal.SIGTERM) == 0
         lines = process.err.read().splitlines()
         warnings = [
-            line for line in lines if " INFO " not in line and "minted: created" not in line
+            line for line in lines if " INFO " not in line and not line.endswith(": created")
         ]
         assert warnings == []
     for number, head in enumerate(heads):
@@ -168,7 +168,7 @@ def test_a_restore_resumes_backed_up_sessions_unless_they_are_ahead_of_the_histo
         )
     refused = run("restore", str(backup), "--data", str(data))
     assert refused.code == 1
-    assert "--force sets it aside" in refused.err
+    assert "--force moves that database" in refused.err
     ok(run("restore", str(backup), "--data", str(data), "--force"))
     (kept,) = data.glob("replaced-*")
     move_ahead(data, kind, b"ahead")
@@ -273,7 +273,7 @@ def test_after_a_repair_only_sessions_that_lost_messages_are_reset(
         refused = run("check", "--data", str(data))
         assert refused.code == 1
         assert "take a backup of it and check that" in refused.err
-    assert ok(run("check", "--data", str(data))).out.startswith(f"{kind} store in {data}: sound")
+    assert ok(run("check", "--data", str(data))).out.startswith(f"{kind} store in {data}: intact")
     files.flip_block(1, -1)
     ended = run("check", "--data", str(data))
     assert ended.code == 1

@@ -170,7 +170,7 @@ async def test_restore_refuses_a_store_that_is_there_and_one_that_is_in_use(file
     await populate(files)
     back_up(files.data, files.path / "backup", now_ms=5)
     kept = tree(files.data)
-    with pytest.raises(StoreUnusable, match="--force sets it aside"):
+    with pytest.raises(StoreUnusable, match="--force moves that database"):
         restore(files.path / "backup", files.data, keep_in=None)
     assert tree(files.data) == kept
     store = files.store()
@@ -421,11 +421,11 @@ async def test_a_missing_or_old_sidecar_makes_a_new_generation_and_check_says_so
     before = await populate(files)
     old = files.sidecar.read_bytes()
     files.sidecar.unlink()
-    assert inspect(files.data).mints == "sidecar missing"
+    assert inspect(files.data).mints == "the identity file is missing"
     second = await files.opened()
     assert second.log.generation != before.log[1]
     files.sidecar.write_bytes(old)
-    assert "sidecar" in inspect(files.data).mints
+    assert "identity file" in inspect(files.data).mints
     third = await files.opened()
     assert third.log.generation != second.log.generation
     sidecar = Sidecar.read(files.sidecar)
