@@ -202,8 +202,8 @@ class AclFile:
         try:
             self.acl = await asyncio.to_thread(read_acl, self._file)
         except ValueError as error:
-            raise ValueError(f"{error}; its rules stay as they were") from None
-        log.info("%s is read again", self._file)
+            raise ValueError(f"{error}; the previous rules stay in force") from None
+        log.info("%s was reloaded", self._file)
 
 
 def read_acl(file: Path) -> Acl:

@@ -182,9 +182,9 @@ class PasswordFile:
             self._use(*await asyncio.to_thread(_read, self.path, self._hashes, refuse))
         except ValueError as error:
             self._seen = stamp
-            raise ValueError(f"{error}; its users stay as they were") from None
+            raise ValueError(f"{error}; the previous users stay in force") from None
         self._seen = stamp  # set only after reading, because the waiting login may be cancelled
-        log.info("%s is read again: it has %d users", self.path, len(self.users))
+        log.info("%s was reloaded: it has %d users", self.path, len(self.users))
         if self.problems:
             log.warning("%s", self.problems[0])
 

@@ -233,7 +233,7 @@ class SigningKeys:
         try:
             self._use(self._read_file())
         except ValueError as error:
-            raise ValueError(f"{error}; its keys stay as they were") from None
+            raise ValueError(f"{error}; the previous keys stay in force") from None
 
     async def _follow(self) -> None:
         retry_s = PAUSE_S
@@ -256,7 +256,7 @@ class SigningKeys:
 
     def _use(self, keys: tuple[SigningKey, ...]) -> None:
         if self.failure or keys != self.current:
-            log.info("keys of %s are read: there are %d", self._options.issuer, len(keys))
+            log.info("loaded the signing keys of %s: %d key(s)", self._options.issuer, len(keys))
         before, self.current, self.failure = self.current, keys, ""
         if not all(map(self.has, before)):
             self._on_withdrawn()

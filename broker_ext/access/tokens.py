@@ -27,7 +27,7 @@ _EXPIRED: Final = "the token has expired"
 _FAULTS: Final[dict[type[jwt.PyJWTError], str]] = {
     jwt.ExpiredSignatureError: _EXPIRED,
     jwt.ImmatureSignatureError: "the token is not valid yet, or the broker's clock is behind",
-    jwt.InvalidIssuerError: "the token is of another issuer",
+    jwt.InvalidIssuerError: "the token is from another issuer",
 }
 
 

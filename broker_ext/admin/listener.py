@@ -124,7 +124,7 @@ def _listen(bind: BindAddress, reserved: Collection[int]) -> socket.socket:
             is_denied = IS_WINDOWS and isinstance(error, PermissionError)
             if error.errno != errno.EADDRINUSE and not is_denied:
                 raise
-        log.warning("port %d is taken: the dashboard tries the next one", port)
+        log.warning("port %d is in use: the dashboard tries the next port", port)
     return listen(0)
 
 

@@ -56,7 +56,7 @@ COUNTERS: Final = {
     "expired": "Sessions that expired.",
     "gaps": "Gaps in the history that sessions skipped.",
     "fenced": "Writes refused because another connection owns the session.",
-    "claims_not_held": "Writes refused because another claim has the delivery.",
+    "claims_not_held": "Writes refused because the delivery was reassigned.",
     "dead_letters_deleted": "Dead letters deleted because there were too many.",
     "pruned_blocks": "Blocks of the history that were deleted.",
     "wills": "Wills that were published.",
@@ -67,7 +67,7 @@ LABELLED: Final = {
     ("dropped", "reason", "Accepted messages that did not reach a subscriber."): {
         reason.value: reason.name.lower() for reason in DropReason
     },
-    ("refused", "reason", "Messages that were not taken from a publisher, or not retained."): {
+    ("refused", "reason", "Published messages that were not accepted, or not retained."): {
         "refused_quota": "quota",
         "refused_retained": "retained_full",
         "refused_topics": "topic_too_long",
@@ -95,10 +95,10 @@ sees no increase in a series that first appears with the value 1.
 
 SINKS: Final = {
     "done": "Messages that a sink delivered.",
-    "retried": "Attempts of a sink that failed and are made again.",
+    "retried": "Failed attempts of a sink that are retried.",
     "dead": "Messages of a sink that became dead letters.",
-    "expired": "Messages of a sink that expired first.",
-    "resets": "Times that a sink lost its place in the history.",
+    "expired": "Messages of a sink that expired before delivery.",
+    "resets": "Times that a sink lost its position in the history.",
     "gaps": "Gaps in the history that a sink skipped.",
 }
 """The help text of each counter of ``SinkFigures``."""
@@ -107,7 +107,7 @@ BRIDGES: Final = {
     "sent": "Messages that a bridge delivered to the remote broker.",
     "received": "Messages that a bridge received from the remote broker.",
     "dead": "Messages of a bridge that became dead letters.",
-    "unmatched": "Messages from the remote broker that no pattern of the bridge takes.",
+    "unmatched": "Messages from the remote broker that match no pattern of the bridge.",
     "connects": "Connections of a bridge that the remote broker accepted.",
     "sessions_lost": "Times that the remote broker could not resume the session of a bridge.",
     "ack_timeouts": "Times that a message of a bridge was not acknowledged in time.",
@@ -325,7 +325,7 @@ def _gauges(broker: Broker, log: LogState) -> Iterator[Metric]:
         ("history_bytes", "Size of the history.", log.bytes),
         (
             "history_max_bytes",
-            "Size that the history may have; 0 = any.",
+            "Maximum size of the history; 0 means no limit.",
             broker.retention.compaction.bytes_max,
         ),
         ("history_messages", "Messages in the history.", log.messages),

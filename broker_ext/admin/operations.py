@@ -189,7 +189,7 @@ async def _ask_owner(nodes: Cluster, call: ForwardedCall, *, writes: bool) -> Re
         return await forward(nodes, call)
     except OwnerUnreachable as failure:
         if failure.was_asked and writes:
-            return error(503, f"node {owner} has not answered, but may have carried it out")
+            return error(503, f"node {owner} has not answered, but may have executed the request")
         return error(421, f"node {owner} owns the sessions, and does not answer this node")
 
 

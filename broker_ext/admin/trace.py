@@ -121,15 +121,15 @@ class _TracedEntry(NamedTuple):
     def _doubt(self, client_id: bytes) -> str:
         """Return why a consumer that is past the message may have missed the message, or ""."""
         if (reason := self.dropped.get(b"")) is not None:
-            return f"those who were behind it have dropped it: {reason}"
+            return f"it was dropped for subscribers that had not received it yet: {reason}"
         if client_id in self.denied:
             return "its ACL denies the topic now"
         if self.given_up and (self.given_up in self.counted or not self.is_counted):
             return f"the message is {self.given_up}"
         if self.is_unreported:
-            return "it may have a drop whose receipt is not published"
+            return "it may have been dropped without a receipt so far"
         if self.forgotten:
-            return f"so old a drop ({', '.join(self.forgotten)}) is forgotten"
+            return f"drops of this age ({', '.join(self.forgotten)}) are no longer remembered"
         return ""
 
 
@@ -171,7 +171,7 @@ async def _trace_with_copies(
             refusals.append(refusal)
             continue
         for row in traces[-1]["subscribers"] if prefix else ():
-            row["why"] = f"the newest that this shard was assigned is {offset}: {row['why']}"
+            row["why"] = f"the newest message assigned to this shard is {offset}: {row['why']}"
     if not traces:
         raise refusals[0]
     return joined(traces, traces[0]["message"], limit)
@@ -506,7 +506,9 @@ async def _outcome_for(
         subscriptions = at_cursor(snapshot.subscriptions, max(snapshot.consumer.cursor, position))
         matching = [one for one in subscriptions if matches(one.filter, traced.topic)]
         if not addressed(matching, offset, is_own=False):
-            why = "its subscription is newer, and one that it has removed would leave no trace"
+            why = (
+                "its subscription is newer than the message; removed subscriptions are not recorded"
+            )
             return _TracedOutcome("not subscribed then", why)
         positions = [one.from_offset for one in addressed(matching, offset, is_own=is_own)]
         if not positions:

@@ -275,7 +275,11 @@ class Bridge:
         report = f"{self.address} refuses {lacking}"
         if report not in self._reported:
             self._reported.add(report)
-            log.warning("bridge %r: %s, so the bridge does without", self.options.name, report)
+            log.warning(
+                "bridge %r: %s, so the bridge connects without that feature",
+                self.options.name,
+                report,
+            )
 
     # ------------------------------------------------------------------------ a connection
 

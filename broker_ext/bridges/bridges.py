@@ -33,7 +33,7 @@ def reload_diallers(diallers: Iterable[Dialler]) -> list[str]:
         try:
             dialler.read_files()
         except ValueError as error:
-            failures.append(f"{error}; the bridge keeps what it had")
+            failures.append(f"{error}; the bridge keeps its previous credentials and certificates")
     return failures
 
 

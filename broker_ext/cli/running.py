@@ -216,7 +216,7 @@ def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None)
             await broker.plugins_manager.close()
 
     who_can_connect = asyncio.run(make())
-    typer.echo(f"the configuration is sound: {_summary(described or config)}")
+    typer.echo(f"the configuration is valid: {_summary(described or config)}")
     for line in who_can_connect:
         typer.echo(line)
 

@@ -84,7 +84,7 @@ def cells(row: dict[str, Any]) -> tuple[str, ...]:
 def notes(row: dict[str, Any]) -> Iterator[str]:
     """Yield what is wrong with a shard."""
     if row["trouble"]:
-        yield f"Shard {row['number']} cannot be asked: {escaped(row['trouble'])}."
+        yield f"Shard {row['number']} cannot be reached: {escaped(row['trouble'])}."
     if row["pins_log"]:
         yield f"Shard {row['number']} pins the shared log."
 

@@ -249,8 +249,8 @@ class ClusterNode:
             except StoreUnavailable as error:
                 if not has_warned:
                     log.warning(
-                        "the log's size and age are not applied (%s); if this lasts, check that"
-                        " NATS has the room, and allows STREAM.UPDATE and STREAM.PURGE",
+                        "the log's size and age are not applied (%s); if this lasts, check that "
+                        "NATS has enough storage, and allows STREAM.UPDATE and STREAM.PURGE",
                         error,
                     )
                 has_warned = True

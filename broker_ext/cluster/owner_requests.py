@@ -59,5 +59,5 @@ def _framed(content: bytes) -> bytes:
 async def _read(reader: asyncio.StreamReader, bytes_max: int) -> bytes:
     length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
     if length > bytes_max:
-        raise ConnectionError("it sends too much")
+        raise ConnectionError("the peer's message is too large")
     return await reader.readexactly(length)

@@ -112,7 +112,7 @@ class PeerListener:
         self, key: bytes, handlers: Mapping[int, Handler], caller: socket.socket
     ) -> None:
         if self._unauthenticated.locked():
-            raise ConnectionError("too many others have not shown the key")
+            raise ConnectionError("too many unauthenticated connections")
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
         transport = None
@@ -122,10 +122,10 @@ class PeerListener:
                     lambda: protocol, caller, ssl=self._tls
                 )
                 if await reader.read(1) != bytes((VERSION,)):
-                    raise ConnectionError("it speaks another version")
+                    raise ConnectionError("the peer uses another protocol version")
                 greeting = await reader.readexactly(1 + len(key))
             if greeting[0] not in handlers or not hmac.compare_digest(greeting[1:], key):
-                raise ConnectionError("it does not have the key")
+                raise ConnectionError("the peer is not authenticated")
             writer = asyncio.StreamWriter(transport, protocol, reader, loop)
             writer.write(bytes((VERSION,)))
             await handlers[greeting[0]](reader, writer)

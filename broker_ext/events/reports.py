@@ -324,7 +324,7 @@ class Reports:
                 try:
                     await self._publish_next()
                 except StoreError as error:
-                    log.debug("receipts are put off: %s", error)  # the committer logs it
+                    log.debug("receipts are postponed: %s", error)  # the committer logs it
                     if self._committer.full:
                         with suppress(StoreError):  # the next attempt finds the backlogs again
                             await self.give_up_backlogs(DISK_FULL)

@@ -74,8 +74,7 @@ async def expire_unconfigured(router: Router, prefix: bytes, names: Container[st
             continue
         await committer.apply(Detach(stored.id, incarnation, committer.clock.now_ms()))
         log.warning(
-            "%s %r is no longer configured; its position is kept for %d days, and the history "
-            "behind it as long",
+            "%s %r is no longer configured; its position and its backlog are kept for %d days",
             kind,
             name,
             UNUSED_S // 86_400,

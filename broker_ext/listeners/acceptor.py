@@ -205,7 +205,7 @@ class Acceptor:
         except (OSError, asyncio.CancelledError):  # the client left, or the acceptor closed
             client.close()
         except Exception:
-            log.critical("a client could not be taken", exc_info=True)
+            log.critical("a connection could not be accepted", exc_info=True)
             client.close()
         finally:
             del self._tasks[client]

@@ -289,7 +289,7 @@ class AccessControl:
             except ValueError as error:
                 failures.append(f"listener {name!r} keeps its certificate: {error}")
             else:
-                log.info("listener %r has read its certificate again", name)
+                log.info("listener %r has reloaded its certificate", name)
         self._warn_of_expiry()
         files: list[PasswordFile | AclFile | DeniedUsersFile] = [
             *self.password_files,

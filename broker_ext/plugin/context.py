@@ -387,4 +387,4 @@ def _check(topic: str, qos: int) -> None:
     if len(topic.encode()) > STRING_BYTES_MAX:
         raise ValueError("the topic name exceeds MQTT's limit of 65,535 bytes")
     if qos not in (0, 1, 2):
-        raise ValueError(f"QoS {qos!r} is none")
+        raise ValueError(f"QoS {qos!r} is not 0, 1 or 2")

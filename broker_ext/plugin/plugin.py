@@ -634,10 +634,10 @@ class DurableSessionPlugin(BasePlugin[Any]):
         try:
             key_id, *_ = await self._rekeying.read_keys()
         except StoreError as error:
-            log.error("messages are sealed as before: %s", error)  # noqa: TRY400 - it says it all
+            log.error("messages are still encrypted with the previous key: %s", error)  # noqa: TRY400 - it says it all
             failures.append(f"the encryption keys stay as they were: {error}")
         else:
-            log.info("the keys are read again; new messages are sealed with key %r", key_id)
+            log.info("the keys were reloaded; new messages are encrypted with key %r", key_id)
         return failures
 
     async def on_broker_pre_shutdown(self) -> None:

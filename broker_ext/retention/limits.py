@@ -142,7 +142,7 @@ class Retention:
             try:
                 await work()
             except StoreError as error:
-                log.debug("%s is put off: %s", name, error)  # the committer logs it
+                log.debug("%s is postponed: %s", name, error)  # the committer logs it
             finally:
                 self._running.discard(name)
 

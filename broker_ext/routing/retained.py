@@ -299,9 +299,9 @@ class RetainedStore:
         # An operator who has disabled retained messages needs no reminder.
         self._next_warning_s = now_s + WARNING_INTERVAL_S if self.messages_max else math.inf
         log.warning(
-            "retained messages are full (%d messages, %d bytes): new ones are refused with MQTT 5, "
-            "and otherwise delivered but not retained; raise max_retained_messages or "
-            "max_retained_bytes",
+            "the limit of retained messages is reached (%d messages, %d bytes): new ones are "
+            "refused with MQTT 5, and otherwise delivered but not retained; raise "
+            "max_retained_messages or max_retained_bytes",
             len(self),
             self.bytes,
         )

@@ -253,7 +253,7 @@ class FollowerSubscription:
             log.warning("%r cannot resume: %s", self, error)
             self._disconnect(Reason.IMPLEMENTATION_SPECIFIC_ERROR, reason_string_for(error))
         except StoreError as error:
-            log.warning("%r: cannot read (%s); closing", self, error)
+            log.warning("%r: cannot read the history (%s); closing the connection", self, error)
             self._disconnect(Reason.UNSPECIFIED_ERROR, ReasonString(b"the store does not answer"))
 
     def _disconnect(self, reason: Reason, reason_string: ReasonString) -> None:

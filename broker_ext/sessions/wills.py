@@ -345,7 +345,11 @@ class Wills:
     async def _is_permitted(self, will: Will, session: Session | None) -> bool | None:
         """Return whether the client may publish to its will's topic, or None if undecided."""
         if will.message.topic.startswith(b"$"):
-            log.info("the will of %r is for a topic of the broker", will.client_id)
+            log.info(
+                "the will of %r is not published: topics that begin with $ are reserved for the "
+                "broker",
+                will.client_id,
+            )
             return False
         permits = self.permits
         if permits is None:

@@ -143,8 +143,8 @@ def check_layout(data: Path, count: int, *, is_replica: bool = False) -> ShardsM
     if manifest.count != count:
         raise _refusal(
             data,
-            f"it has {manifest.count} shards, not {count}: serve it with `--shards"
-            f" {manifest.count}`, or make more of them with `amqtt-durable split`",
+            f"it has {manifest.count} shards, not {count}: serve it with `--shards "
+            f"{manifest.count}`, or add shards with `amqtt-durable split`",
         )
     for index in range(count):
         _check_shard(data, manifest, index, is_replica=is_replica)

@@ -162,7 +162,7 @@ class Shard:
             raise StoreUnavailable("its client has connected again meanwhile")
         is_crowded = self._committer.reserved_bytes > self._committer.bytes_max
         if self._has_events and is_crowded and self._writer.is_stuck:  # events would pile up
-            raise StoreUnavailable("the shared log takes no events")
+            raise StoreUnavailable("the shared log does not accept events")
         if not connect.clean_start:
             await self._started.monitor.confirm()
 

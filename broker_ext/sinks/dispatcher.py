@@ -516,7 +516,12 @@ class Dispatcher:
         metrics, body = self._metrics, message.message
         assert body is not None, "a claimed message has a body"
         if not isinstance(state, State):
-            log.warning("sink %r: message %d is not settled: %s", self.name, message.id, state)
+            log.warning(
+                "sink %r: the outcome of message %d was not stored: %s",
+                self.name,
+                message.id,
+                state,
+            )
             metrics.lost += 1
             return
         if state is State.DONE:

@@ -211,7 +211,7 @@ class Sink:
                 self._has_skipped_qos0 = True
                 can_take = isinstance(self.settings, WebhookSettings)
                 log.warning(
-                    "sink %r skips a message with QoS 0 on %r, like all that follow; "
+                    "sink %r skips a message with QoS 0 on %r, and does not log further skips; "
                     "publish with QoS 1, or %s",
                     self.name,
                     text_of(entry.topic),
@@ -256,7 +256,9 @@ class Sink:
     def failed(self, error: BaseException) -> None:
         """Try again later: the store could not be read or written."""
         if isinstance(error, Fenced):
-            log.error("sink %r: another broker runs it, so this one stops it", self.name)
+            log.error(
+                "sink %r: another broker runs the sink, so this broker stops the sink", self.name
+            )
             self.record.close()
         elif isinstance(error, StoreError):  # the committer logs it
             log.debug("sink %r waits: %s", self.name, error)
@@ -378,7 +380,8 @@ class Sink:
         begin = min(max(wanted, floor), head)
         if begin != wanted:
             log.warning(
-                "sink %r: the history is from %d to %d; it begins at %d instead of %d",
+                "sink %r: the history has the offsets %d to %d; the sink starts at %d instead of "
+                "%d",
                 self.name,
                 floor,
                 head,

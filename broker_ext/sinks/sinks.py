@@ -51,9 +51,11 @@ def reload_senders(senders: Mapping[str, Destination]) -> dict[str, str]:
         try:
             sender.read_files()
         except ValueError as error:
-            failures[name] = f"sink {name!r} keeps what it had: {error}"
+            failures[name] = (
+                f"sink {name!r} keeps its previous credentials and certificates: {error}"
+            )
         else:
-            log.info("sink %r has read its files again", name)
+            log.info("sink %r has reloaded its files", name)
     return failures
 
 

@@ -114,10 +114,10 @@ def signing_key(line: bytes) -> bytes:
             key = base64.b64decode(line.removeprefix(b"whsec_"), validate=True)
         except binascii.Error:
             raise ValueError(
-                "secret_file: a secret that begins with whsec_ goes on with base64"
+                "secret_file: a secret that begins with whsec_ must continue in base64"
             ) from None
     if len(key) < SECRET_BYTES_MIN:
-        raise ValueError(f"secret_file: a secret has {SECRET_BYTES_MIN} bytes or more")
+        raise ValueError(f"secret_file: a secret must have at least {SECRET_BYTES_MIN} bytes")
     return key
 
 

@@ -18,7 +18,7 @@ from broker_ext.admin.health import Check
 from broker_ext.admin.shards import ShardReport, ShardRow
 from broker_ext.retention.urgent_sessions import NEAR
 
-NO_CHECKS: Final = Check("process", "failing", "its checks do not answer")._asdict()
+NO_CHECKS: Final = Check("process", "failing", "its health checks do not answer")._asdict()
 
 
 class HealthOfShards:
@@ -72,7 +72,7 @@ def _shards(rows: Sequence[ShardRow]) -> Check:
 
 def _sentence(row: ShardRow) -> str:
     if row["state"] == "up":
-        return f"shard {row['number']} cannot be asked: {row['trouble']}"
+        return f"shard {row['number']} cannot be reached: {row['trouble']}"
     return f"shard {row['number']} is {row['state']}"
 
 
@@ -82,5 +82,5 @@ def _shared_log(report: ShardReport) -> Check:
     if log["trouble"]:
         return Check("shared log", "failing", "; ".join([log["trouble"], *pinning]))
     share = log["bytes"] / log["bytes_max"] if log["bytes_max"] else 0
-    reason = "; ".join([f"the log takes {share:.0%} of log_max_bytes", *pinning])
+    reason = "; ".join([f"the log uses {share:.0%} of log_max_bytes", *pinning])
     return Check("shared log", "warning" if pinning or share >= NEAR else "ok", reason)

@@ -27,8 +27,14 @@ STATES: Final = get_args(get_type_hints(ShardRow)["state"])
 GAUGES: Final[dict[str, tuple[str, Callable[[ShardRow], float]]]] = {
     "shard_up": ("1 while a shard is up, else 0.", lambda row: row["state"] == "up"),
     "shard_load_ratio": ("The share of one core that a shard uses.", lambda row: row["load"]),
-    "shard_lag_records": ("Records of the shared log that are not read.", lambda row: row["lag"]),
-    "shard_lag_seconds": ("Age of the oldest record that is not read.", lambda row: row["lag_s"]),
+    "shard_lag_records": (
+        "Records of the shared log that a shard has not read yet.",
+        lambda row: row["lag"],
+    ),
+    "shard_lag_seconds": (
+        "Age of the oldest record that a shard has not read yet.",
+        lambda row: row["lag_s"],
+    ),
     "shard_pins_log": (
         "1 while the shared log cannot be trimmed because of a shard, else 0.",
         lambda row: row["pins_log"],
@@ -112,7 +118,11 @@ def _states(report: ShardReport) -> Iterator[Metric]:
     log = report["log"]
     for name, meaning, value in (
         ("shared_log_bytes", "Size of the shared log.", log["bytes"]),
-        ("shared_log_max_bytes", "Size that the shared log may have.", log["bytes_max"]),
-        ("shared_log_writes", "1 while the shared log takes messages, else 0.", not log["trouble"]),
+        ("shared_log_max_bytes", "Maximum size of the shared log.", log["bytes_max"]),
+        (
+            "shared_log_writes",
+            "1 while the shared log accepts messages, else 0.",
+            not log["trouble"],
+        ),
     ):
         yield GaugeMetricFamily(PREFIX + name, meaning, value=value)

@@ -48,6 +48,6 @@ export function Shards({ shards, log }) {
             <td class="loss">${[one.pins_log && "pins the log", one.trouble].filter(Boolean).join("; ")}</td>
           </tr>`)}</tbody>
       </table>
-      ${log.bytes_max > 0 && html`<p class="soft">The shared log takes ${size(log.bytes)} of ${size(log.bytes_max)}.</p>`}
+      ${log.bytes_max > 0 && html`<p class="soft">The shared log uses ${size(log.bytes)} of ${size(log.bytes_max)}.</p>`}
     </section>`;
 }

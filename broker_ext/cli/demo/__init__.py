@@ -104,7 +104,7 @@ def run(
         out.print("", shown(facts, title), sep="\n")
         code = BROKEN if facts.broken() else 0
     except (DemoFailed, CannotOperate) as error:
-        err.print(f"The demo could not be carried out: {error}", highlight=False, markup=False)
+        err.print(f"The demo could not run: {error}", highlight=False, markup=False)
         code = NOT_CARRIED_OUT
     finally:
         if code:
@@ -280,7 +280,7 @@ class DemoScenario:
         end_s = time.monotonic() + CONNECT_S
         while not until():
             if time.monotonic() > end_s:
-                raise DemoFailed(f"waited in vain for {what}")
+                raise DemoFailed(f"timed out waiting for {what}")
             time.sleep(0.005)
 
     def _settle(self, left: Callable[[], int], quiet_s: float = QUIET_S) -> None:

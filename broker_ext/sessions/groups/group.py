@@ -630,7 +630,9 @@ class Group:
     def failed(self, error: Exception) -> None:
         """Log that the history could not be read. ``checkpoint`` tries again."""
         if isinstance(error, StoreError):
-            log.warning("group %r: cannot read (%s); later", self.name, error)
+            log.warning(
+                "group %r: cannot read the history (%s); trying again later", self.name, error
+            )
         else:
             log.error("group %r failed", self.name, exc_info=error)
 

@@ -176,7 +176,9 @@ class Groups:
     def _note_reset(self, name: bytes, reason: str, error: object) -> None:
         resets = self.metrics.resets
         resets[reason] = resets.get(reason, 0) + 1
-        log.warning("group %r begins again at the end of the history: %s", name, error or reason)
+        log.warning(
+            "group %r is reset, and starts at the head of the history: %s", name, error or reason
+        )
 
     def reload(self, group: Group) -> None:
         """Rebuild a group from its record, and end the connections of its members.

@@ -146,7 +146,7 @@ class HomeLink:
             link.close()
             raise
         if self._is_down:
-            log.info("%s takes its clients again", self._path.parent.name)
+            log.info("%s accepts its clients again", self._path.parent.name)
         self._socket, self._is_down, self._startup_grace_until_s = link, False, 0.0
         return link
 
@@ -236,7 +236,7 @@ class HandoverListener:
                 readable.clear()
                 frames.read(self._take)
         except msgspec.DecodeError as error:
-            log.warning("%s was sent something that is no client", self._path)
+            log.warning("%s received an invalid connection handover", self._path)
             raise ConnectionError from error
         finally:
             loop.remove_reader(link)

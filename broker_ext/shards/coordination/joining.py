@@ -186,9 +186,7 @@ class LogJoining:
         Raises StoreUnavailable.
         """
         member = self._member
-        await member.wait_for_shards(
-            "to get a position from one of them", self._awaited_for_position
-        )
+        await member.wait_for_shards("to provide a starting position", self._awaited_for_position)
         if donors := self._donors():
             return await member.exchange.take_from(donors[0], self._found_donor)
         # all shards were restored, so none has served on this log since

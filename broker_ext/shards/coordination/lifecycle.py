@@ -255,7 +255,7 @@ class ShardLifecycle:
         if member.broker.settings.cluster is None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(2 * HEARTBEAT_S):
-                    await member.wait_for_shards("to begin their stop", serving)
+                    await member.wait_for_shards("to begin stopping", serving)
 
     def _stopping(self) -> list[int]:
         return [
@@ -292,7 +292,7 @@ class ShardLifecycle:
             raise ValueError(f"there is no shard {shard}")
         with suppress(TimeoutError):  # after its own start, this shard has to listen for a while
             async with asyncio.timeout(SILENT_S + HEARTBEAT_S):
-                await member.wait_for_shards("to be heard", lambda: self._unheard(shard))
+                await member.wait_for_shards("to send a heartbeat", lambda: self._unheard(shard))
         if not member.watch.is_sick(shard):
             raise ValueError(f"shard {shard} is not down")
         await member.absent.give_up(shard)

@@ -96,7 +96,7 @@ class LogMonitor:
             log.error("no message is acknowledged: %s", trouble)
             self._member.broker.events.add("store_stopped", why=trouble)
         elif before and not trouble:
-            log.warning("the shared log takes messages again")
+            log.warning("the shared log accepts messages again")
             self._member.broker.events.add("store_writes")
         self._reported_trouble = trouble
 

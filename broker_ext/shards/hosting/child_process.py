@@ -264,8 +264,8 @@ async def _next_line(reader: asyncio.StreamReader) -> bytes:
 
 def _describe_exit(code: int) -> str:
     if code == RESTART:
-        return "it has asked for that"
-    return f"it was ended by signal {-code}" if code < 0 else f"it has exited with {code}"
+        return "it has requested a restart"
+    return f"it was ended by signal {-code}" if code < 0 else f"it has exited with code {code}"
 
 
 def _tether() -> Callable[[], None]:

@@ -188,7 +188,7 @@ class LocalNats:
             if not self._has_failed:
                 await asyncio.to_thread(self._keep_reserve)
             elif await asyncio.to_thread(self._finds_room):
-                server.replace("it has failed to write, and its disk has room now")
+                server.replace("it has failed to write, and its disk has free space now")
             await asyncio.sleep(LOOK_S)
 
     async def _greets(self) -> bool:
@@ -216,7 +216,9 @@ class LocalNats:
         log.log(logging.DEBUG if is_routine else logging.WARNING, "%s", text)
         if not self._has_failed and _WRITE_FAILED.search(text):
             self._has_failed = True
-            log.error("the shared log cannot be written: it goes on when its disk has room")
+            log.error(
+                "the shared log cannot be written: writing resumes when its disk has free space"
+            )
         is_fatal = level == "FTL" or text.startswith("nats-server: ")
         return ChildStatus.FAILS if is_fatal else ChildStatus.NOTHING, text
 

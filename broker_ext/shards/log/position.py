@@ -39,7 +39,7 @@ async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | N
 async def _read(store: Store, kind: StateKind[T]) -> T:
     stored = await kind.read(store)
     if stored is None:
-        reason = "its place in the shared log is damaged; restore a backup of it"
+        reason = "its position in the shared log is damaged; restore a backup of it"
         raise StoreUnusable("this shard", reason)
     return stored
 

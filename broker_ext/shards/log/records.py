@@ -153,7 +153,7 @@ def read_header(record: bytes) -> RecordHeader:
     try:
         header: RecordHeader = tuple.__new__(RecordHeader, _HEADER.unpack_from(record))
     except StructError:
-        raise ValueError("it is no record of a shard") from None
+        raise ValueError("it was not written by a shard") from None
     if not 0 < header.format <= FORMAT:
         raise ValueError(f"it has format {header.format}: a newer release has written it")
     return header

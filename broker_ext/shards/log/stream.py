@@ -37,8 +37,8 @@ READ_BYTES_MAX: Final = 1 << 20
 PUSHED_BYTES_MAX: Final = 16 << 20
 """The buffer for pushed records. Records that do not fit are dropped, and fetched later."""
 RESTORE_IT: Final = (
-    "stop the broker and restore a backup, or go on with what is left: `backup` it, and"
-    " `restore --force` that"
+    "stop the broker and restore a backup, or continue with the remaining data: run `backup`, "
+    "and then `restore --force` with that backup"
 )
 
 _EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
@@ -135,7 +135,10 @@ class SharedStream:
     def _raise_if_permanent(self, error: StoreUnavailable, bytes_max: int) -> None:
         number = error.number if isinstance(error, requests.NatsRefusal) else None
         if number in requests.NO_ROOM:
-            reason = f"NATS has no room for {bytes_max} bytes: lower `shards.log_max_bytes`"
+            reason = (
+                f"NATS does not have enough storage for {bytes_max} bytes: lower "
+                "`shards.log_max_bytes`"
+            )
             raise self.unusable(reason) from error
         if number in requests.NOT_ENABLED:
             raise self.unusable("JetStream is not enabled for this account") from error
@@ -170,7 +173,7 @@ class SharedStream:
         """Yield a sentence for each setting with which the stream loses or refuses records."""
         metadata = config.get("metadata", {})
         if _ID not in metadata:
-            yield "no shard has made it"
+            yield "it was not created by a shard"
         elif metadata.get(_COUNT) != str(count):
             yield f"it is the log of {metadata.get(_COUNT)} shards, not of {count}"
         yield from faults(config, self._own_subject, self.subjects.heartbeat)

@@ -196,7 +196,7 @@ def restore_shards(
             held.enter_context(locked(directory))
         old = [directory for directory in (data, *parts) if _has_content(directory)]
         if old and keep_as is None:
-            reason = "it holds a broker's data already; --force sets that aside and goes on"
+            reason = "it holds a broker's data already; --force moves that data to replaced-<time>"
             raise StoreUnusable(str(data), reason)
         restored = []
         for index, shard in enumerate(sources):

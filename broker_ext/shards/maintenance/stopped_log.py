@@ -46,7 +46,7 @@ def why_log_is_needed(positions: Sequence[LogPosition | None]) -> str:
         return f"its shards have stopped at different records of the shared log ({numbers})"
     if killed := [str(one.index) for one in positions if one and not one.is_stopped]:
         # a record is acknowledged before any shard has committed it
-        return f"not all shards have stopped in good order (shard {', '.join(killed)})"
+        return f"not all shards have stopped cleanly (shard {', '.join(killed)})"
     return ""
 
 

@@ -123,7 +123,7 @@ class RecordEffects:
         """End this process and return True if a newer process of the shard wrote the record."""
         is_replaced = header.mark != self.codec.mark and self.has_fenced
         if is_replaced:
-            self.on_fatal("another process writes for it")
+            self.on_fatal("another process runs as this shard")
         return is_replaced
 
     def _apply(self, number: int, header: RecordHeader, contents: RecordContents) -> set[bytes]:

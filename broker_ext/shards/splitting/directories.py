@@ -211,7 +211,7 @@ def _build(
         )
         builder.build()
         if violations := target.read(check):
-            reason = f"shard {index} cannot be made of it: {violations[0]}"
+            reason = f"shard {index} cannot be built from this store: {violations[0]}"
             raise StoreCorrupt(str(source.directory), reason)
         database.sync()
     sync_file(file)

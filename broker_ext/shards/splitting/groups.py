@@ -80,7 +80,10 @@ class DividedGroup:
         """Return the group's copy of a message. Raises StoreUnusable if its topic is too long."""
         topic = private_prefix(self.name) + entry.topic
         if len(topic) > NAME_BYTES_MAX:
-            reason = f"it is owed a topic of {len(entry.topic)} bytes: let its members fetch that"
+            reason = (
+                f"its backlog has a message with a topic of {len(entry.topic)} bytes: let its "
+                "members receive that message first"
+            )
             raise StoreUnusable(f"group {self.name[:100]!r}", reason)
         return entry._replace(offset=offset, topic=topic)
 

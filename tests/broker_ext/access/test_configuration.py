@@ -103,7 +103,7 @@ def test_check_config_reports_each_mistake(told):
 )
 def test_check_config_accepts_unusual_but_valid_files(text, capsys):
     check(text)
-    assert "is sound" in capsys.readouterr().out
+    assert "is valid" in capsys.readouterr().out
 
 
 def test_a_listener_without_a_bind_does_not_get_every_interface_from_amqtt():

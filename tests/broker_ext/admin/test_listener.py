@@ -314,7 +314,7 @@ async def test_the_dashboard_uses_another_port_if_its_port_is_taken(
         async with admin_listener_of(broker, tmp_path, bind=f"127.0.0.1:{port}") as operator:
             assert operator.listener.url != f"http://127.0.0.1:{port}"
             assert (await operator.ask("GET", "/health/live"))[0] == 200
-    assert f"port {port} is taken" in caplog.text
+    assert f"port {port} is in use" in caplog.text
 
 
 async def test_on_windows_a_denied_port_counts_as_taken(broker, tmp_path, monkeypatch):

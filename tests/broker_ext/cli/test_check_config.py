@@ -26,7 +26,7 @@ def test_a_valid_configuration_passes_while_its_broker_is_running(tmp_path: Path
     assert (ended.code, ended.err) == (0, "")
     line, _, _ = broker.line.partition("; page ")
     who = "listener 'default' admits anyone, as an anonymous client"
-    assert ended.out == f"the configuration is sound: {line}\n{who}\n"
+    assert ended.out == f"the configuration is valid: {line}\n{who}\n"
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def test_a_broker_that_cannot_start_is_reported_with_its_log(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     ended = run("demo", "--plain", *SHORT, start=executed)
     assert ended.code == 3
-    assert "could not be carried out: the broker ended at once" in ended.err
+    assert "could not run: the broker ended at once" in ended.err
     assert "no broker today" in ended.err
     assert "The broker's log and data: " in ended.err
 

@@ -120,7 +120,7 @@ def test_an_unusable_secret_file_is_reported_in_one_line(
     assert "Traceback" not in ended.err
     told = ended.err.splitlines()[-1]
     assert told.startswith("amqtt-durable: the broker cannot start: sinks.alerts: secret_file")
-    assert str(secret) in told or "whsec_" in told or "16 bytes or more" in told
+    assert str(secret) in told or "whsec_" in told or "at least 16 bytes" in told
 
 
 def test_a_missing_data_directory_and_invalid_arguments_are_refused(tmp_path: Path) -> None:

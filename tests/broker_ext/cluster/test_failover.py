@@ -47,7 +47,7 @@ async def test_a_standby_takes_over_with_its_keys_while_the_key_server_is_down(t
                 options["access"]["jwt"] = server.options
         await start(a)
         await start(b)
-        await b.logs("are read: there are 1")
+        await b.logs(": 1 key(s)")
         with closing(await Wire.open(b, "meter", **login)) as wire:
             await wire.subscribe("t")
     await a.stop(SIGKILL)

@@ -148,7 +148,7 @@ async def test_a_file_that_is_gone_changes_nothing(
         away = users.rename(users.with_name("away"))  # noqa: ASYNC240 - it takes no time
         for _ in range(2):
             await broker.connect(b"a", **ALICE)
-        assert caplog.text.count("its users stay as they were") == 1
+        assert caplog.text.count("the previous users stay in force") == 1
         away.rename(users)
         change(users)
         client = await broker.dial()

@@ -55,7 +55,7 @@ async def test_clients_that_connect_see_the_new_certificate(
         await reload("listener 'default' keeps its certificate: ")  # the key does not match yet
         await broker.dial(tls=certificate.client)
         shutil.copy(new.keyfile, key)
-        await reload("listener 'default' has read its certificate again")
+        await reload("listener 'default' has reloaded its certificate")
         await broker.dial(tls=new.client)
         with pytest.raises(ssl.SSLCertVerificationError):
             await broker.dial(tls=certificate.client)
@@ -70,9 +70,9 @@ async def test_a_password_file_is_read_again(
     plugins: dict[str, Any] = {FILE_AUTH_PLUGIN: {"password_file": str(users)}}
     async with running(tmp_path / "data", plugins=plugins) as broker:
         reload = Reloaded(broker, caplog)
-        await reload(f"{users} is read again: it has 2 users")
+        await reload(f"{users} was reloaded: it has 2 users")
         users.unlink()
-        await reload("its users stay as they were")
+        await reload("the previous users stay in force")
         await broker.connect(b"device", user=b"alice", password=b"alicealice")
 
 
@@ -86,9 +86,9 @@ async def test_new_messages_are_encrypted_with_the_new_key(
         before = keys.read_text()
         add_key(keys, "second")
         both = keys.read_text()
-        await reload("new messages are sealed with key 'second'")
+        await reload("new messages are encrypted with key 'second'")
         keys.write_text(before)
-        await reload("messages are sealed as before: ")
+        await reload("messages are still encrypted with the previous key: ")
         keys.write_text(both)
     async with running(tmp_path / "data", options={"seal_key_file": str(keys)}):
         pass
@@ -103,9 +103,9 @@ async def test_the_secrets_of_a_sink_are_read_again(
     sinks = {"hook": {**hook, "secret_file": str(secret)}}
     async with running(tmp_path / "data", options={"sinks": sinks}) as broker:
         reload = Reloaded(broker, caplog)
-        await reload("sink 'hook' has read its files again")
+        await reload("sink 'hook' has reloaded its files")
         secret.write_text("short")
-        await reload("sink 'hook' keeps what it had: ")
+        await reload("sink 'hook' keeps its previous credentials and certificates: ")
 
 
 def test_sighup_makes_serve_reload_and_keeps_clients_connected(
@@ -119,7 +119,7 @@ def test_sighup_makes_serve_reload_and_keeps_clients_connected(
         client.sendall(encode(login))
         assert client.recv(4) == CONNACK
         broker.process.send_signal(signal.SIGHUP)
-        while "is read again: it has 2 users" not in broker.err.readline():
+        while "was reloaded: it has 2 users" not in broker.err.readline():
             pass
         client.sendall(encode(Pingreq()))
         assert client.recv(2) == encode(Pingresp())

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.mqtt import running
 
-WARNING = "retained messages are full"
+WARNING = "the limit of retained messages is reached"
 
 
 async def retain(client, *topics):

@@ -525,7 +525,7 @@ async def test_retained_messages_beyond_the_limit_are_delivered_and_not_retained
         assert await listener.payloads(5) == [b"%d" % n for n in range(5)]
         assert len(broker.core.retained) == 2
         assert broker.core.metrics.refused_retained == 3
-        assert caplog.text.count("retained messages are full") == 1
+        assert caplog.text.count("the limit of retained messages is reached") == 1
 
 
 async def test_a_retained_message_over_the_limit_deletes_the_stale_value(durable_broker):

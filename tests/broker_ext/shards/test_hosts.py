@@ -107,7 +107,7 @@ async def test_owners_spread_and_haproxy_follows_them_through_a_failover(tmp_pat
             return found and route == f"shard-{shard}/{servers.get(found[shard])}"
 
         await until(are_spread, timeout_s=100)
-        await first.logs("it has asked for that")
+        await first.logs("it has requested a restart")
         await second.logs("listening on")
         devices = [client_id_on(shard, 2) for shard in (0, 1)]
         followers = (f"follower-{number}" for number in range(9))

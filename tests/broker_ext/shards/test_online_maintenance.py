@@ -76,7 +76,7 @@ async def test_shard_0_with_an_empty_disk_is_refused_and_joins_after_a_restore(s
     shutil.rmtree(shards.folder / "0")
     (shards.folder / "0").mkdir()
     for _ in range(2):
-        with pytest.raises(StoreUnusable, match=r"missed messages.*`restore --force` that"):
+        with pytest.raises(StoreUnusable, match=r"missed messages.*`restore --force` with that"):
             await first.start()
     first.backend.back_up()
     first.backend.restore()

@@ -266,7 +266,7 @@ async def test_a_topic_that_has_no_room_for_the_groups_prefix_is_refused(old, ne
     async with running(Files("sqlite", old), max_topic_bytes=65_535) as broker:
         await broker.offline_session(b"member", WORKERS)
         await (await broker.connect(b"backend", clean=True)).deliver(b"jobs/" + b"x" * 65_530, b"1")
-    assert "is owed a topic of 65535 bytes" in await split(old, 2, new, code=1)
+    assert "with a topic of 65535 bytes" in await split(old, 2, new, code=1)
 
 
 # --------------------------------------------------------------------- events and dead letters

@@ -261,7 +261,7 @@ def test_the_standard_webhooks_example_is_reproduced_and_bad_keys_are_refused() 
     with pytest.raises(ValueError, match="base64"):
         signing_key(b"whsec_???")
     for short in (b"0123456789abcde", b"whsec_MfKQ"):
-        with pytest.raises(ValueError, match="16 bytes or more"):
+        with pytest.raises(ValueError, match="at least 16 bytes"):
             signing_key(short)
 
 

@@ -180,7 +180,7 @@ async def test_the_command_shows_the_shards_and_gives_one_up(fleet):
         "shard  state  connections  load  lag",
         "0      up     10           25%   0",
         "1      down   -            -     1,200 (30 s)",
-        "  Shard 1 cannot be asked: its process is not running, or is starting.",
+        "  Shard 1 cannot be reached: its process is not running, or is starting.",
         "  Shard 1 pins the shared log.",
         "2      up     12           25%   0",
         "shared log 1 kB of 1 MB",

@@ -77,7 +77,7 @@ async def test_an_owner_that_does_not_answer_is_named(fleet):
     kick = partial(fleet.ask, "kick", client_id=id_on(1).decode())
     async with owned_elsewhere(fleet, 1) as (nodes, listener):
         fleet.brokers[1].core.cluster.answerer = hang_up
-        with pytest.raises(OperationRefused, match=r"shard 1: node site-1 .* may have carried"):
+        with pytest.raises(OperationRefused, match=r"shard 1: node site-1 .* may have executed"):
             await kick()
         await listener.close()
         with pytest.raises(OperationRefused, match="shard 1: node site-1 owns the sessions, and"):
