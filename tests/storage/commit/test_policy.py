@@ -13,6 +13,7 @@ from storage.api import DropState
 from storage.commit.committer import LARGE_BATCH_BYTES, Committer
 from storage.commit.policy import CommitPolicy, ReactionTime, Wait
 from tests.simulation.loop import Loop
+from tests.storage.commit.harness import Saver
 
 INTERVAL_S = 0.01
 COMMIT_S = 0.001
@@ -183,3 +184,15 @@ def test_a_publisher_that_waits_for_its_subscribers_qos2_handshake_is_seldom_del
         return delayed
 
     assert 0 < simulate(scenario) <= 20
+
+
+def test_the_settlements_of_a_broadcast_share_the_commit_of_the_next_message():
+    async def scenario(rig):
+        savers = [Saver(rig.committer) for _ in range(200)]
+        for saver in savers:
+            rig.committer.join(saver, Wait.SETTLEMENT)
+            await asyncio.sleep(0.0005)
+        await rig.publish(rig.idle_client())
+        return rig.committer.batches, [saver.saved for saver in savers]
+
+    assert simulate(scenario) == (1, [[None]] * 200)
