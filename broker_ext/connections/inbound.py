@@ -137,7 +137,7 @@ class Inbound:
             connection.malformed(error)
         if connection.decoder.error is not None and self.inbox is None:
             connection.malformed(connection.decoder.error)
-        is_buffering = connection.decoder.pending_bytes or self.inbox or connection.upload
+        is_buffering = connection.decoder.pending or self.inbox or connection.upload
         if is_buffering or self.backpressure.pooled_bytes:
             self.backpressure.count_buffered()
 

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
+import msgspec
+
 from broker_ext.routing.options import PLAIN, Options
 from broker_ext.wire import MalformedPacket, Property
 from broker_ext.wire.properties import read_forwarded
@@ -165,9 +167,8 @@ class ClaimRow:
         return new(Claim, (self.number, tuple(deliveries), self.member))
 
 
-@dataclass(slots=True)
-class Changes:
-    """The changes for one write.
+class Changes(msgspec.Struct):
+    """The changes for one write. This is a struct because a dataclass is slower to create.
 
     claims: the claims to write, new and changed ones.
     rows: the new claims, whose deliveries are due after the commit.
@@ -330,11 +331,12 @@ class Ledger:
     def changes(self) -> Changes:
         """Return all changes since the last call."""
         claims: list[Claim] = []
-        changes = Changes(claims)
-        if self.claiming:
-            changes.rows = self._new_rows(list(self.claiming))
+        settled: list[int] = []
+        rows = self._new_rows([*self.claiming]) if self.claiming else ()
+        changes = Changes(claims, rows, settled)
+        if rows:
             self.claiming.clear()
-            for row in changes.rows:
+            for row in rows:
                 self.unsettled += row.left
                 claims.append(row.claim())
             if self._copies:
@@ -343,7 +345,6 @@ class Ledger:
                 ]
                 self._copies = {}
         if self._dirty:
-            changes.settled = settled = []
             for row in self._dirty:
                 row.is_dirty = False
                 if row.left:

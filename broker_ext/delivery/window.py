@@ -463,13 +463,14 @@ class Window:
         The cursor returns to this offset if the connection ends now.
         """
         first = next(iter(self._unsent_qos0)).offset if self._unsent_qos0 else None
-        if self.has_unsent:
+        last = self._last_claimed
+        if first is not None or (last is not None and not last.sent):  # ``has_unsent``, inlined
             for one in self.inflights.values():
                 if (
                     not (one.sent or one.dup or one.state & RETAINED_COPY)
                     and one.owner is self.ledger
                 ):
-                    return min(one.offset, first or one.offset) - 1
+                    return (min(one.offset, first) if first else one.offset) - 1
         return None if first is None else first - 1
 
     def _unsent(self) -> list[InFlightMessage]:

@@ -323,7 +323,7 @@ class Router:
             if route.keeps_latest and self.rules.newest is not None:
                 self.rules.newest.note(topic, entry.offset, qos)
             for receiver, granted, options in audience.durable:
-                receiver.offer(entry, min(qos, granted), options)
+                receiver.offer(entry, qos if qos < granted else granted, options)  # noqa: FURB136 - faster
         elif audience.log or audience.direct:
             entry = Entry(0, topic, payload, qos, flags, origin, expires_ms, properties)
             if audience.log:

@@ -352,8 +352,9 @@ class Subscriber:
             self.sender.pubrel(inflight.packet_id)
         if changes.qos0:
             self.sender.expedite(changes.qos0)
-        dropped = min(self.window.dropped, changes.ended)
-        self.window.dropped -= dropped
+        if dropped := self.window.dropped:
+            dropped = min(dropped, changes.ended)
+            self.window.dropped -= dropped
         if changes.ended > dropped and (self.window.ahead or not self.cursor.live):
             self._pace = self._pace or ClaimPace(self.window, self._claim_again)
             self._pace.settled(changes.ended - dropped)

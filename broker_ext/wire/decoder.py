@@ -67,6 +67,7 @@ class Decoder:
     names: the topic names shared by all decoders of one broker.
 
     level: the protocol level of the CONNECT, even of a refused CONNECT; 0 means not known yet.
+    pending: the beginning of the buffered bytes. Empty if nothing is buffered.
     is_buffering: a CONNECT was returned; what follows it is buffered until `accept`.
     """
 
@@ -75,13 +76,13 @@ class Decoder:
         "_connect_bytes_max",
         "_names",
         "_need",
-        "_pending",
         "_pieces",
         "_pieces_bytes",
         "_server",
         "error",
         "is_buffering",
         "level",
+        "pending",
         "version",
     )
 
@@ -104,30 +105,30 @@ class Decoder:
         self._connect_bytes_max = min(connect_bytes_max, packet_bytes_max)
         self._server = server
         self._names = TopicNames() if names is None else names
-        self._pending = bytearray()
-        self._pieces: list[bytes] = []  # the later parts of the packet that begins in _pending
+        self.pending = bytearray()
+        self._pieces: list[bytes] = []  # the later parts of the packet that begins in pending
         self._pieces_bytes = 0
         self._need = 0  # decoding is retried once this many bytes are buffered
 
     @property
     def pending_bytes(self) -> int:
         """The bytes that are buffered because their packet is not whole yet."""
-        return len(self._pending) + self._pieces_bytes
+        return len(self.pending) + self._pieces_bytes
 
     @property
     def missing_bytes(self) -> int:
         """How many bytes the incomplete packet still needs, as far as its header is known."""
-        return self._need - self.pending_bytes if self._pending else 0
+        return self._need - self.pending_bytes if self.pending else 0
 
     @property
     def has_buffered_publish(self) -> bool:
         """Whether a whole PUBLISH is buffered behind the CONNECT."""
-        return self.is_buffering and PUBLISH in packet_kinds(self._pending)
+        return self.is_buffering and PUBLISH in packet_kinds(self.pending)
 
     @property
     def buffered_qos0(self) -> int:
         """How many whole PUBLISH packets with QoS 0 are buffered behind the CONNECT."""
-        buffered = _first_bytes(self._pending) if self.is_buffering else ()
+        buffered = _first_bytes(self.pending) if self.is_buffering else ()
         return sum(first & 0xF6 == PUBLISH << 4 for first in buffered)
 
     def feed(self, data: bytes) -> list[Packet]:
@@ -139,7 +140,7 @@ class Decoder:
         packets: list[Packet] = []
         if self.error is not None:
             return packets
-        pending = self._pending
+        pending = self.pending
         if self.is_buffering:
             pending += data
             return packets
@@ -175,7 +176,7 @@ class Decoder:
 
         Returns None if the packet is of another type, or its packet id has not arrived yet.
         """
-        data = self._pending[:PUBLISH_HEAD_BYTES_MAX]
+        data = self.pending[:PUBLISH_HEAD_BYTES_MAX]
         for piece in self._pieces:
             data += piece[: PUBLISH_HEAD_BYTES_MAX - len(data)]
         _, body = self._read_length(data, 0)
@@ -187,8 +188,8 @@ class Decoder:
 
     def take_incomplete(self) -> list[bytes]:
         """Remove and return the incomplete packet's bytes. `feed` then expects a new packet."""
-        pieces = [bytes(self._pending), *self._pieces]
-        self._pending, self._pieces, self._pieces_bytes = bytearray(), [], 0
+        pieces = [bytes(self.pending), *self._pieces]
+        self.pending, self._pieces, self._pieces_bytes = bytearray(), [], 0
         return pieces
 
     def read_whole(self, data: bytes) -> Packet:
@@ -212,7 +213,7 @@ class Decoder:
 
         This reads the AUTH packets before a CONNACK. As with `feed`, check `error` afterwards.
         """
-        pending = self._pending
+        pending = self.pending
         if self.error is not None or len(pending) < max(self._need, 2):
             return None
         try:
