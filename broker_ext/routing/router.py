@@ -415,8 +415,9 @@ class Router:
         self.metrics.refused_topics += 1
         if self.metrics.refused_topics == 1:
             log.warning(
-                "a message to a topic of %d bytes in %d levels is not taken, like all that come; "
-                "see max_topic_bytes, max_topic_levels and control_characters",
+                "a message to a topic of %d bytes in %d levels is refused, and further such "
+                "messages are not logged; see max_topic_bytes, max_topic_levels and "
+                "control_characters",
                 len(topic),
                 topic.count(b"/") + 1,
             )

@@ -445,7 +445,11 @@ class Subscriber:
         if not isinstance(error, StoreError):
             log.error("session %r failed", self.client_id, exc_info=error)
         elif self.client.state is not ENDED:
-            log.warning("session %r: cannot read (%s); closing", self.client_id, error)
+            log.warning(
+                "session %r: cannot read the history (%s); closing the connection",
+                self.client_id,
+                error,
+            )
         self.client.close(STORE)
 
     def lost(self, error: ResumeHistoryUnavailable) -> bool:

@@ -94,7 +94,7 @@ class PendingBatch:
                 participant.collect()
             except Exception:
                 # a bug in one session: the others are still written
-                log.exception("a participant could not be collected")
+                log.exception("the changes of a session could not be added to the commit")
 
     def complete(self, outcomes: Sequence[Outcome]) -> None:
         """Run all callbacks, because the batch is committed."""
@@ -105,7 +105,7 @@ class PendingBatch:
             try:
                 call()
             except Exception:
-                log.exception("a completion failed")
+                log.exception("a callback after a commit failed")
 
     def fail_impatient(self, error: StoreError) -> None:
         """Remove the operations that are not tried again, and fail them and the barriers."""
@@ -145,4 +145,4 @@ def call_done(done: Done, outcome: Outcome) -> None:
         done(outcome)
     except Exception:
         # a bug in one session: the others of this batch still get their outcomes
-        log.exception("a completion failed")
+        log.exception("a callback after a commit failed")

@@ -144,7 +144,7 @@ async def test_a_failing_callback_does_not_stop_other_callbacks(
     committer.submit(retain(), outcomes.append)
     await committer.drain()
     assert outcomes == [None]
-    assert caplog.text.count("a completion failed") == 2
+    assert caplog.text.count("a callback after a commit failed") == 2
 
 
 # --------------------------------------------------------------------------- participants
