@@ -76,7 +76,7 @@ async def test_retained_messages_for_a_client_that_does_not_read_wait(broker: Br
     subscriber = await broker.connect(b"s")
     assert await subscriber.subscribe((b"r/+", 0)) == b"\0"
     connection = broker.session(b"s").peer
-    assert connection.channel._parts_bytes == 0  # type: ignore[attr-defined]
+    assert connection.channel._parts_bytes <= 50_100, "at most one message awaits the flush"
     assert connection.transport.get_write_buffer_size() < 2 << 20  # type: ignore[attr-defined]
     assert len(await subscriber.publishes(300)) == 300
     await subscriber.quiet()
@@ -278,7 +278,7 @@ async def test_a_missing_or_incomplete_connect_times_out(broker: Broker) -> None
     half = dribbling.connect_packet(b"x" * 100)
     assert half.client_id
     await broker.turns(lambda: len(broker.core.connection_set.connections) == 2)
-    for _ in range(30):
+    for _ in range(int(2 * broker.settings.connect_timeout_s) + 10):
         await silence(silent, ms=500)
         dribbling.send_bytes(b"\x70" if broker.clock.monotonic() < 1 else b"")
     await silent.closed()

@@ -404,7 +404,7 @@ async def test_an_admin_listener_that_cannot_start_only_logs_a_warning(
         ({"cert_file": "a"}, "needs a cert_file and a key_file"),
         ({"port": 1}, "no option 'port'"),
         ({"bind": 8080}, "must be text"),
-        ("yes", "must be a mapping, on or off"),
+        ("maybe", "must be a mapping, on or off"),
     ],
 )
 def test_invalid_admin_settings_are_refused(given: Any, why: str) -> None:

@@ -44,7 +44,7 @@ def test_rules_are_read_from_the_configuration() -> None:
         ({"a": {"expire_after": 0}}, "above 0"),
         ({"a": {"expire_after": -1}}, "above 0"),
         ({"a": {"expire_after": True}}, "above 0"),
-        ({"a": {"expire_after": "60"}}, "above 0"),
+        ({"a": {"expire_after": "soon"}}, "above 0"),
         ({"a": {"expire_after": float("nan")}}, "above 0"),
         ({"a": {"expire_after": 1e12}}, "above 0"),
     ],
