@@ -299,6 +299,8 @@ def checked_config(
     for name, path in (("data", data), ("config", config)):
         if path in ("", Path()):
             raise ValueError(f"{name} is an empty path")
+    if "host" in options or "port" in options:
+        raise ValueError('give the host and the port together, as in bind="127.0.0.1:1883"')
     if isinstance(config, str | os.PathLike):
         config = read_config(Path(config).expanduser())
     if data is not None:

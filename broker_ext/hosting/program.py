@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import signal
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeAlias
 
 from amqtt.errors import BrokerError
@@ -14,7 +17,7 @@ from broker_ext.config.validation import BindAddress
 from broker_ext.hosting.configuration import bound, plugin_options
 from broker_ext.hosting.start import raise_open_files_limit, root_cause, without_startup_errors
 from broker_ext.plugin.plugin import DurableSessionPlugin
-from broker_ext.system.signals import RELOAD_SIGNALS, handle_signals, run_loop, stop_on_signals
+from broker_ext.system.signals import RELOAD_SIGNALS, STOP_SIGNALS, handle_signals, run_loop
 from storage.system.tasks import schedule
 
 log = logging.getLogger("amqtt_durable.program")
@@ -50,7 +53,30 @@ async def until_cancelled() -> None:
 
 async def _until_signal(serve: Coroutine[Any, Any, None]) -> None:
     """Cancel ``serve`` at SIGTERM or SIGINT, also while it is still starting."""
-    await _until(stop_on_signals() if _is_main_thread() else asyncio.Event(), serve)
+    with _stop_signals() as stop:
+        await _until(stop, serve)
+
+
+@contextmanager
+def _stop_signals() -> Iterator[asyncio.Event]:
+    """Yield an event that SIGTERM or SIGINT sets. A second signal ends the process at once.
+
+    These are not signal handlers of the event loop, because the program's code may block the loop.
+    """
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    was_signalled = False
+
+    def on_signal(*_: object) -> None:
+        nonlocal was_signalled
+        if was_signalled:
+            os._exit(1)  # like a crash, this loses nothing that was acknowledged (P1)
+        was_signalled = True
+        loop.call_soon_threadsafe(stop.set)
+
+    with ExitStack() as restore:
+        for number in STOP_SIGNALS if _is_main_thread() else ():
+            restore.callback(signal.signal, number, signal.signal(number, on_signal))
+        yield stop
 
 
 async def _until(event: asyncio.Event, work: Coroutine[Any, Any, object]) -> None:

@@ -48,6 +48,7 @@ def test_a_broker_is_created_without_a_loop_and_runs_in_one_loop_after_another()
         ("", {}, "data is an empty path"),
         (Path(), {}, "data is an empty path"),
         (None, {}, "names no data directory"),
+        ("data", {"port": 1883}, "as in bind="),
         ("data", {"bind": ""}, "bind: an empty address"),
         ("data", {"bind": "127.0.0.1:"}, "bind: .* the port must be a number"),
         ("data", {"bind": ":1883"}, "refusing to listen on :1883.* with bind='127.0.0.1:1883'"),

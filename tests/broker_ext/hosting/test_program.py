@@ -15,7 +15,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 pytestmark = pytest.mark.campaign
 
 PROGRAM = """
-import asyncio, logging, threading
+import asyncio, logging, threading, time
 from broker_ext import DurableBroker
 
 broker = DurableBroker("data", bind="127.0.0.1:{port}")
@@ -106,6 +106,15 @@ def test_sigterm_cancels_main_while_the_broker_still_runs(tmp_path):
         process.terminate()
         assert process.wait(TIMEOUT_S) == 0
     assert output().endswith("ended\nclosed\n")
+
+
+def test_a_second_signal_ends_a_program_that_blocks_the_event_loop(tmp_path):
+    run = MAIN.format(work="print('working', flush=True); time.sleep(600)")
+    with program(tmp_path, run=run) as (process, output):
+        wait_until(lambda: "working" in output())
+        process.send_signal(signal.SIGINT)
+        process.terminate()
+        assert process.wait(TIMEOUT_S) == 1
 
 
 def test_an_exception_in_main_stops_the_broker_and_ends_the_program(tmp_path):
