@@ -1,10 +1,9 @@
 """Handlers and ``plugin.subscribe``: sessions for the program that the broker runs in.
 
-handlers, runner, calls   a function that is called for each message
-subscription              the iterator of ``plugin.subscribe``
-client                    what both read from: a session, and the retries of its outbox queue
-peer, filters             the session's side
-retries                   the outbox queue's side
-sessions                  all of the above for one broker
-failures, unopened        what operators are told
+- ``handlers`` declares a handler, and ``runner`` runs it, with ``calls`` and ``pause``.
+- ``subscription`` is the iterator of ``plugin.subscribe``.
+- Both read from a ``client``, which combines a session (``peer``, ``filters``) with the session's
+  outbox queue (``retries``).
+- ``sessions`` has all handlers and subscriptions of one broker.
+- ``failures`` and ``unopened`` report to operators.
 """

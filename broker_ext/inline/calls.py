@@ -44,9 +44,9 @@ class FunctionCaller:
                 result = function(argument)
             else:
                 result, error = await self._in_thread(partial(function, argument))
-            # A lambda or a decorator's wrapper may be a plain function that returns a coroutine.
-            if inspect.isawaitable(result):
-                await result
+            # A lambda, a wrapper or a forgotten ``await`` returns work that has not run yet.
+            while result is not None and inspect.isawaitable(result):
+                result = await result
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as raised:
@@ -54,6 +54,8 @@ class FunctionCaller:
             if isinstance(raised, asyncio.CancelledError) and task and task.cancelling():
                 raise
             return raised
+        if result is not None and (inspect.isgenerator(result) or inspect.isasyncgen(result)):
+            return TypeError("the function has returned a generator, which nothing runs")
         return error
 
     def _in_thread(self, call: Callable[[], object]) -> asyncio.Future[_Result]:

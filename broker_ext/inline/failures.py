@@ -9,18 +9,16 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from broker_ext.inline.errors import MessagesLost
 from broker_ext.inline.message import InlineMessage
+from broker_ext.inline.retries import Retries
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.problems import TOPIC_BYTES_MAX, ClientProblems, ProblemKind
 from broker_ext.wire.home import INLINE
 from storage.api.outbox import SAID_BYTES_MAX
 from storage.system.clock import Clock
-
-if TYPE_CHECKING:
-    from broker_ext.inline.client import InlineClient
 
 log = logging.getLogger("amqtt_durable.session")
 
@@ -79,8 +77,6 @@ class Failures:
         self._clock = clock
         self._logged: dict[tuple[bytes, str], float] = {}
         """When each subject of a subscription was logged, oldest first, for LOG_PERIOD_S."""
-        self._last_call: dict[bytes, str] = {}
-        """Describes the last failed call of each handler whose problem is being kept current."""
 
     def _may_log(self, client_id: bytes, subject: str) -> bool:
         now_s, logged = self._clock.monotonic(), self._logged
@@ -118,33 +114,41 @@ class Failures:
         self._note(ProblemKind.HANDLER_FAILS, client_id, text)
 
     def call_failed(
-        self, client: InlineClient, message: InlineMessage, error: BaseException
-    ) -> None:
-        """Report an exception of a handler's function."""
-        client_id, kind = client.client_id, type(error).__name__
-        topic = message.topic[:TOPIC_BYTES_MAX]
+        self, client_id: bytes, message: InlineMessage, error: BaseException, *, is_kept: bool
+    ) -> str:
+        """Log an exception of a handler's function, and return a sentence for ``problems``.
+
+        is_kept: the message has moved to the outbox, because the function had not settled it.
+        """
+        kind, topic = type(error).__name__, message.topic[:TOPIC_BYTES_MAX]
         if self._may_log(client_id, kind):
             log.error(
-                "handler %r has raised %s for a message to %r; the message moves to the outbox, "
-                "and more errors of this type are left out for a minute%s",
+                "handler %r has raised %s for a message to %r; %s, and more errors of this type "
+                "are left out for a minute%s",
                 _name(client_id),
                 kind,
                 topic,
+                "the message moves to the outbox"
+                if is_kept
+                else "the message is not retried after its ack() or reject()",
                 _traceback(error),
             )
-        self._last_call[client_id] = f"The handler has raised {kind} for a message to {topic!r}. "
-        self._note(ProblemKind.HANDLER_FAILS, client_id, self._handler_text(client))
+        return f"The handler has raised {kind} for a message to {topic!r}."
 
-    def retrying(self, client: InlineClient) -> None:
-        """Keep a handler listed for as long as messages await a retry, also after a restart."""
-        client_id, retries = client.client_id, client.retries
-        assert retries is not None
-        if retries.count or client_id in self._last_call:
-            text = self._handler_text(client)
-            self._note(ProblemKind.HANDLER_FAILS, client_id, text, is_new=False)
-        if not retries.count:
-            self._last_call.pop(client_id, None)
-        elif retries.is_full and self._may_log(client_id, "full"):
+    def handler_fails(
+        self, client_id: bytes, retries: Retries, sentences: list[str], *, is_new: bool
+    ) -> None:
+        """List a handler in ``problems``, with these sentences and the state of its retries."""
+        if retries.count:
+            waiting = (
+                f"{retries.count:,} messages await" if retries.count > 1 else "1 message awaits"
+            )
+            limit = ", which is the limit: new messages stay queued" if retries.is_full else ""
+            sentences = [*sentences, f"{waiting} a retry{limit}."]
+        if retries.exhausted:
+            sentences = [*sentences, f"Dead letters since the start: {retries.exhausted:,}."]
+        self._note(ProblemKind.HANDLER_FAILS, client_id, " ".join(sentences), is_new=is_new)
+        if retries.is_full and self._may_log(client_id, "full"):
             log.error(
                 "handler %r takes no new messages, because %d messages await a retry; "
                 "the new messages stay queued",
@@ -152,16 +156,9 @@ class Failures:
                 retries.count,
             )
 
-    def _handler_text(self, client: InlineClient) -> str:
-        retries = client.retries
-        assert retries is not None
-        text = self._last_call.get(client.client_id, "")
-        if not retries.count:
-            return f"{text}No message awaits a retry. Check the dead letters."
-        waiting = "1 message awaits" if retries.count == 1 else f"{retries.count:,} messages await"
-        if retries.is_full:
-            return f"{text}{waiting} a retry, which is the limit: new messages stay queued."
-        return f"{text}{waiting} a retry."
+    def handler_recovered(self, client_id: bytes) -> None:
+        """Stop listing a handler, because all its failed messages have succeeded."""
+        self._problems.clear(ProblemKind.HANDLER_FAILS, client_id)
 
     def on_loss_failed(self, client_id: bytes, error: BaseException) -> None:
         """Report an exception of a handler's ``on_loss``."""
@@ -178,7 +175,10 @@ class Failures:
         if not running_s:
             self._problems.clear(ProblemKind.HANDLER_HANGS, client_id)
             return
-        text = f"A call has not returned for {running_s // 60:,.0f} min. Give its waits a timeout."
+        text = (
+            f"A call has not returned for {running_s // 60:,.0f} min. "
+            "Set a timeout for the function's database and network requests."
+        )
         if self._may_log(client_id, "hangs"):
             log.warning("handler %r hangs. %s", _name(client_id), text)
         self._note(ProblemKind.HANDLER_HANGS, client_id, text, is_new=False)

@@ -58,6 +58,8 @@ class Handler:
     def _check_subscription(self) -> None:
         if not (self.name and self.name.isprintable()):
             raise ValueError("the name must be printable, and not empty")
+        if "#" in self.name or "+" in self.name:
+            raise ValueError('the name comes before the filters: handler("readings", "sensors/#")')
         if not self.filters:
             raise ValueError('give a name and then a filter: handler("readings", "sensors/#")')
         for one in self.filters:
@@ -93,8 +95,9 @@ def _check_function(role: str, function: Callable[..., object]) -> None:
 def _delays_ms(retry: Sequence[float | str] | None) -> tuple[int, ...]:
     if retry is None:
         return DAY_OF_RETRIES_MS
-    given = list(retry) if isinstance(retry, tuple) else retry
-    delays_s = read_values({"retry": tuple[Seconds, ...]}, {"retry": given})["retry"]
+    if not isinstance(retry, list | tuple):
+        raise TypeError(f'retry is {retry!r}; it must be a list of delays, such as [5, "1m", "1h"]')
+    delays_s = read_values({"retry": tuple[Seconds, ...]}, {"retry": list(retry)})["retry"]
     if len(delays_s) > RETRIES_MAX:
         raise ValueError(f"retry has more than {RETRIES_MAX} delays")
     for delay_s in delays_s:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import cached_property
-from typing import TypeAlias
+from typing import Self, TypeAlias
 
 from broker_ext.history.arrival import arrival_date
 from broker_ext.wire import Properties, Property, read_forwarded
@@ -63,6 +63,16 @@ class InlineMessage:
     def __repr__(self) -> str:
         """No payload in logs (P13)."""
         return f"InlineMessage({self.topic!r}, {len(self.payload)} bytes)"
+
+    def __getstate__(self) -> dict[str, object]:
+        """Let ``pickle`` and ``deepcopy`` make a copy, which cannot acknowledge the message."""
+        return self.__dict__ | {"_loop": None, "_settlement": None}
+
+    def __copy__(self) -> Self:
+        """Return a copy that can acknowledge the message."""
+        copy = object.__new__(type(self))
+        copy.__dict__.update(self.__dict__)
+        return copy
 
     def ack(self) -> None:
         """Acknowledge the message, so that the broker does not deliver the message again.
@@ -134,9 +144,11 @@ def is_retry(message: InlineMessage) -> bool:
     return message._is_retry  # noqa: SLF001 - not for users
 
 
-def fail(message: InlineMessage, said: bytes) -> None:
-    """Have a message retried, unless the program has acknowledged or rejected the message.
+def fail(message: InlineMessage, said: bytes) -> bool:
+    """Have a message retried. Returns False if the program has acknowledged or rejected it.
 
     said: the text to store with the message.
     """
-    message._settle(Failure.UNEXPECTED, said)  # noqa: SLF001 - not for users
+    is_unsettled = message._settlement is not None  # noqa: SLF001 - not for users
+    message._settle(Failure.UNEXPECTED, said)  # noqa: SLF001
+    return is_unsettled

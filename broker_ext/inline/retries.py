@@ -62,6 +62,7 @@ class Retries:
 
     delays_ms: the delays after the first, second and later failed attempts.
     changed: is set when ``take`` may have a message, or ``is_full`` may have become false.
+    exhausted: how many messages have failed their last attempt since the opening.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class Retries:
         changed: asyncio.Event,
     ) -> None:
         self.queue = queue_of(client_id)
+        self.exhausted = 0
         self._committer = parts.router.committer
         self._metrics = parts.router.metrics
         self._bytes_max = max(parts.settings.max_dead_bytes, RETRYING_BYTES_MIN)
@@ -149,9 +151,13 @@ class Retries:
         if failure is Failure.REJECTED:
             return
         if self._attempts_max == 1:
-            self._metrics.drop(DropReason.SINK_FAILED)
+            self._count_exhausted()
         else:
             self._live.add(body.size)
+
+    def _count_exhausted(self) -> None:
+        self.exhausted += 1
+        self._metrics.drop(DropReason.SINK_FAILED)
 
     def _submit(self, op: Enqueue | Settle, then: Callable[[Outcome], None], wait: Wait) -> None:
         def done(outcome: Outcome) -> None:
@@ -215,9 +221,10 @@ class Retries:
         self._submit(op, partial(self._settled, failure, entry.size), Wait.SETTLEMENT)
 
     def _settled(self, failure: Failure, size: int, outcome: Outcome) -> None:
-        if outcome is State.DEAD:
-            is_rejected = failure is Failure.REJECTED
-            self._metrics.drop(DropReason.REJECTED if is_rejected else DropReason.SINK_FAILED)
+        if outcome is State.DEAD and failure is Failure.REJECTED:
+            self._metrics.drop(DropReason.REJECTED)
+        elif outcome is State.DEAD:
+            self._count_exhausted()
         if isinstance(outcome, State) and outcome not in LIVE:
             self._live.remove(size)
             self._changed.set()

@@ -1,9 +1,8 @@
 """Runs one handler: calls its function for each message, and settles the message.
 
 A message that the function fails on moves to the outbox (``inline.retries``), and newer messages
-continue. During an outage of the program's database, that would move the whole backlog, and mix up
-its order. So after many failures in a row, the handler pauses between messages, and the backlog
-stays in the history. Retries never cause a pause, because a few bad messages fail again and again.
+continue. Many failures in a row slow the handler down (``inline.pause``). Retries never cause such
+a pause, because a few bad messages fail again and again.
 """
 
 from __future__ import annotations
@@ -18,12 +17,9 @@ from broker_ext.inline.errors import MessagesLost
 from broker_ext.inline.failures import exception_text
 from broker_ext.inline.handlers import Handler
 from broker_ext.inline.message import InlineMessage, fail, is_retry
+from broker_ext.inline.pause import FailurePause
 from storage.system.tasks import Tasks
 
-FAILURES_BEFORE_PAUSE: Final = 10
-PAUSE_S_MIN: Final = 0.01
-PAUSE_S_MAX: Final = 1.0
-"""The pause doubles with each further failure, up to this time."""
 HANG_S: Final = 60.0
 """A call that takes this long is reported. The call is not cancelled, and may still succeed."""
 STOP_S: Final = 5.0
@@ -32,19 +28,13 @@ CANCEL_S: Final = 1.0
 """How long a stop waits for a cancelled function to clean up."""
 
 
-def pause_s(failures: int) -> float:
-    """Return the pause after this many failures in a row."""
-    if failures < FAILURES_BEFORE_PAUSE:
-        return 0.0
-    doublings = min(failures - FAILURES_BEFORE_PAUSE, 32)
-    return min(PAUSE_S_MIN * (1 << doublings), PAUSE_S_MAX)
-
-
 class HandlerRunner:
     """The tasks of one handler. Call ``start`` after the client has begun to open its session."""
 
     def __init__(self, handler: Handler, client: InlineClient) -> None:
+        assert client.retries is not None, "a handler has a name"
         self.client = client
+        self._retries = client.retries
         self._handler = handler
         self._is_async = inspect.iscoroutinefunction(handler.function)
         self._failures = client.sessions.failures
@@ -55,7 +45,11 @@ class HandlerRunner:
         """When each running call began."""
         self._receiving = asyncio.Lock()
         """Lets one worker wait for the next message, so that a message wakes no other worker."""
-        self._failures_in_a_row = 0
+        self._pause = FailurePause()
+        self._last_failure = ""
+        """Describes the latest failed call."""
+        self._is_failing = False
+        """Whether ``look`` has to update the handler's entry in ``problems``."""
         self._is_stopping = False
 
     def start(self) -> None:
@@ -95,14 +89,22 @@ class HandlerRunner:
             del self._calls[caller]
         if error is None:
             message.ack()
-            self._failures_in_a_row = 0
+            self._pause.succeeded(message.topic)
             return
-        fail(message, exception_text(error))
-        self._failures.call_failed(self.client, message, error)
-        if not is_retry(message):
-            self._failures_in_a_row += 1
-            if not self._is_stopping and (seconds := pause_s(self._failures_in_a_row)):
-                await asyncio.sleep(seconds)
+        is_kept = fail(message, exception_text(error))
+        client_id = self.client.client_id
+        self._last_failure = self._failures.call_failed(client_id, message, error, is_kept=is_kept)
+        pause_s = 0.0 if is_retry(message) else self._pause.failed(message.topic)
+        self._report_failing(is_new=True)
+        if pause_s and not self._is_stopping:
+            await asyncio.sleep(pause_s)
+
+    def _report_failing(self, *, is_new: bool) -> None:
+        sentences = [self._last_failure] if self._last_failure else []
+        if self._pause.pause_s:
+            sentences.append("After many failures in a row, the handler pauses between messages.")
+        self._failures.handler_fails(self.client.client_id, self._retries, sentences, is_new=is_new)
+        self._is_failing = True
 
     async def _tell(self, caller: FunctionCaller, lost: MessagesLost) -> None:
         if (on_loss := self._handler.on_loss) is None:
@@ -125,7 +127,14 @@ class HandlerRunner:
         now_s = self._clock.monotonic()
         running_s = now_s - min(self._calls.values(), default=now_s)
         self._failures.hangs(self.client.client_id, running_s if running_s >= HANG_S else 0)
-        self._failures.retrying(self.client)
+        if self._retries.count:  # also after a restart
+            self._report_failing(is_new=False)
+        elif self._is_failing:
+            if self._retries.exhausted:  # the entry stays for as long as other problems do
+                self._report_failing(is_new=False)
+            else:
+                self._failures.handler_recovered(self.client.client_id)
+            self._is_failing = False
 
     async def stop(self) -> None:
         """Take no further message, and let the running calls finish."""

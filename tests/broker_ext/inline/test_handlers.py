@@ -10,7 +10,7 @@ import pytest
 from broker_ext import StoreUnavailable
 from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_reissue, outbox_show, redact_message
-from broker_ext.inline import retries, runner
+from broker_ext.inline import pause, retries, runner
 from broker_ext.inline.handlers import Handler
 from broker_ext.sinks import sinks
 from storage.api.outbox import DAY_OF_RETRIES_MS
@@ -94,6 +94,8 @@ async def test_a_failed_message_survives_a_crash_and_arrives_after_newer_message
     assert problems(broker) == {"handler_fails": "1 message awaits a retry."}
     await idle(broker, after_ms=6000)
     assert readings.stored == [2, 1]
+    await idle(broker)
+    assert problems(broker) == {}
     first, _, again = ((one.id, one.time, one.qos, one.content_type) for one in readings.calls)
     assert again == first
     assert (again[2:], readings.calls[-1].dup) == ((qos, "text"), True)
@@ -162,20 +164,33 @@ async def test_a_reissue_calls_only_the_handler_that_had_rejected(broker, readin
 async def test_retry_sets_the_attempts(broker, readings, retry, calls):
     await add(broker, readings.store, retry=retry)
     await publish(broker, "n/a")
-    for _ in range(4):
-        await idle(broker, after_ms=HOUR_MS)
+    await idle(broker)
+    for _ in range(2):
+        await idle(broker, after_ms=340_000)
     assert len(readings.calls) == calls
     assert len(await dead_letters(broker)) == broker.core.metrics.dropped_sink_failed == 1
+    assert problems(broker)["handler_fails"].endswith("Dead letters since the start: 1.")
 
 
 def test_the_pause_begins_after_ten_failures_and_doubles_up_to_a_second():
-    pauses = [runner.pause_s(failures) for failures in (9, 10, 11, 16, 17, 10**6)]
-    assert pauses == [0, 0.01, 0.02, 0.64, 1, 1]
+    pauses = pause.FailurePause()
+    for _outage in range(2):
+        seconds = [pauses.failed("s/1") for _ in range(18)]
+        assert seconds == [0] * 9 + [0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1, 1]
+        pauses.succeeded("s/1")
+
+
+def test_a_faulty_sensor_pauses_the_handler_only_until_another_topic_succeeds():
+    pauses = pause.FailurePause()
+    assert max(pauses.failed("faulty") for _ in range(25)) == 1
+    pauses.succeeded("good")
+    assert max(pauses.failed("faulty") for _ in range(25)) == 0
+    assert max(pauses.failed("good") for _ in range(25)) == 1, "an outage is still noticed"
 
 
 async def test_an_outage_leaves_the_backlog_in_the_history(broker, readings, monkeypatch):
-    monkeypatch.setattr(runner, "PAUSE_S_MIN", 3600)
-    monkeypatch.setattr(runner, "PAUSE_S_MAX", 3600)
+    monkeypatch.setattr(pause, "PAUSE_S_MIN", 3600)
+    monkeypatch.setattr(pause, "PAUSE_S_MAX", 3600)
     readings.is_down = True
     await add(broker, readings.store)
     await publish(broker, *range(200))
@@ -190,8 +205,8 @@ async def test_an_outage_leaves_the_backlog_in_the_history(broker, readings, mon
 
 
 async def test_retries_of_bad_messages_do_not_pause_the_handler(broker, readings, monkeypatch):
-    monkeypatch.setattr(runner, "PAUSE_S_MIN", 3600)
-    monkeypatch.setattr(runner, "PAUSE_S_MAX", 3600)
+    monkeypatch.setattr(pause, "PAUSE_S_MIN", 3600)
+    monkeypatch.setattr(pause, "PAUSE_S_MAX", 3600)
     await add(broker, readings.store)
     await publish(broker, *["n/a", 1] * 50)
     await idle(broker)
@@ -255,12 +270,16 @@ async def test_a_plain_function_runs_in_one_other_thread(broker):
     assert len(await dead_letters(broker)) == 1
 
 
-async def test_a_plain_wrapper_of_a_coroutine_is_awaited(broker, readings):
+async def test_a_coroutine_that_the_function_returns_is_awaited(broker, readings):
+    async def forgets_to_await(message):
+        return readings.store(message)
+
     await add(broker, lambda message: readings.store(message))  # noqa: PLW0108 - the point
     await add(broker, functools.partial(readings.store), name="other")
+    await add(broker, forgets_to_await, name="third")
     await publish(broker, 1)
     await idle(broker)
-    assert readings.stored == [1, 1]
+    assert readings.stored == [1, 1, 1]
 
 
 async def awaits_a_cancelled_future(_message):
@@ -280,13 +299,14 @@ async def exits(_message):
         (exits, b"SystemExit: 1"),
         (lambda _: sys.exit(1), b"SystemExit: 1"),
         (lambda _: next(iter(())), b"StopIteration"),
+        (lambda _: (one for one in ()), b"TypeError: the function has returned a generator"),
     ],
 )
 async def test_unusual_exceptions_are_ordinary_failures(broker, function, said):
     await add(broker, function, retry=[])
     await publish(broker, 1, 2)
     await idle(broker)
-    assert [one.said for one in await dead_letters(broker)] == [said, said]
+    assert [one.said[: len(said)] for one in await dead_letters(broker)] == [said, said]
 
 
 @pytest.mark.parametrize("concurrency", [1, 3, 150])
@@ -406,6 +426,7 @@ def generator(message):
     ("arguments", "error"),
     [
         ({"name": ""}, "name"),
+        ({"name": "a/#"}, "name comes before"),
         ({"name": print}, "needs a name"),
         ({"filters": ()}, "then a filter"),
         ({"filters": (["a", "b"],)}, "each filter as a str"),

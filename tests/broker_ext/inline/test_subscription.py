@@ -5,7 +5,9 @@ and acknowledges messages without a socket.
 """
 
 import asyncio
+import copy
 import json
+import pickle
 
 import pytest
 
@@ -321,6 +323,16 @@ async def test_a_rejected_message_is_a_dead_letter_until_it_is_reissued(durable_
         await broker.core.inline.look()
         (again,) = await take(messages, 1)
     assert (again.id, again.time, again.payload) == (bad.id, bad.time, b"n/a")
+
+
+async def test_a_message_can_be_copied_and_sent_to_another_process(broker):
+    async with subscribe(broker) as messages:
+        await publish(broker, 1)
+        (message,) = await take(messages, 1, ack=False)
+        for other in (copy.deepcopy(message), pickle.loads(pickle.dumps(message))):  # noqa: S301
+            assert (other.id, other.payload, other.time) == (message.id, b"1", message.time)
+        copy.copy(message).ack()
+        assert await broker.unsettled(CLIENT_ID) == []
 
 
 async def test_a_rejection_gives_no_receipt_of_delivery():
