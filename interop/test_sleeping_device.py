@@ -9,6 +9,7 @@ from paho.mqtt.publish import single
 from broker_ext.testing import BackgroundBroker
 from storage.disk.store import DurableStore
 from tests.support.manual import made_by
+from tests.support.waiting import wait_until
 
 minimqtt = pytest.importorskip("adafruit_minimqtt.adafruit_minimqtt")
 
@@ -76,6 +77,23 @@ def test_each_wake_gets_its_command_and_the_retained_flag(broker, flag):
         wake(broker, lambda _client, _topic, payload: received.append(payload))
         assert received == [f"command {number}", *flag]
         received.clear()
+
+
+@pytest.mark.linux("TCP_QUICKACK")
+def test_a_reading_that_is_written_in_pieces_is_not_held_back_until_the_close(broker):
+    """With an unread flag, the close is a reset, which discards what Nagle has held back."""
+    readings = []
+    broker.handler("readings", "devices/+/reading")(readings.append)
+    publish(broker, FLAG, "yes", retain=True)
+    for _ in range(5):
+        options = {"client_id": "device-7", "socket_pool": socket, "is_ssl": False}
+        client = minimqtt.MQTT(broker=broker.host, port=broker.port, **options)
+        client.connect(clean_session=False)
+        client.subscribe(FLAG, qos=0)
+        time.sleep(0.01)
+        client.publish("devices/7/reading", "21.5", qos=0)
+        client.disconnect()
+    wait_until(lambda: readings)
 
 
 def test_minimqtt_times_out_if_its_callback_publishes_with_qos_1(broker):

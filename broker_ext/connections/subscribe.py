@@ -18,6 +18,7 @@ from broker_ext.sessions.follower import StartPositionError, ask_of
 from broker_ext.sessions.peer import CloseKind, CloseReason, Grant, refused
 from broker_ext.sessions.session import Session
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
+from broker_ext.system.sockets import acknowledge_promptly
 from broker_ext.wire import (
     NO_REASON_STRING,
     LongRequest,
@@ -121,6 +122,11 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
         await acknowledge_with_retained(session.subscriber, acknowledge)
     if connection.ended is None:
         session.subscriptions.suback_sent()
+    if connection.socket is not None:
+        # Small libraries write a packet in pieces, and Nagle's algorithm holds back the later
+        # pieces. No message follows that could acknowledge the first piece. This call comes after
+        # the flush of the SUBACK, which would undo it.
+        asyncio.get_running_loop().call_soon(acknowledge_promptly, connection.socket)
 
 
 def _is_pipelined(connection: Connection) -> bool:

@@ -17,6 +17,17 @@ def is_proactor(loop: asyncio.AbstractEventLoop) -> bool:
     return isinstance(loop, BaseProactorEventLoop)
 
 
+def acknowledge_promptly(transport: asyncio.BaseTransport) -> None:
+    """Have Linux acknowledge the next TCP segments at once, instead of after 40 ms.
+
+    The setting lasts until the broker next answers the client. Other systems lack the setting.
+    """
+    option, sock = getattr(socket, "TCP_QUICKACK", None), transport.get_extra_info("socket")
+    if option is not None and sock is not None and not transport.is_closing():
+        with suppress(OSError):  # not a TCP socket
+            sock.setsockopt(socket.IPPROTO_TCP, option, 1)
+
+
 def watch_listener(listening: socket.socket, call: Callable[[], None]) -> Callable[[], object]:
     """Have the running loop call a function whenever a client waits at a listening socket.
 

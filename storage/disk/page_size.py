@@ -97,7 +97,11 @@ def _convert(file: Path, page_bytes: int, is_cancelled: Event) -> None:
     except (sqlite3.Error, OSError, StoreUnavailable) as error:
         if is_cancelled.is_set():
             return  # the copy stays, as after a kill
-        log.warning("the store keeps its page size, and the next start tries again: %s", error)
+        log.warning(
+            "the store keeps its page size instead of %d, and the next start tries again: %s",
+            page_bytes,
+            error,
+        )
     else:
         log.info("converted %s to pages of %d bytes", file, page_bytes)
     with suppress(OSError):  # the next opening deletes the copy
