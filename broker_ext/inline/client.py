@@ -15,6 +15,7 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.inline.errors import MessagesLost
+from broker_ext.inline.handlers import Handler
 from broker_ext.inline.message import InlineMessage
 from broker_ext.inline.peer import InlinePeer
 from broker_ext.inline.retries import Retries
@@ -36,6 +37,7 @@ class InlineClient:
     """One use of a subscription. Call ``begin``, ``opened``, ``next`` repeatedly, and ``close``.
 
     name: the name of the subscription, or None for a temporary subscription.
+    handler: the handler that reads the subscription, or None for ``plugin.subscribe``.
     retries: the subscription's outbox queue, or None for a temporary subscription.
     peer: the current opening of the session.
     """
@@ -46,7 +48,7 @@ class InlineClient:
         name: str | None,
         filters: list[bytes],
         max_inflight: int,
-        retry_delays_ms: tuple[int, ...] = DAY_OF_RETRIES_MS,
+        handler: Handler | None = None,
     ) -> None:
         self.name = name
         self.client_id = (
@@ -55,13 +57,15 @@ class InlineClient:
         self.sessions = sessions
         self.is_closed = False
         self._filters = filters
+        self._is_handler = handler is not None
         self._max_inflight = max_inflight
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self.retries: Retries | None = None
         if name is not None:
             parts = sessions.registry.parts
-            self.retries = Retries(parts, self.client_id, retry_delays_ms, self._changed)
+            delays_ms = DAY_OF_RETRIES_MS if handler is None else handler.retry_delays_ms
+            self.retries = Retries(parts, self.client_id, delays_ms, self._changed)
         self.peer = self._new_peer()
         self._error: Exception | None = None
         self._turn_ends_s = 0.0
@@ -157,7 +161,7 @@ class InlineClient:
         while not (self.is_closed or registry.stopping):
             peer = self.peer = self._new_peer()
             try:
-                await peer.open(self.client_id, self._filters)
+                await peer.open(self.client_id, self._filters, keeps_unwanted=self._is_handler)
                 insists = True
                 self._changed.set()
                 await peer.run()

@@ -128,7 +128,7 @@ class Failures:
                 _name(client_id),
                 kind,
                 topic,
-                "the message moves to the outbox"
+                "the message and the exception's text move to the outbox (see `problems`)"
                 if is_kept
                 else "the message is not retried after its ack() or reject()",
                 _traceback(error),
@@ -147,6 +147,9 @@ class Failures:
             sentences = [*sentences, f"{waiting} a retry{limit}."]
         if retries.exhausted:
             sentences = [*sentences, f"Dead letters since the start: {retries.exhausted:,}."]
+        if retries.last_failed_id:
+            command = f"outbox show {retries.last_failed_id}"
+            sentences = [*sentences, f"`{command}` prints the text of the exception."]
         self._note(ProblemKind.HANDLER_FAILS, client_id, " ".join(sentences), is_new=is_new)
         if retries.is_full and self._may_log(client_id, "full"):
             log.error(

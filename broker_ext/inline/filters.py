@@ -4,6 +4,9 @@ An UNSUBSCRIBE drops the backlog of its filter, and a new filter gets only later
 replacing ``sensors/+/temperature`` with ``sensors/#`` in one step would lose readings that both
 filters want. A removed filter that overlaps a wanted filter therefore stays until its backlog has
 been sent. Meanwhile ``inline.peer`` drops the messages that match no wanted filter.
+
+A filter may also be removed by a typing mistake. So for a handler, every removed filter stays until
+its backlog has been sent, and the unwanted messages become dead letters, which can be reissued.
 """
 
 from __future__ import annotations
@@ -26,10 +29,13 @@ LOOK_AGAIN_S: Final = 0.25
 class FilterChange:
     """Changes the filters of an open session. Call ``begin``, and then ``complete``.
 
+    keeps_unwanted: the messages that match only removed filters become dead letters.
     has_removed: the session had filters that the program no longer names.
     """
 
-    def __init__(self, session: Session, wanted: list[bytes]) -> None:
+    def __init__(self, session: Session, wanted: list[bytes], *, keeps_unwanted: bool) -> None:
+        self.keeps_unwanted = keeps_unwanted
+        self._backlog_through = session.client.committer.last
         self._session = session
         self._wanted = dict.fromkeys(wanted)
         self._stored = session.subscriber.subscriptions
@@ -52,9 +58,10 @@ class FilterChange:
         if self.has_removed:
             log.warning(
                 "session %r no longer has the filters %s: queued messages that match only these "
-                "filters are dropped",
+                "filters %s",
                 session.client_id.decode(),
                 [name.decode() for name in self._removed()],
+                "become dead letters" if self.keeps_unwanted else "are dropped",
             )
             await self._unsubscribe()
 
@@ -73,6 +80,8 @@ class FilterChange:
         subscriber = self._session.subscriber
         unsent_after = subscriber.window.unsent_after
         sent_through = subscriber.cursor.at if unsent_after is None else unsent_after
+        if self.keeps_unwanted and sent_through < self._backlog_through:
+            return
         not_begun = [name for name in self._wanted if self._stored[name].from_offset > sent_through]
         unneeded = [
             name for name in self._removed() if not any(overlap(name, new) for new in not_begun)

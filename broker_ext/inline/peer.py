@@ -89,12 +89,15 @@ class InlinePeer(LocalPeer):
 
     # ------------------------------------------------------------------- for the subscription
 
-    async def open(self, client_id: bytes, filters: list[bytes]) -> None:
-        """Resume or create the session, and store its filters. Raises StoreError."""
+    async def open(self, client_id: bytes, filters: list[bytes], *, keeps_unwanted: bool) -> None:
+        """Resume or create the session, and store its filters. Raises StoreError.
+
+        keeps_unwanted: see ``FilterChange``.
+        """
         await self._registry.connect(self, Connect(self.version, client_id, self._retries is None))
         if self.session is None:
             raise StoreUnavailable(f"the session cannot be opened: {self._refusal}")
-        self._filters = FilterChange(self.session, filters)
+        self._filters = FilterChange(self.session, filters, keeps_unwanted=keeps_unwanted)
         await self._filters.begin()
         if self._retries is not None:
             await self._retries.load()
@@ -177,7 +180,9 @@ class InlinePeer(LocalPeer):
             await self._date_first()
             return None
         entry, packet_id, dup, retain = self._received.popleft()
-        if (dup or self._filters.has_removed) and not self._filters.wants(entry.topic):
+        filters = self._filters
+        is_unwanted = (dup or filters.has_removed) and not filters.wants(entry.topic)
+        if is_unwanted and not filters.keeps_unwanted:
             if inflight := session.subscriber.window.inflights.get(packet_id):
                 session.subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
             return None
@@ -190,6 +195,9 @@ class InlinePeer(LocalPeer):
             retain=retain,
             dup=dup,
         )
+        if is_unwanted:
+            message.reject()
+            return None
         if self._retries is None:
             message.ack()
         elif packet_id:

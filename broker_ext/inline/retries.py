@@ -30,6 +30,7 @@ from storage.api.outbox import (
     Claimed,
     ClaimNext,
     Enqueue,
+    Enqueued,
     Failure,
     Message,
     Release,
@@ -63,6 +64,7 @@ class Retries:
     delays_ms: the delays after the first, second and later failed attempts.
     changed: is set when ``take`` may have a message, or ``is_full`` may have become false.
     exhausted: how many messages have failed their last attempt since the opening.
+    last_failed_id: the outbox id of the message whose failure was stored last, or 0.
     """
 
     def __init__(
@@ -73,7 +75,7 @@ class Retries:
         changed: asyncio.Event,
     ) -> None:
         self.queue = queue_of(client_id)
-        self.exhausted = 0
+        self.exhausted = self.last_failed_id = 0
         self._committer = parts.router.committer
         self._metrics = parts.router.metrics
         self._bytes_max = max(parts.settings.max_dead_bytes, RETRYING_BYTES_MIN)
@@ -147,13 +149,18 @@ class Retries:
             said=said,
         )
         committer.reserve(body.size)
-        self._submit(op, lambda _: committer.release(body.size), Wait.INTERVAL)
+        self._submit(op, partial(self._added, failure, body.size), Wait.INTERVAL)
         if failure is Failure.REJECTED:
             return
         if self._attempts_max == 1:
             self._count_exhausted()
         else:
             self._live.add(body.size)
+
+    def _added(self, failure: Failure, size: int, outcome: Outcome) -> None:
+        self._committer.release(size)
+        if isinstance(outcome, Enqueued) and failure is not Failure.REJECTED:
+            self.last_failed_id = outcome.id
 
     def _count_exhausted(self) -> None:
         self.exhausted += 1
@@ -215,6 +222,8 @@ class Retries:
     ) -> None:
         if self._leased.pop(claimed.id, None) is None:
             return  # the subscription is closed
+        if failure is Failure.UNEXPECTED:
+            self.last_failed_id = claimed.id
         now_ms = self._committer.clock.now_ms()
         due_ms = self._schedule.due_ms(claimed.attempts, now_ms)
         op = Settle(claimed.credential, now_ms, failure, due_ms, said)

@@ -88,7 +88,7 @@ class InlineSessions:
         if not self.registry.is_home(INLINE):
             return
         max_inflight = max(settings.max_inflight, 2 * handler.concurrency)
-        client = InlineClient(self, handler.name, filters, max_inflight, handler.retry_delays_ms)
+        client = InlineClient(self, handler.name, filters, max_inflight, handler)
         client.begin(insists=self._runs_handlers)
         runner = self.handlers[client.client_id] = HandlerRunner(handler, client)
         if self._runs_handlers:

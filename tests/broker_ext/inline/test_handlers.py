@@ -10,13 +10,14 @@ import pytest
 from broker_ext import StoreUnavailable
 from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_reissue, outbox_show, redact_message
-from broker_ext.inline import pause, retries, runner
+from broker_ext.inline import filters, pause, retries, runner
 from broker_ext.inline.handlers import Handler
 from broker_ext.sinks import sinks
 from storage.api.outbox import DAY_OF_RETRIES_MS
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
     crash_and_restart,
+    create,
     dead_letters,
     problems,
     publish,
@@ -167,9 +168,12 @@ async def test_retry_sets_the_attempts(broker, readings, retry, calls):
     await idle(broker)
     for _ in range(2):
         await idle(broker, after_ms=340_000)
+    await idle(broker)
     assert len(readings.calls) == calls
     assert len(await dead_letters(broker)) == broker.core.metrics.dropped_sink_failed == 1
-    assert problems(broker)["handler_fails"].endswith("Dead letters since the start: 1.")
+    assert problems(broker)["handler_fails"].endswith(
+        "Dead letters since the start: 1. `outbox show 1` prints the text of the exception."
+    )
 
 
 def test_the_pause_begins_after_ten_failures_and_doubles_up_to_a_second():
@@ -408,6 +412,28 @@ async def test_a_failure_while_the_store_cannot_write_loses_nothing(durable_brok
     await add(broker, readings.store)
     await idle(broker)
     assert readings.stored == [1]
+
+
+async def test_a_mistyped_filter_makes_dead_letters_of_the_backlog(
+    durable_broker, readings, monkeypatch
+):
+    monkeypatch.setattr(filters, "LOOK_AGAIN_S", 0)
+    broker = durable_broker
+    await create(broker)
+    await publish(broker, *range(150))
+    broker.core.inline.add_handler(Handler("app", ["typo/#"], readings.store))
+    broker.core.inline.start_handlers()
+    await idle(broker)
+    await broker.turns(
+        lambda: list(broker.session(CLIENT_ID).subscriber.subscriptions) == [b"typo/#"]
+    )
+    assert readings.calls == []
+    await broker.restart()
+    await add(broker, readings.store)
+    for letter in await broker.core.store.outbox.dead_letters(CLIENT_ID, limit=1000):
+        await outbox_reissue(broker.core, message_id=letter.id, actor="operator")
+    await idle(broker)
+    assert readings.stored == list(range(150))
 
 
 async def test_a_very_long_name_has_a_queue(broker, readings):
