@@ -306,7 +306,9 @@ def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:
         _named("sink_backlog_messages"), "Messages that a sink has yet to deliver.", labels=["sink"]
     )
     up = GaugeMetricFamily(
-        _named("sink_up"), "0 while a sink cannot deliver, else 1.", labels=["sink"]
+        _named("sink_up"),
+        "0 while a sink cannot deliver some or all of its messages, else 1.",
+        labels=["sink"],
     )
     for queue in queues:
         if queue["kind"] == "bridge":

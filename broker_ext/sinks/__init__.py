@@ -5,6 +5,7 @@
     record        the position of a sink in the store
     dispatcher    passes messages from the outbox to the sender, and stores the results
     search        looks for a message that a failing webhook accepts
+    failing       notices the messages of a webhook that keep failing
     webhook       the sender that makes HTTP requests
     bridge        the sender that publishes to another broker
 

@@ -30,6 +30,7 @@ from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.config.sinks import SinkSettings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.metrics.counters import DropReason, SinkFigures
+from broker_ext.sinks.failing import FailingMessages
 from broker_ext.sinks.quota import OutboxQuota
 from broker_ext.sinks.search import QueueSearch, SearchStep
 from storage.api import Entry, Outcome
@@ -228,7 +229,7 @@ class Dispatcher:
     outbox: the counts of the sink's messages in the outbox.
     join: arranges a call of ``collect`` when the open batch is closed.
     on_freed: called when the outbox may have capacity for more messages.
-    on_trouble: called with the reason why the destination accepts no messages, or "" if it works.
+    on_trouble: called with the reason why messages cannot be delivered, or "" if all can be.
     drop: counts messages that are given up.
     """
 
@@ -274,6 +275,7 @@ class Dispatcher:
         that another crash costs no other message an attempt.
         """
         self._search = QueueSearch(keeps_topic_order=sender.window == 1)
+        self._failing = FailingMessages()
         self._is_claiming = False
         self._is_stopping = False
 
@@ -368,6 +370,7 @@ class Dispatcher:
         self._metrics.dead += len(claimed.unreadable)
         self._drop(DropReason.DAMAGED, len(claimed.unreadable))
         self._count_removed(len(claimed.unreadable))
+        self._failing.note_ended(claimed.unreadable)
         self.count_expired(len(claimed.expired))
         self.is_due |= claimed.more
         self._dispatch()
@@ -376,6 +379,8 @@ class Dispatcher:
         """Count messages that expired while they waited in the outbox."""
         self._metrics.expired += count
         self._drop(DropReason.EXPIRED, count)
+        if count:
+            self._failing.note_expired(self._clock.now_ms())
         self._count_removed(count)
 
     def _count_removed(self, count: int) -> None:
@@ -403,7 +408,7 @@ class Dispatcher:
     def _trouble(self) -> str:
         if self.pauses.is_failing:
             return self.pauses.why
-        return "too many messages await a retry" if self._is_clogged else ""
+        return "too many messages await a retry" if self._is_clogged else self._failing.trouble
 
     @property
     def _is_clogged(self) -> bool:
@@ -544,6 +549,10 @@ class Dispatcher:
             self._drop(DropReason.EXPIRED, 1)
         else:
             metrics.retried += 1
+        if state not in LIVE:
+            self._failing.note_ended([message.id])
+        elif not (self._sender.ordered or self.pauses.is_failing):  # a pause is reported already
+            self._failing.note_failure(message, sent.detail, self._clock.now_ms())
         self._outbox.note_settled(message, awaits_retry=state in LIVE)
         self._on_freed()
 

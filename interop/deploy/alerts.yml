@@ -36,7 +36,7 @@ groups:
         expr: amqtt_durable_sink_up == 0
         for: 5m
         annotations:
-          summary: "{{ $labels.sink }} on {{ $labels.instance }} cannot deliver. `amqtt-durable outbox backlog` says why."
+          summary: "{{ $labels.sink }} on {{ $labels.instance }} cannot deliver some or all messages. `amqtt-durable outbox backlog` says why."
       - alert: BridgeDown
         expr: amqtt_durable_bridge_up == 0
         for: 5m

@@ -7,6 +7,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from broker_ext.admin.health import Health
+from broker_ext.admin.metrics import exposition
+from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import sink as sink_module
 from storage.api.outbox import DAY_OF_RETRIES_MS, RETRY_DELAYS_MS
@@ -21,6 +24,7 @@ HOUR_S = 3600
 DAY_S = 24 * HOUR_S
 RETRY_S = 4000
 """More than the longest default delay with its jitter."""
+KEEP_FAILING = "some messages keep failing (HTTP 500)"
 
 
 @asynccontextmanager
@@ -72,8 +76,10 @@ async def test_a_bad_message_of_a_busy_webhook_ends_after_a_day_and_pauses_nothi
             await run_for(broker, 0)
             assert bodies(receiver).count(b"reading") == number + 1
             await run_for(broker, RETRY_S, step_s=RETRY_S)
-            assert not sink(broker).trouble
+            assert not sink(broker).dispatcher.pauses.is_failing
         assert (await backlog(broker)).dead == 1
+        await run_for(broker, 1)
+        assert not sink(broker).trouble
     assert 23 * HOUR_S < sum(DAY_OF_RETRIES_MS) / 1000 < 25 * HOUR_S
 
 
@@ -89,7 +95,8 @@ async def test_a_bad_message_pauses_a_quiet_webhook_only_once(caplog):
         assert bodies(receiver)[-1] == b"reading"
         await run_for(broker, 24 * RETRY_S, step_s=RETRY_S)
         assert (await backlog(broker)).dead == 1
-        assert caplog.text.count("sink_paused") == 1
+        assert caplog.text.count("sink_paused") == 2
+        assert caplog.text.count(KEEP_FAILING) == 1
 
 
 async def test_old_bad_messages_do_not_hold_up_their_topic_with_one_worker():
@@ -155,3 +162,53 @@ async def test_expired_retries_free_their_part_of_the_limit(monkeypatch):
         await run_for(broker, 2)
         assert b"reading" in bodies(receiver)
         assert not sink(broker).trouble
+
+
+async def busy_for(broker, minutes, *payloads):
+    """Publish an accepted message and these payloads each minute."""
+    for _ in range(minutes):
+        await publish(broker, *payloads, b"reading")
+        await run_for(broker, 60, step_s=60)
+
+
+async def test_messages_that_keep_failing_are_reported_until_they_are_delivered(caplog, tmp_path):
+    async with webhook() as (broker, receiver):
+        await busy_for(broker, 20, b"bad")
+        (row,) = await outbox_backlog(broker.core)
+        assert (row["trouble"], row["dead"]) == (KEEP_FAILING, 0)
+        metrics, _ = await exposition(broker.core, "", {})
+        assert b'amqtt_durable_sink_up{sink="alerts"} 0.0' in metrics
+        _, health = await Health(broker.core, tmp_path, lambda: True).ready()
+        check = {"name": "sinks", "state": "warning", "reason": "cannot deliver: alerts"}
+        assert check in health["checks"]
+        assert [one.levelname for one in caplog.records if KEEP_FAILING in one.message] == [
+            "WARNING"
+        ]
+        receiver.decide = None
+        await run_for(broker, RETRY_S + 1, step_s=RETRY_S // 2)
+        await run_for(broker, 1)
+        assert not sink(broker).trouble
+
+
+@pytest.mark.parametrize(("options", "failures"), [({}, 4), ({"retry": (1,) * 9}, 8)])
+async def test_a_message_that_soon_succeeds_raises_no_alarm(options, failures, caplog):
+    async with webhook(**options) as (broker, receiver):
+        receiver.decide = lambda request: Answer(
+            500 if request.body == b"bad" and request.attempt <= failures else 204
+        )
+        await publish(broker, b"bad")
+        await busy_for(broker, 18)
+        assert (await backlog(broker)).done == 19
+        assert "sink_paused" not in caplog.text
+
+
+async def test_the_report_of_a_failing_message_returns_after_a_restart_and_ends_at_its_expiry():
+    async with webhook() as (broker, _):
+        await publish(broker, b"bad", expires_ms=broker.clock.now_ms() + 1000 * HOUR_S)
+        await busy_for(broker, 18)
+        await broker.restart()
+        await run_for(broker, 35 * 60, step_s=35 * 60)
+        await run_for(broker, 1)
+        assert sink(broker).trouble == KEEP_FAILING
+        await run_for(broker, 20 * 60, step_s=10 * 60)
+        assert ((await backlog(broker)).expired, sink(broker).trouble) == (1, "")
