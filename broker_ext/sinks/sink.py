@@ -9,6 +9,9 @@ of the backlog stays in the history.
 The sink's record has a client id that no MQTT client can have. At each start, the sink checks its
 position as a session does. There is no client to inform, so the sink skips deleted or damaged
 messages, and continues with new messages after a reset (``on_generation_change``). Both are logged.
+
+A changed filter may be a typing mistake. So a filter that is no longer configured stays in the
+record until its backlog has moved to the outbox, and the sink skips only its later messages.
 """
 
 from __future__ import annotations
@@ -42,12 +45,15 @@ from storage.api import (
     Entry,
     LogState,
     Outcome,
+    Snapshot,
     Subscription,
+    Unsubscribe,
 )
 from storage.api.errors import Fenced, RecordDamaged, ResumeHistoryUnavailable, StoreError
 from storage.api.outbox import Backlog
 from storage.commit.policy import Wait
 from storage.system.clock import Clock
+from storage.topics.filters import matches
 
 log = logging.getLogger("amqtt_durable.sinks")
 
@@ -122,7 +128,7 @@ class Sink:
         self.client_id = SINK_PREFIX + settings.name.encode()
         self.metrics = SinkFigures()
         self.trouble = ""
-        """Why the destination accepts no messages, or "" if it works. Contains no secret."""
+        """Why some or all messages cannot be delivered, or "". Contains no secret."""
         self.trouble_since_ms = 0
         self.record = SinkRecord(router, settings, self._enqueued)
         """Its ``consumer_id`` is 0 while the sink does not follow the history."""
@@ -143,6 +149,11 @@ class Sink:
             drop=router.metrics.drop,
         )
         self._subscriptions: tuple[Subscription, ...] = ()
+        """The subscriptions of the configured filters."""
+        self._removed: tuple[Subscription, ...] = ()
+        """The subscriptions that are no longer configured, and still have a backlog."""
+        self._removed_at = 0
+        """The offset at which that backlog ends."""
         self._is_damaged = False
         self._has_skipped_qos0 = False
         """Whether the warning about skipped QoS 0 messages has been logged."""
@@ -165,6 +176,8 @@ class Sink:
         for subscription in self._subscriptions:
             self.router.follow(subscription.filter, 1)
             self.router.attach(self, subscription)
+        for subscription in self._removed:
+            self.router.follow(subscription.filter, 1)
         self.dispatcher.wake()
 
     async def _stay_paused(self) -> None:
@@ -237,6 +250,8 @@ class Sink:
         del qos, options
         if not self.has_quota:
             return False
+        if self._removed and not self._wants(entry):
+            return True
         if self.router.has_expired(entry):
             self.metrics.expired += 1
             return True
@@ -270,7 +285,7 @@ class Sink:
         """Do nothing: a sink works alike whether its cursor is live or lagging."""
 
     def reader(self) -> Reader:
-        return Reader(self.committer, self._subscriptions, is_dated=True)
+        return Reader(self.committer, self._subscriptions + self._removed, is_dated=True)
 
     def _join(self) -> None:
         self.committer.join(self)
@@ -331,6 +346,48 @@ class Sink:
             self._outbox.new.correct(stored - retries.messages)
             self._read_more()
         self.dispatcher.look(queue.oldest_due_ms)
+        if self._removed and self.record.consumer_id and self._has_enqueued(self._removed_at):
+            self._unsubscribe_removed()
+
+    # ------------------------------------------------------------------- removed filters
+
+    async def _removed_with_backlog(self, snapshot: Snapshot) -> list[str]:
+        """Return the stored filters that only their backlog still needs. Raises StoreError."""
+        stored = (one.filter.decode() for one in snapshot.subscriptions)
+        removed = [name for name in stored if name not in self.settings.filters]
+        if not removed:
+            return []
+        only = [name.encode() for name in removed]
+        backlog = await self.committer.store.backlog(self.client_id, only=only)
+        if not backlog.messages:
+            return []
+        log.warning(
+            "sink %r no longer has the filters %s; it still delivers their queued messages, but "
+            "no new messages",
+            self.name,
+            removed,
+        )
+        return removed
+
+    def _wants(self, entry: Entry) -> bool:
+        """Return False for a new message that matches only a removed filter."""
+        return entry.offset <= self._removed_at or any(
+            matches(one.filter, entry.topic) for one in self._subscriptions
+        )
+
+    def _has_enqueued(self, offset: int) -> bool:
+        """Return whether all messages up to an offset are committed to the outbox."""
+        return self.cursor.at >= offset and not (self.record.taken or self.record.uncommitted)
+
+    def _unsubscribe_removed(self) -> None:
+        filters = tuple(one.filter for one in self._removed)
+        self.cursor.pause()
+        self._removed = ()
+        for topic_filter in filters:
+            self.router.count(topic_filter, -1)
+            self.router.follow(topic_filter, -1)
+        self.record.submit(Unsubscribe(self.record.consumer_id, self.record.incarnation, filters))
+        self.cursor.unpause()
 
     # ---------------------------------------------------------------------- the position
 
@@ -354,14 +411,16 @@ class Sink:
         if finding.verdict is Verdict.RESET:
             await self._acquire(self._note_reset(finding))
             return
-        at = begin = self.committer.last
+        removed = await self._removed_with_backlog(snapshot)
+        at = begin = self._removed_at = self.committer.last
         if snapshot.subscriptions:
             at = snapshot.consumer.cursor
         elif reset is None:  # a new sink; one that was reset continues from the head
             at = begin = self._start(outcome.log.floor, begin)
-        self._subscriptions = await store_filters(
-            self.router, snapshot, self.settings.filters, begin=begin, at=at
-        )
+        filters = *self.settings.filters, *removed
+        stored = await store_filters(self.router, snapshot, filters, begin=begin, at=at)
+        self._removed = tuple(one for one in stored if one.filter.decode() in removed)
+        self._subscriptions = tuple(one for one in stored if one not in self._removed)
         if not snapshot.subscriptions:
             at = await self._skip_compacted(snapshot.consumer, at)
         self.cursor = Cursor(self, self.committer, at)

@@ -535,6 +535,37 @@ async def test_changing_the_filters_repeats_no_message(backend: Backend) -> None
         assert await broker.history() == [b"1", b"2", b"3", b"4"]
 
 
+@pytest.mark.parametrize("is_corrected", [True, False])
+async def test_the_backlog_of_a_mistyped_filter_is_delivered(backend, caplog, is_corrected):
+    queued = [b"%d" % number for number in range(10)]
+    async with answering() as receiver:
+        right = hook(receiver, outstanding=2)
+        receiver.decide = lambda _: Answer(404)
+        async with running(backend, sinks=right) as broker:
+            await publish(broker, *queued)
+            await broker.restart(sinks=hook(receiver, outstanding=2, filters=("alrts/#",)))
+            assert "no longer has the filters ['alerts/#']" in caplog.text
+            await publish(broker, b"later")
+            await publish(broker, b"other", topic=b"alrts/a")
+            await advance(broker, ms=1000)
+            await run_retention(broker.core)
+            if is_corrected:
+                await broker.restart(sinks=right)
+            accepted = []
+            receiver.decide = lambda request: accepted.append(request.body) or Answer(204)
+            expected = {*queued, b"other", *([b"later"] if is_corrected else [])}
+            await after_pauses(broker, lambda: len(accepted) >= len(expected))
+            await done(broker, len(expected))
+            await advance(broker, ms=1000)
+            kept, removed = (b"alerts/", b"alrts/") if is_corrected else (b"alrts/", b"alerts/")
+            assert [one.filter for one in (await record(broker)).subscriptions] == [kept + b"#"]
+            await publish(broker, b"not stored", topic=removed + b"a")
+            await publish(broker, b"last", topic=kept + b"a")
+            await done(broker, len(expected) + 1)
+            assert sorted(accepted) == sorted([*expected, b"last"])
+            assert b"not stored" not in await broker.history()
+
+
 async def test_a_sink_that_is_no_longer_configured_is_kept_for_a_week(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
