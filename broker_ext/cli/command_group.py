@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Final
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperGroup, TyperOption
 
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.system import IS_WINDOWS, ONLY_SINGLE_BROKER
@@ -45,6 +45,26 @@ def refuse_on_windows() -> None:
         raise CannotOperate(ONLY_SINGLE_BROKER)
 
 
+def _refuse_missing_values(ctx: Any, command: Any, args: list[str]) -> None:
+    """Fail if an option's value is one of the command's options.
+
+    With an unset variable, `--to $USER --dry-run` would otherwise be no dry run.
+    """
+    while args and args[0] in getattr(command, "commands", ()):
+        command, args = command.commands[args[0]], args[1:]
+    options = [one for one in command.params if isinstance(one, TyperOption)]
+    names = {name for one in options for name in (*one.opts, *one.secondary_opts)}
+    names |= {"--", *ctx.help_option_names}
+    with_value = {name for one in options if not (one.is_flag or one.count) for name in one.opts}
+    words = iter(args)
+    for word in words:
+        if word == "--":
+            return
+        if word in with_value and (value := next(words, "").partition("=")[0]) in names:
+            spelling = f"{word}={value}" if word.startswith("--") else word + value
+            ctx.fail(f"{word} has no value before {value}; if that is the value, write {spelling}")
+
+
 class Commands(TyperGroup):
     """The group of all commands."""
 
@@ -58,6 +78,13 @@ class Commands(TyperGroup):
         ):
             ctx.fail(f"{option} belongs after the command: amqtt-durable COMMAND {option} ...")
         return super().parse_args(ctx, args)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find the command, and refuse an option that would take another option as its value."""
+        name, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing:
+            _refuse_missing_values(ctx, command, rest)
+        return name, command, rest
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command that was chosen, and print CannotOperate as one line."""

@@ -187,8 +187,16 @@ def forget(
     if no session matches.
     """
     user = _user_name(user, "--user", "--anonymous", is_anonymous=anonymous)
-    has_condition = user is not None or older_than is not None
-    if [client_id is not None, has_condition, all_sessions].count(True) != 1:
+    selectors = {
+        "CLIENT_ID": client_id is not None,
+        "--all": all_sessions,
+        "--anonymous" if anonymous else "--user": user is not None,
+        "--older-than": older_than is not None,
+    }
+    given = [name for name, is_given in selectors.items() if is_given]
+    if len(given) > 1 and (client_id is not None or all_sessions):
+        raise typer.BadParameter(f"{given[0]} cannot be combined with {' and '.join(given[1:])}")
+    if not given:
         raise typer.BadParameter(
             "name a client id, choose sessions by --user, --anonymous and --older-than, "
             "or give --all"

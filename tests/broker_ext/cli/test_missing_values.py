@@ -335,3 +335,34 @@ async def test_a_spoilt_value_changes_nothing(site, how, use):
 )
 async def test_a_deliberate_form_changes_what_the_table_lists(site, how, use, form):
     assert await site.changes(how, use.name, spoilt(use, *form)) == use.deliberate[form]
+
+
+@pytest.mark.parametrize("use", COMMANDS, ids=lambda use: title(Site.command, use))
+def test_an_option_does_not_take_the_next_option_as_its_value(use, tmp_path, monkeypatch):
+    """An unset variable without quotes leaves no word at all."""
+    monkeypatch.chdir(tmp_path)
+    options = [key for key in use.given if key.startswith("--")]
+    for key in options:
+        for following in (*options, f"{key}=x", "--help", "--"):
+            done = CliRunner().invoke(app, [*use.name.split(), key, following])
+            assert done.exit_code == 2
+            assert f"{key} has no value" in done.stderr
+
+
+@pytest.mark.unix_socket
+async def test_a_dry_run_with_an_unset_user_changes_nothing(site):
+    for words in ("assign --all --to --dry-run", "assign bob --to --json"):
+        assert await site.changes(Site.command, words, LIVE) == set()
+    assert "--user has no value" in stderr_of(["forget", "--user", "--dry-run"])
+    assert await site.changes(Site.command, "assign bob --to=--dry-run", LIVE) == {"session bob"}
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("bob --user ann", "CLIENT_ID cannot be combined with --user"),
+        ("--all --anonymous --older-than 1d", "--all cannot be combined with --anonymous and --o"),
+    ],
+)
+def test_forget_names_the_arguments_that_conflict(words, error, tmp_path):
+    assert error in stderr_of(["forget", *words.split(), "--data", str(tmp_path)])
