@@ -11,6 +11,7 @@ group lost messages to ``max_age``. The messages are still counted as dropped by
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, islice
@@ -19,7 +20,7 @@ from typing import Final
 from broker_ext.history.missing_sessions import MissingSessions
 from broker_ext.history.resume import Finding
 from broker_ext.metrics.counters import DropReason, Metrics
-from broker_ext.metrics.events import Events
+from broker_ext.metrics.events import Events, text_of
 from broker_ext.routing.private_copies import PRIVATE
 from storage.api import (
     EXTENDED_MAX,
@@ -32,8 +33,12 @@ from storage.api import (
 from storage.api.errors import EntryDamaged, ResumeHistoryUnavailable
 from storage.commit.committer import Committer
 
+log = logging.getLogger("amqtt_durable.session")
+
 FILTERS_MAX: Final = 100
 """The maximum number of filters that are stored with a loss."""
+DENIAL_WARNING_MS: Final = 3_600_000
+"""The least time between two warnings about queued messages that the ACL denies."""
 _DROPS: Final = {
     "reset": DropReason.SESSION_RESET,
     "expired": DropReason.SESSION_EXPIRED,
@@ -61,6 +66,7 @@ class Losses:
         self._unwanted: deque[int] = deque()
         self.recent = self._by_number.values()
         self.denied: dict[bytes, int] = {}
+        self._denial_warning_due_ms = 0
         self.on_reset: Callable[[bytes, str, int, int], None] | None = None
         self.on_recorded: Callable[[LostBacklog, bool], None] = lambda *_: None
         """Called with the arguments of ``record``, while the batch of that loss is open."""
@@ -173,6 +179,19 @@ class Losses:
         after = min(subscription.from_offset for subscription in denied)
         filters = tuple((s.filter, s.from_offset) for s in denied[:FILTERS_MAX])
         self.record(LostBacklog(*about, after, through, messages, filters))
+
+    def warn_of_denial(self, client_id: bytes, topic: bytes) -> None:
+        """Warn that the ACL drops a message of a returning client's backlog, at a limited rate."""
+        now_ms = self._committer.clock.now_ms()
+        if now_ms >= self._denial_warning_due_ms:
+            self._denial_warning_due_ms = now_ms + DENIAL_WARNING_MS
+            log.warning(
+                "queued messages of client %r are dropped, because the client is not allowed to "
+                "receive %r; check the ACL. `amqtt-durable problems` lists all such clients, and "
+                "this warning is logged at most once an hour",
+                text_of(client_id),
+                text_of(topic),
+            )
 
     def record(self, lost: LostBacklog, *, is_remote: bool = False) -> None:
         """Store a loss, without counting it.

@@ -84,6 +84,7 @@ class Authorizer:
         "_peer",
         "_permitted",
         "_question",
+        "_queued_through",
         "_repeats",
         "_subscriber",
         "_task",
@@ -98,6 +99,8 @@ class Authorizer:
         self._permitted: InFlightMessage | None = None
         self._task: asyncio.Task[None] | None = None
         self._logged: tuple[bytes, ...] = ()
+        self._queued_through = subscriber.client.committer.last
+        """Messages up to this offset were queued before the client connected."""
         self._repeats = REPEATS
         self._undecided = UndecidedTopics(UNDECIDED_MAX)
 
@@ -209,6 +212,9 @@ class Authorizer:
         if len(self._logged) < TOPICS_LOGGED_MAX and entry.topic not in self._logged:
             self._logged += (entry.topic,)
             log.info("%r is not allowed to receive %r", self._subscriber.client_id, entry.topic)
+        is_own_backlog = inflight.owner is not None and not inflight.group_name
+        if is_own_backlog and 0 < entry.offset <= self._queued_through:
+            client.parts.losses.warn_of_denial(client.id, entry.topic)
         self._denials.forbid(inflight, entry)
 
     def end(self) -> None:

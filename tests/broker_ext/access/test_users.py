@@ -59,6 +59,30 @@ async def test_a_device_gets_nothing_of_its_neighbour_retained_live_or_queued(su
         await device.quiet()
 
 
+async def test_a_backlog_that_the_acl_drops_causes_a_single_warning(caplog):
+    def warnings():
+        return [one.message for one in caplog.records if "check the ACL" in one.message]
+
+    async def lose_a_backlog(user):
+        await backend.deliver(b"d/3/cmd", b"a", b"b")
+        await backend.deliver(b"d/%s/cmd" % user, b"own")
+        assert await (await broker.login(user)).payloads(1) == [b"own"]
+
+    async with deployed(access=FILES) as broker:
+        backend = await broker.login(b"backend")
+        for user in (b"1", b"2"):
+            device = await broker.login(user)
+            await device.subscribe(b"d/#")
+            await backend.deliver(b"d/3/cmd", b"live")
+            await device.quiet()
+            assert len(warnings()) == (user == b"2"), "a live message is no backlog"
+            await device.disconnect()
+            await lose_a_backlog(user)
+            (warning,) = warnings()
+            assert "client '1'" in warning
+            assert "'d/3/cmd'" in warning
+
+
 async def test_a_will_needs_the_permission_to_publish():
     async with deployed(access=FILES) as broker:
         backend = await broker.login(b"backend")
