@@ -90,7 +90,7 @@ def read_keys(
     Raises KeysUnusable.
     """
     if file is not None:
-        return _parse(_read(file), str(file))
+        return _read(file)[1]
     if not variable:
         return None
     text = environment.get(variable)
@@ -99,15 +99,17 @@ def read_keys(
     return _parse(text.replace(",", "\n"), f"${variable}")
 
 
-def _read(file: Path) -> str:
-    """Return the text of a key file, after checking its permissions. Raises KeysUnusable."""
+def _read(file: Path) -> tuple[str, Keyring]:
+    """Return the text and the keys of a key file. Raises KeysUnusable.
+
+    The permissions are judged last, so that nobody is advised to change those of another file.
+    """
     try:
         with file.open("rb") as opened:
             mode = os.fstat(opened.fileno()).st_mode
             if not stat.S_ISREG(mode):
                 raise KeysUnusable(str(file), "it is not a file")
-            if reason := native.why_not_private(opened.fileno()):
-                raise KeysUnusable(str(file), reason)
+            why_not_private = native.why_not_private(opened.fileno())
             raw = opened.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise KeysUnusable(str(file), error.strerror or "it cannot be read") from error
@@ -115,9 +117,13 @@ def _read(file: Path) -> str:
         raise KeysUnusable(str(file), f"it has more than {FILE_BYTES_MAX} bytes")
     is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return raw.decode("utf-16" if is_wide else "utf-8-sig")
+        text = raw.decode("utf-16" if is_wide else "utf-8-sig")
     except UnicodeDecodeError:
         raise KeysUnusable(str(file), "it is not UTF-8 text") from None
+    keys = _parse(text, str(file))
+    if why_not_private:
+        raise KeysUnusable(str(file), why_not_private)
+    return text, keys
 
 
 def _parse(text: str, source: str) -> Keyring:
@@ -133,7 +139,8 @@ def _parse(text: str, source: str) -> Keyring:
             continue
         if len(fields) != 2 or not _ID.fullmatch(fields[0]):
             reason = f"line {number} is not a key id and the base64 of its key"
-            raise KeysUnusable(source, reason)
+            is_key_file = keys or stated or looks_like_a_key(text) or source.startswith("$")
+            raise KeysUnusable(source, reason if is_key_file else f"it is not a key file: {reason}")
         secret = _decode(fields[1])
         if secret is None:
             reason = f"the key of line {number} is not the base64 of {KEY_BYTES} bytes"
@@ -178,8 +185,8 @@ def add_key(file: Path, key_id: str) -> None:
         with native.edit_lock(target):  # or a concurrent call would drop this key
             before = f"{_VERSION_LINE}{VERSION}\n"
             if target.exists():
-                before = _read(file)
-                if _parse(before, str(file)).get(key_id) is not None:
+                before, keys = _read(file)
+                if keys.get(key_id) is not None:
                     raise KeysUnusable(str(file), f"it has a key {key_id} already")
             write_file(target, f"{key_id} {secret}\n{before}")
     except OSError as error:

@@ -193,3 +193,11 @@ def test_a_key_file_of_a_newer_version_is_refused_by_name(tmp_path):
     file.write_text("a line of tomorrow\n" + file.read_text().replace("version 1", "version 2"))
     with pytest.raises(KeysUnusable, match="key file version 2"):
         read_keys(file=file)
+
+
+@pytest.mark.parametrize("text", ["listeners:\n  default: {}\n", "bind: here\n", "ann:$7$101$ab\n"])
+def test_a_key_is_not_added_to_a_file_of_another_kind(tmp_path: Path, text: str) -> None:
+    file = key_file(tmp_path, text, 0o644)
+    with pytest.raises(KeysUnusable, match="it is not a key file"):
+        add_key(file, "new")
+    assert file.read_text() == text
