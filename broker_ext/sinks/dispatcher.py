@@ -257,7 +257,9 @@ class Dispatcher:
         self._metrics = metrics
         self._generation = generation
         self._retry_delays_ms = tuple(int(s * 1000) for s in settings.retry)
-        self._counts_probes = settings.counts_probes
+        # A node of 0.6.0 would refuse ``Settle.is_counted``. Only a new store format keeps an
+        # upgraded node from becoming the owner of such nodes, and 0.7.0 has the format of 0.6.0.
+        self._counts_probes = settings.counts_probes or committer.is_replicated
         self._outbox = outbox
         self._join = join
         self._on_freed = on_freed
