@@ -19,6 +19,9 @@ __all__ = ["released"]
 
 pytestmark = pytest.mark.campaign
 
+SAME_FORMAT = "0.6.0"
+"""The release that has today's store format."""
+
 
 @pytest.fixture(params=RELEASES)
 def version(request):
@@ -41,7 +44,7 @@ async def old(request, idle, released, tmp_path):
         yield idle
 
 
-async def test_records_that_no_surviving_node_had_applied_are_kept(old):
+async def test_records_that_no_surviving_node_had_applied_are_kept(old, version):
     a, b, c = old
     with closing(await Wire.open(a, "busy")) as busy:
         await busy.subscribe("busy")
@@ -61,7 +64,7 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old):
         await a.stop(SIGKILL)
     await start(b)
     await start(a, c)
-    assert "snapshot is installed" in c.log()
+    assert version == SAME_FORMAT or "snapshot is installed" in c.log()
     await c.ask("cluster_move", node=c.name)
     await c.owns()
     assert await resumes(c)
@@ -72,7 +75,7 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old):
     assert not inspect(c.data).violations
 
 
-async def test_a_rolling_upgrade_keeps_sessions_and_refuses_a_standby_that_was_not_upgraded(
+async def test_a_rolling_upgrade_keeps_sessions_and_refuses_a_standby_of_an_older_format(
     old, version, released
 ):
     a, b, c = old
@@ -92,6 +95,12 @@ async def test_a_rolling_upgrade_keeps_sessions_and_refuses_a_standby_that_was_n
         with closing(await Wire.open(b, "forwarded")) as forwarded:
             assert forwarded.session_present
     c.start(command=released)
+    if version == SAME_FORMAT:  # the older node applies the new owner's records, and takes over
+        await c.ready()
+        await b.stop()
+        await c.owns()
+        assert await resumes(c)
+        return
     assert await c.exit_code() != 0
     assert "use the version of the other nodes" in c.log()
     await start(a, c)
