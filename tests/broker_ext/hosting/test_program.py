@@ -113,8 +113,9 @@ def test_a_second_signal_ends_a_program_that_blocks_the_event_loop(tmp_path):
     with program(tmp_path, run=run) as (process, output):
         wait_until(lambda: "working" in output())
         process.send_signal(signal.SIGINT)
-        process.terminate()
-        assert process.wait(TIMEOUT_S) == 1
+        # Repeated, because a signal that another thread receives does not interrupt the sleep.
+        wait_until(lambda: process.terminate() or process.poll() is not None)
+        assert process.returncode == 1
 
 
 def test_an_exception_in_main_stops_the_broker_and_ends_the_program(tmp_path):
