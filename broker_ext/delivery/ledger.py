@@ -140,17 +140,15 @@ class ClaimRow:
     member: see ``Claim.member``.
     inflights: the deliveries that the claim was made with.
     left: how many of them the claim still has.
-    is_dirty: the next write has to rewrite or delete the row.
     """
 
-    __slots__ = ("inflights", "is_dirty", "left", "member", "number")
+    __slots__ = ("inflights", "left", "member", "number")
 
     def __init__(self, number: int, member: int, inflights: Sequence[InFlightMessage]) -> None:
         self.number = number
         self.member = member
         self.inflights = inflights
         self.left = len(inflights)
-        self.is_dirty = False
         for inflight in inflights:
             inflight.row = self
 
@@ -230,7 +228,8 @@ class Ledger:
         self.claiming: dict[InFlightMessage, None] = {}
         self.qos0: list[InFlightMessage] = []
         self.ended = 0
-        self._dirty: list[ClaimRow] = []
+        self._dirty: dict[ClaimRow, None] = {}
+        """The claims that the next write rewrites or deletes."""
         self._copies: dict[InFlightMessage, Entry] = {}
         self._dropped_copies: list[int] = []
         self._receiving: list[InFlightMessage] = []
@@ -301,7 +300,9 @@ class Ledger:
     def change(self, inflight: InFlightMessage) -> None:
         """Write the new state or attempts of a delivery, if it is stored."""
         if inflight.row is not None:
-            self._touch(inflight.row)
+            self._dirty[inflight.row] = None
+            if not self.joined:
+                self.join(lazy=True)
 
     def settle(self, inflight: InFlightMessage) -> None:
         """End a delivery, and remove it from the store with the next write."""
@@ -318,15 +319,9 @@ class Ledger:
         inflight.row = None
         row.left -= 1
         self.unsettled -= 1
-        if not row.is_dirty:
-            self._touch(row)
-
-    def _touch(self, row: ClaimRow) -> None:
-        if not row.is_dirty:
-            row.is_dirty = True
-            self._dirty.append(row)
-            if not self.joined:
-                self.join(lazy=True)
+        self._dirty[row] = None
+        if not self.joined:
+            self.join(lazy=True)
 
     def changes(self) -> Changes:
         """Return all changes since the last call."""
@@ -346,7 +341,6 @@ class Ledger:
                 self._copies = {}
         if self._dirty:
             for row in self._dirty:
-                row.is_dirty = False
                 if row.left:
                     claims.append(row.claim())
                 else:

@@ -226,7 +226,8 @@ class Window:
 
     def claim(self, entry: Entry, qos: int, options: Options = PLAIN, state: int = SENT) -> bool:
         """Claim the delivery of an entry of the history. Returns False without send quota."""
-        if not self.has_quota:
+        # An empty window always has quota. In a large fleet, this saves a call per delivery.
+        if (self.inflights or self.unsent_bytes) and not self.has_quota:
             return False
         ledger = self.ledger
         assert ledger is not None

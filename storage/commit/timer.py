@@ -44,7 +44,7 @@ class BatchTimer:
         self._loop = asyncio.get_running_loop()
         self._handle: asyncio.Handle | None = None
         self._deadline_s = math.inf
-        self._requested: dict[Wait, float] = {}
+        self.requested: dict[Wait, float] = {}
         """When each kind of wait was first requested for the open batch."""
         self._last_message_s = -math.inf
         self._is_paused = False
@@ -53,7 +53,7 @@ class BatchTimer:
     @property
     def is_set(self) -> bool:
         """Whether any write has asked for the open batch to be closed."""
-        return bool(self._requested)
+        return bool(self.requested)
 
     def request(self, wait: Wait, patience: float = 1.0) -> None:
         """Bring the deadline forward as far as a new write needs. See ``CommitPolicy.delay_s``."""
@@ -61,10 +61,10 @@ class BatchTimer:
             return
         if wait is INTERVAL:
             self._last_message_s = self._clock.monotonic()
-        if wait in self._requested and patience == 1:
+        if wait in self.requested and patience == 1:
             return  # an earlier write of the same kind has the earlier deadline
         now_s = self._clock.monotonic()
-        self._requested.setdefault(wait, now_s)
+        self.requested.setdefault(wait, now_s)
         delay_s = self._policy.delay_s(wait, now_s, patience)
         if not delay_s:
             self._cancel()
@@ -81,7 +81,7 @@ class BatchTimer:
         self._cancel()
         self.is_due = False
         self._deadline_s = math.inf
-        self._requested.clear()
+        self.requested.clear()
 
     def pause(self) -> None:
         """Close no batch until ``resume``, because the store is busy or closed."""
@@ -106,7 +106,7 @@ class BatchTimer:
         self._handle = None
         self.is_due = True
         if not self._is_paused:
-            is_wasted = self._last_message_s < self._requested[wait] + ONE_MESSAGE_S
+            is_wasted = self._last_message_s < self.requested[wait] + ONE_MESSAGE_S
             self._policy.note_waited(wait, self._clock.monotonic(), delay_s, is_wasted=is_wasted)
             self._close_when_gathered()
 
