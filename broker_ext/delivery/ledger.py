@@ -189,9 +189,6 @@ class Changes(msgspec.Struct):
     qos0: Sequence[InFlightMessage] = ()
     dead: Sequence[DeadLetter] = ()
 
-    def __bool__(self) -> bool:
-        return bool(self.claims or self.settled or self.qos0 or self.dead)
-
 
 class Ledger:
     """The deliveries of one consumer.

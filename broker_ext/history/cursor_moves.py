@@ -2,7 +2,7 @@
 
 Such a session must save its cursor in the commit of the message, or a crash would repeat the
 message (P18). A broadcast reaches thousands of sessions, and most have nothing else to save. These
-sessions share one store operation, which is cheaper than an ``Advance`` for each session.
+sessions share one store operation, which is cheaper than a step of ``AdvanceMany`` for each.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Writes the position and the deliveries of an online consumer to its record in the store.
 
 A consumer can claim and settle many deliveries between two commits. ``Record`` combines these
-changes into one ``Advance`` operation per batch. The operation carries the incarnation, so the
-store refuses writes from a connection that was taken over (P3). A refused write changes nothing,
-and is not retried.
+changes into one write per batch: usually a step of an operation that many consumers share, and
+otherwise an ``Advance``. The write carries the incarnation, so the store refuses writes from a
+connection that was taken over (P3). A refused write changes nothing, and is not retried.
 """
 
 from __future__ import annotations
@@ -208,23 +208,32 @@ class Record(Ledger):
             return
         self.joined = False
         changes = self.changes()
-        # Keyword arguments are slow, and in a large fleet this line runs twice per delivery.
-        op = Advance(consumer_id, self.incarnation, None, changes.claims, changes.settled)
+        is_checkpoint, self._is_checkpoint = self._is_checkpoint, False
+        retained, cursor, window = self.retained, self.cursor, self.window
+        due = retained.collect() if retained is not None and retained.changed else ()
+        needs_rows = due or changes.copies or changes.dropped_copies or changes.dead
+        has_inbound = self._received or self._released
+        has_step = changes.claims or changes.settled or changes.qos0 or is_checkpoint
+        if not (has_step or needs_rows or has_inbound):
+            return
+        at = packet_id = unsent_after = None
+        if cursor is not None:
+            at = self.saved_at = cursor.at
+        if window is not None:
+            unsent_after = self.saved_unsent_after = window.unsent_after
+            packet_id = window.next_packet_id
+        claims, settled = changes.claims, changes.settled
+        step = consumer_id, self.incarnation, at, claims, settled, packet_id, unsent_after
+        if not (needs_rows or has_inbound):
+            self.committer.submit_step(step, self._saved, changes)
+            return
+        op = Advance.of(step)
         op.held, op.unheld, op.dead = changes.copies, changes.dropped_copies, changes.dead
-        op.checkpoint, self._is_checkpoint = self._is_checkpoint, False
-        if self.retained is not None and self.retained.changed:
-            op.retained = self.retained.collect()
-        if self._received or self._released:
+        op.retained = due
+        if has_inbound:
             op.received, op.fingerprints = list(self._received), list(self._received.values())
             self._received = {}
             op.released, self._released = self._released, []
-        elif not (op.claims or op.settled or op.checkpoint or op.retained or changes):
-            return
-        if self.cursor is not None:
-            op.cursor = self.saved_at = self.cursor.at
-        if self.window is not None:
-            op.unsent_after = self.saved_unsent_after = self.window.unsent_after
-            op.next_packet_id = self.window.next_packet_id
         self.committer.submit(op, partial(self._saved, consumer_id, changes))
 
     def collect_move(self, last: int) -> bool:
@@ -233,7 +242,7 @@ class Record(Ledger):
         last: the highest offset of the batch.
 
         Returns True if the only change is that the cursor moves to ``last``. The caller must write
-        that move (``history.cursor_moves``). Otherwise the record has written its own ``Advance``.
+        that move (``history.cursor_moves``). Otherwise the record has made its own write.
         """
         cursor, window = self.cursor, self.window
         if self.joined or cursor is None or window is None or not cursor.live or window.has_unsent:

@@ -10,6 +10,7 @@ from typing import Protocol, TypeAlias
 
 from storage.api import Entry, Op, Outcome, Retain, settle
 from storage.api.errors import StoreError
+from storage.commit.steps import SharedSteps
 
 Done: TypeAlias = Callable[[Outcome], None]
 """Called in the event loop with the outcome of an operation, or the exception that it met."""
@@ -122,17 +123,20 @@ class PendingBatch:
             call_done(done, error)
 
     def taken_apart(self) -> list[PendingBatch]:
-        """Split the batch into one batch for the entries and one for each operation.
+        """Split the batch into one batch for the entries and one for each operation or step.
 
         The last part gets the callbacks that wait for the whole batch.
         """
-        parts = [PendingBatch() for _ in (*self.ops, *self.entries[:1])]
+        parts = []
         if self.entries:
+            parts.append(PendingBatch())
             parts[0].entries = self.entries
-        for part, op, done, retry in zip(
-            parts[-len(self.ops) :], self.ops, self.done, self.retry, strict=True
-        ):
-            part.ops, part.done, part.retry = [op], [done], [retry]
+        for op, done, retry in zip(self.ops, self.done, self.retry, strict=True):
+            writes = done.taken_apart() if isinstance(done, SharedSteps) else [(op, done)]
+            for one, its_done in writes:
+                part = PendingBatch()
+                part.ops, part.done, part.retry = [one], [its_done], [retry]
+                parts.append(part)
         parts[-1].after = self.after
         parts[-1].barriers = self.barriers
         parts[-1].appended_bytes = self.appended_bytes

@@ -36,6 +36,7 @@ from storage.api import (
     Opened,
     Outcome,
     TakeOver,
+    count_writes,
 )
 from storage.api.errors import (
     StoreCorrupt,
@@ -475,7 +476,7 @@ class DurableStore(ABC):
             done(result)
             self._readers.committed()
 
-        is_large = len(batch.ops) >= LARGE_BATCH_OPS
+        is_large = count_writes(batch.ops) >= LARGE_BATCH_OPS
         self._writer.post(partial(self._commit, batch, confirm), answered, is_large=is_large)
 
     def go_on(self) -> None:

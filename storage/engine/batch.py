@@ -94,6 +94,7 @@ _OPERATIONS: Final[dict[type, Callable[..., Outcome]]] = {
     api.Acquire: consumer_ops.acquire,
     api.Assign: consumer_ops.assign,
     api.Advance: consumer_ops.advance,
+    api.AdvanceMany: consumer_ops.advance_many,
     api.MoveCursors: consumer_ops.move_cursors,
     api.Subscribe: consumer_ops.subscribe,
     api.Unsubscribe: consumer_ops.unsubscribe,

@@ -16,7 +16,7 @@ from broker_ext.routing import topics
 from broker_ext.routing.retained import FIRST_LOOKS_MAX
 from broker_ext.routing.topics import LOOKS_MAX
 from broker_ext.wire import Puback, Suback, Unsuback, Unsubscribe
-from storage.api import Acquire, Batch, Subscribe
+from storage.api import Acquire, Advance, Batch, Subscribe
 from tests.storage.harness import NOW_MS, A, Backend
 from tests.support.costs import Steps
 from tests.support.mqtt import Broker, Client, running
@@ -325,4 +325,5 @@ async def test_a_checkpoint_saves_only_sessions_that_skipped_a_message(durable_b
         broker.core._checkpoint()
         await broker.core.committer.drain()
     (op,) = [op for batch in broker.store.batches[before:] for op in batch.ops]
-    assert (op.consumer_id, op.cursor) == (broker.session(b"c").consumer_id, 1)
+    (saved,) = map(Advance.of, op.steps)
+    assert (saved.consumer_id, saved.cursor) == (broker.session(b"c").consumer_id, 1)

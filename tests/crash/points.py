@@ -265,7 +265,8 @@ POINTS: Final[dict[str, Point]] = {
         _operation(name, most)
         for name, most in {
             "Acquire": 6,
-            "Advance": 60,
+            "AdvanceMany": 60,
+            "Advance": 10,
             "Subscribe": 4,
             "Unsubscribe": 2,
             "Detach": 5,

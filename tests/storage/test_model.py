@@ -39,6 +39,7 @@ from storage.api import (
     Acquire,
     Acquired,
     Advance,
+    AdvanceMany,
     Assign,
     Batch,
     Bind,
@@ -208,8 +209,15 @@ class Machine(RuleBasedStateMachine):
     # ------------------------------------------------------------------- filling a batch
 
     def add(self, op: Op) -> None:
-        """Add to the open batch; batches are of one, two, three, ... operations in turn."""
-        self.batch.ops.append(op)
+        """Add to the open batch; batches are of one, two, three, ... operations in turn.
+
+        In every second batch, an ``Advance`` becomes a step of an ``AdvanceMany`` if it can.
+        """
+        ops = self.batch.ops
+        if self.submitted % 2 and isinstance(op, Advance) and op == Advance.of(op.step()):
+            earlier = ops.pop().steps if ops and isinstance(ops[-1], AdvanceMany) else []
+            op = AdvanceMany([*earlier, op.step()])
+        ops.append(op)
         if len(self.batch.ops) > self.submitted % 5:
             self.submit()
 

@@ -294,7 +294,7 @@ def test_a_row_is_written_again_while_partly_settled_and_deleted_when_it_is_empt
     changes = commit(window)
     assert (changes.claims, changes.settled) == ([], [1])
     assert not window.pending
-    assert not window.collect()
+    assert window.collect() == Changes([], (), [])
 
 
 @pytest.mark.promise("P4")

@@ -36,7 +36,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one for each
     origin, of = get_origin(kind), get_args(kind)
     if origin in (Union, UnionType):
         return st.one_of(*map(values, of))
-    if origin is Sequence:
+    if origin in (Sequence, list):
         return st.lists(values(of[0]), max_size=3)
     if origin is dict:
         return st.dictionaries(*map(values, of), max_size=3)
