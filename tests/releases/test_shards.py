@@ -4,7 +4,6 @@
 """
 
 import os
-import shutil
 import subprocess
 import sys
 
@@ -14,9 +13,9 @@ from broker_ext.shards.log.records import CONTENTS, RecordCodec, RecordContents
 from storage.api.errors import StoreLocked
 from storage.maintenance.files import locked
 from storage.rows.meta import FORMAT
-from tests.broker_ext.cluster.nodes import ROOT
 from tests.broker_ext.shards.stores import homed
 from tests.releases.deployment import Deployment
+from tests.support.releases import source_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
@@ -55,15 +54,8 @@ class ShardedDeployment(Deployment):
 
 
 @pytest.fixture
-def release(tmp_path, store_format):
-    commit = COMMITS[store_format]
-    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
-        pytest.skip(f"it needs commit {commit} of the git history")
-    archive = subprocess.check_output([*git, "archive", commit, "broker_ext", "storage"])
-    (tmp_path / "release").mkdir()
-    subprocess.run(["tar", "x"], cwd=tmp_path / "release", input=archive, check=True)
-    return tmp_path / "release"
+def release(tmp_path_factory, store_format):
+    return source_of(COMMITS[store_format], tmp_path_factory)
 
 
 @pytest.mark.parametrize("store_format", COMMITS)

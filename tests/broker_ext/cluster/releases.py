@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
 import sys
 
 import pytest
 
 from tests.broker_ext.cluster.hosts import SERVE
-from tests.broker_ext.cluster.nodes import ROOT
+from tests.support.releases import source_of
 
 RELEASES = {
     "0.1.0": "e2a4495",
@@ -23,13 +20,8 @@ RELEASES = {
 
 
 @pytest.fixture
-def released(version, tmp_path):
+def released(version, tmp_path_factory):
     """The command that serves with the released code."""
-    commit = RELEASES[version]
-    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
-        pytest.skip(f"it needs commit {commit} of the git history")
-    archive = subprocess.check_output([*git, "archive", commit, "broker_ext", "storage"])
-    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive, check=True)
+    source = source_of(RELEASES[version], tmp_path_factory)
     main = "from broker_ext.cli import main; main()"
-    return ("env", f"PYTHONPATH={tmp_path}", sys.executable, "-c", main, *SERVE[1:])
+    return ("env", f"PYTHONPATH={source}", sys.executable, "-c", main, *SERVE[1:])

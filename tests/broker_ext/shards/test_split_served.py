@@ -5,8 +5,6 @@ an earlier release wrote.
 """
 
 import asyncio
-import os
-import shutil
 import subprocess
 import sys
 from collections import Counter
@@ -15,12 +13,12 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from broker_ext.wire import Publish
-from tests.broker_ext.cluster.nodes import ROOT
 from tests.broker_ext.shards.served import served
 from tests.broker_ext.shards.stores import command, files_of, homed
 from tests.releases import traffic
 from tests.releases.recorded import RecordedDeployment
 from tests.support import processes
+from tests.support.releases import source_of
 from tests.support.remote import Remote
 
 pytestmark = pytest.mark.campaign
@@ -48,17 +46,13 @@ async def test_clients_resume_in_the_middle_of_their_exchanges(tmp_path):
 
 
 @pytest.fixture
-def released(tmp_path):
+def released(tmp_path_factory):
     """A ``start`` function for ``processes.serving`` that runs the released code."""
-    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", RELEASE]):
-        pytest.skip(f"it needs commit {RELEASE} of the git history")
-    archive = subprocess.check_output([*git, "archive", RELEASE, "broker_ext", "storage"])
-    subprocess.run(["tar", "x"], cwd=tmp_path, input=archive, check=True)
+    source = source_of(RELEASE, tmp_path_factory)
 
     def start(*arguments, out, err):
         program = [sys.executable, "-c", "from broker_ext.cli import main; main()", *arguments]
-        return subprocess.Popen(program, cwd=tmp_path, stdout=out, stderr=err)
+        return subprocess.Popen(program, cwd=source, stdout=out, stderr=err)
 
     return start
 
