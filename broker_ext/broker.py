@@ -412,7 +412,7 @@ class Broker:
         """Delete expired retained messages and sessions."""
         if not self.committer.can_delete:
             return
-        self._end_missing_options()
+        await self._end_missing_options()
         while not self.committer.full and self.retained.expire():
             await self.committer.drain()
         await self._expiry_option.apply()
@@ -429,15 +429,18 @@ class Broker:
             if len(gone) < EXPIRE_MAX:
                 return
 
-    def _end_missing_options(self) -> None:
-        """Stop keeping messages for followers, a week after their options have gone missing."""
-        now_ms = self.clock.now_ms()
-        if self._missing_options.has_just_ended("history_filters", now_ms):
+    async def _end_missing_options(self) -> None:
+        """Stop keeping messages for followers whose options have gone missing, if that is due."""
+        missing, now_ms = self._missing_options, self.clock.now_ms()
+        needs_space = self.committer.is_nearly_full or self.committer.full
+        if missing.has_just_ended("history_filters", now_ms, needs_space=needs_space):
             self.settings = replace(self.settings, history_filters=())
             self.history.drop_filters()
-        if self._missing_options.has_just_ended("retain_for", now_ms):
+        if missing.has_just_ended("retain_for", now_ms, needs_space=needs_space):
             self.settings = replace(self.settings, retain_for_s=0)
             self.retention.compaction.retain_for_s = 0
+        if not self.committer.full:  # a full disk accepts only deletions
+            await missing.save(self.committer)
 
     async def _sample(self) -> None:
         log_state = await self.store.log()

@@ -6,8 +6,9 @@ more data than their defaults. If a later start does not set such an option, and
 delete stored data, the remembered value stays in force for a week, as the backlog of a sink does.
 
 An option that is set, even to its default, applies at once. After the week, the broker stops
-keeping messages for followers. A limit falls back to its default only at the next start, so that
-no session is reset while nobody is watching.
+keeping messages for followers. It does so earlier if the disk becomes nearly full, because options
+that are no longer configured must not make publishers wait. A limit falls back to its default only
+at the next start, so that no session is reset while nobody is watching.
 
 A cluster does not use this module, because its owners inherit limits (``cluster.node_options``).
 """
@@ -87,14 +88,16 @@ class MissingOptions:
         if self._remembered != self._stored:
             # ``delete`` does not wait for space, and the broker must start on a full disk
             await committer.delete(REMEMBERED_OPTIONS.put(self._remembered))
+            self._stored = dict(self._remembered)
 
-    def has_just_ended(self, name: str, now_ms: int) -> bool:
-        """Return True, once, when the week of a missing option is over."""
+    def has_just_ended(self, name: str, now_ms: int, *, needs_space: bool) -> bool:
+        """Return True, once, when a missing option's week is over, or its space is needed."""
         option = self._remembered.get(name)
-        if option is None or not 0 < option.until_ms <= now_ms:
+        if option is None or not option.until_ms or (now_ms < option.until_ms and not needs_space):
             return False
         del self._remembered[name]
-        log.warning("%s has not been configured for a week, so its default applies now", name)
+        why = "the disk is nearly full" if needs_space else "a week has passed"
+        log.warning("%s is not configured and %s, so its default applies now", name, why)
         return True
 
 

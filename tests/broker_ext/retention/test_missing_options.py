@@ -76,6 +76,28 @@ async def test_the_defaults_apply_after_a_week(backend, restarts):
             broker.core.history.subscribe(["sensors/#"], resume=position)
 
 
+async def test_removed_options_do_not_make_publishers_wait_for_disk_space(backend, caplog):
+    async with running(backend, **FOLLOWERS) as broker:
+        await broker.offline_session(b"device", b"commands")
+        await publish(broker, b"commands", b"queued")
+        await restart_with(broker, max_bytes=0)
+        await publish(broker, b"sensors/1", b"reading")
+        broker.core.committer.note_space(is_nearly_full=True)
+        await later(broker, days=1)
+        assert await broker.history() == [b"queued"]
+        assert "retain_for is not configured and the disk is nearly full" in caplog.text
+        await restart_with(broker, max_bytes=0)
+        assert (broker.core.settings.history_filters, broker.core.settings.retain_for_s) == ((), 0)
+
+
+async def test_configured_options_stay_in_force_on_a_nearly_full_disk(backend):
+    async with running(backend, **FOLLOWERS) as broker:
+        await publish(broker, b"sensors/1", b"reading")
+        broker.core.committer.note_space(is_nearly_full=True)
+        await later(broker, days=1)
+        assert await broker.history() == [b"reading"]
+
+
 async def test_an_explicit_default_applies_at_once(backend, caplog):
     async with running(backend, **FOLLOWERS) as broker:
         await publish(broker, b"sensors/1", b"old")
