@@ -565,12 +565,11 @@ def _read_settings(given: object) -> Settings:
         raise ValueError("seal_topics needs keys: name them with seal_key_file or seal_key_env")
     settings = {}
     for name, value in options.items():
-        about = OPTIONS[name].metadata
+        about, setting = OPTIONS[name].metadata, OPTIONS[name].name
+        settings[setting] = about["read"](value) if about["read"] and value is not None else value
         if about["low"] is not None:
-            check_number(name, value, about["low"], about["high"])
-        settings[OPTIONS[name].name] = (
-            about["read"](value) if about["read"] and value is not None else value
-        )
+            unit = " s" if setting.endswith("_s") else ""
+            check_number(name, value, about["low"], about["high"], unit)
     pinned = tuple(name for name, value in options.items() if value == OPTIONS[name].default)
     read = Settings(**settings, pinned_defaults=pinned)
     if read.shards is not None:

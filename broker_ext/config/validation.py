@@ -339,13 +339,15 @@ def _check_format(name: str, value: object, expected: ValueFormat) -> None:
     raise ValueError(f"{name} is {found}; it must be {expected.wanted}{hint}")
 
 
-def check_number(name: str, value: float | None, low: float, high: float | None) -> None:
+def check_number(
+    name: str, value: float | None, low: float, high: float | None, unit: str = ""
+) -> None:
     """Raise ValueError unless the value is a number from low to high, or None."""
     if value is None:
         return
     if not math.isfinite(value) or value < low or (high is not None and value > high):
         wanted = f"at least {low}" if high is None else f"{low} to {high}"
-        raise ValueError(f"{name} is {value}; it must be {wanted}")
+        raise ValueError(f"{name} is {value}; it must be {wanted}{unit}")
 
 
 def _items(value: object) -> list[object]:

@@ -62,9 +62,10 @@ def test_every_number_has_a_range() -> None:
     assert not [name for name, (low, _) in NUMBERS.items() if low is None]
 
 
-def test_a_page_size_between_the_two_sizes_is_refused() -> None:
-    with pytest.raises(ValueError, match="page_size must be 1024 or 4096, not 2000"):
-        read_settings({"page_size": 2000})
+@pytest.mark.parametrize("size", [0, 2000, 8192])
+def test_any_other_page_size_is_refused_with_the_two_valid_sizes(size) -> None:
+    with pytest.raises(ValueError, match=f"page_size must be 1024 or 4096, not {size}"):
+        read_settings({"page_size": size})
 
 
 @pytest.mark.parametrize("name", WORDS)
@@ -75,10 +76,11 @@ async def test_a_value_outside_the_choices_is_refused(tmp_path: Path, name: str)
         read_settings({name: word})
 
 
-@pytest.mark.parametrize("name", NUMBERS)
+@pytest.mark.parametrize("name", [name for name in NUMBERS if name != "page_size"])
 async def test_a_number_out_of_range_is_refused(tmp_path: Path, name: str) -> None:
     low, high = NUMBERS[name]
     wanted = f"at least {low}" if high is None else f"{low} to {high}"
+    wanted += " s" if "Seconds" in TYPES[name] else ""
     bad = [low - 1] if high is None else [low - 1, high + 1]
     for value in bad:
         given = float(value) if name in SECONDS else value
@@ -125,7 +127,7 @@ async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
             {"max_bytes": "10G"},
             "max_bytes is '10G'; it must be bytes, or a size such as 64KiB, 10GB",
         ),
-        ({"max_age": "0.5s"}, "max_age is 0.5; it must be at least 1"),
+        ({"max_age": "0.5s"}, "max_age is 0.5; it must be at least 1 s"),
         ({"queue_qos0": "1"}, "queue_qos0 is '1'; it must be true or false"),
         ({"max_inflight": "010"}, "max_inflight is '010'; it must be a whole number"),
         ({"max_inflight": "on"}, "max_inflight is 'on'; it must be a whole number"),
