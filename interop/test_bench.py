@@ -13,7 +13,7 @@ import pytest
 from broker_ext.shards.log.writer import SPACING_S
 from interop.bench.shards.costs import RECORDS_PER_S
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.campaign, pytest.mark.nightly]
 
 ROOT = Path(__file__).parents[1]
 

@@ -1,4 +1,8 @@
-"""A pytest plugin that keeps plain ``pytest`` short, by marking slow tests as campaigns."""
+"""A pytest plugin that keeps plain ``pytest`` short, by marking slow tests as campaigns.
+
+Campaigns that only repeat another test, with LMDB or with other parameters, are also marked
+``nightly``. That keeps ``.ci/run`` short.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +78,9 @@ SAMPLED = (
 """Prefixes of tests that repeat a costly scenario with many parameters. In a run of the whole
 project, all but a fixed sample of each test's cases count as campaigns."""
 
+NEVER_NIGHTLY = ("tests/crash/", "tests/releases/")
+"""Kills and the stores of earlier releases are checked before each merge, with every database."""
+
 SAMPLE_ONE_IN = 5
 SAMPLE_MIN = 2
 
@@ -103,11 +110,19 @@ def pytest_collection_modifyitems(config, items):
         function, bracket, parameters = item.name.partition("[")
         on_sqlite = function + bracket + parameters.replace("lmdb", "sqlite")
         is_repeated = on_sqlite != item.name and (item.parent, on_sqlite) in collected
-        if "chromium" in item.fixturenames or (is_repeated and item.path.parent != DATABASES):
+        if "chromium" in item.fixturenames:
             item.add_marker(pytest.mark.campaign)
+        if is_repeated and item.path.parent != DATABASES:
+            _mark_repetition(item)
     if _runs_whole_project(config):
         for item in _outside_the_sample(items):
-            item.add_marker(pytest.mark.campaign)
+            _mark_repetition(item)
+
+
+def _mark_repetition(item):
+    item.add_marker(pytest.mark.campaign)
+    if not item.nodeid.startswith(NEVER_NIGHTLY):
+        item.add_marker(pytest.mark.nightly)
 
 
 def _outside_the_sample(items):

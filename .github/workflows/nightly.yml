@@ -13,7 +13,7 @@ permissions:
 jobs:
   tests:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -32,7 +32,7 @@ jobs:
           fetch-depth: 0 # upgrade tests run a released commit
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: matrix.campaigns
-        run: .ci/run
+        run: .ci/run --all
       - if: ${{ !matrix.campaigns }}
         run: |
           .ci/programs

@@ -23,7 +23,12 @@ SAME_FORMAT = "0.6.0"
 """The release that has today's store format."""
 
 
-@pytest.fixture(params=RELEASES)
+*OLDER, PREVIOUS, LATEST = RELEASES
+
+
+@pytest.fixture(
+    params=[*(pytest.param(one, marks=pytest.mark.nightly) for one in OLDER), PREVIOUS, LATEST]
+)
 def version(request):
     return request.param
 
