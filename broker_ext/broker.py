@@ -430,7 +430,7 @@ class Broker:
                 return
 
     async def _end_missing_options(self) -> None:
-        """Stop keeping messages for followers whose options have gone missing, if that is due."""
+        """Let missing options stop keeping messages for followers, if that is due."""
         missing, now_ms = self._missing_options, self.clock.now_ms()
         needs_space = self.committer.is_nearly_full or self.committer.full
         if missing.has_just_ended("history_filters", now_ms, needs_space=needs_space):
@@ -439,6 +439,8 @@ class Broker:
         if missing.has_just_ended("retain_for", now_ms, needs_space=needs_space):
             self.settings = replace(self.settings, retain_for_s=0)
             self.retention.compaction.retain_for_s = 0
+        if needs_space and missing.is_kept("max_bytes"):
+            self.retention.compaction.fit_bytes_max = self.opened.bytes_max
         if not self.committer.full:  # a full disk accepts only deletions
             await missing.save(self.committer)
 

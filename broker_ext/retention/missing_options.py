@@ -6,9 +6,11 @@ more data than their defaults. If a later start does not set such an option, and
 delete stored data, the remembered value stays in force for a week, as the backlog of a sink does.
 
 An option that is set, even to its default, applies at once. After the week, the broker stops
-keeping messages for followers. It does so earlier if the disk becomes nearly full, because options
-that are no longer configured must not make publishers wait. A limit falls back to its default only
-at the next start, so that no session is reset while nobody is watching.
+keeping messages for followers. A limit falls back to its default only at the next start, so that
+no session is reset while nobody is watching.
+
+An option that is no longer configured must not fill the disk with messages that no consumer is
+owed. So once the disk is nearly full, the defaults apply to such messages. Backlogs stay protected.
 
 A cluster does not use this module, because its owners inherit limits (``cluster.node_options``).
 """
@@ -90,10 +92,13 @@ class MissingOptions:
             await committer.delete(REMEMBERED_OPTIONS.put(self._remembered))
             self._stored = dict(self._remembered)
 
+    def is_kept(self, name: str) -> bool:
+        """Return whether an option is in force although it is not configured."""
+        return name in self._remembered and self._remembered[name].until_ms > 0
+
     def has_just_ended(self, name: str, now_ms: int, *, needs_space: bool) -> bool:
         """Return True, once, when a missing option's week is over, or its space is needed."""
-        option = self._remembered.get(name)
-        if option is None or not option.until_ms or (now_ms < option.until_ms and not needs_space):
+        if not (self.is_kept(name) and (needs_space or self._remembered[name].until_ms <= now_ms)):
             return False
         del self._remembered[name]
         why = "the disk is nearly full" if needs_space else "a week has passed"
@@ -145,13 +150,13 @@ async def _options_of_earlier_release(
 
 
 def _warn(name: str, left_ms: int) -> None:
-    default = OPTIONS[name].default
     log.warning(
         "%s is no longer configured; its earlier value stays in force for %d more days, to keep "
-        "the stored data. Check the configuration; if the change is intended, set %s",
+        "the stored data. Check the configuration; if the change is intended, set `%s: %s`",
         name,
         math.ceil(left_ms / 86_400_000),
-        "the option explicitly" if default is None else f"`{name}: {_as_yaml(default)}`",
+        name,
+        _as_yaml(OPTIONS[name].default),
     )
 
 

@@ -90,6 +90,30 @@ async def test_removed_options_do_not_make_publishers_wait_for_disk_space(backen
         assert (broker.core.settings.history_filters, broker.core.settings.retain_for_s) == ((), 0)
 
 
+async def test_a_removed_limit_protects_only_backlogs_on_a_nearly_full_disk(
+    backend, monkeypatch, caplog
+):
+    readings, commands = [bytes([n]) * 10_000 for n in range(20)], [b"c" * 10_000] * 20
+    async with running(backend, max_bytes=0, **FOLLOWERS) as broker:
+        await broker.offline_session(b"device", b"commands")
+        await publish(broker, b"sensors/1", *readings)
+        await publish(broker, b"commands", *commands)
+        apply = MissingOptions.apply
+
+        async def on_a_small_disk(self, settings, store, opened, now_ms):
+            return await apply(self, settings, store, replace(opened, bytes_max=1000), now_ms)
+
+        monkeypatch.setattr(MissingOptions, "apply", on_a_small_disk)
+        await restart_with(broker, history_filters=["sensors/#"], retain_for="30d")
+        broker.core.opened = replace(broker.core.opened, bytes_max=1000)
+        assert "set `max_bytes: null`" in caplog.text
+        await later(broker, days=1)
+        assert await broker.history() == readings + commands
+        broker.core.committer.note_space(is_nearly_full=True)
+        await later(broker, days=1)
+        assert await broker.history() == commands
+
+
 async def test_configured_options_stay_in_force_on_a_nearly_full_disk(backend):
     async with running(backend, **FOLLOWERS) as broker:
         await publish(broker, b"sensors/1", b"reading")
