@@ -6,8 +6,9 @@ what ``complete_config`` adds, `serve` has a default data directory and an admin
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from broker_ext.hosting.configuration import (
     plugin_options,
 )
 from broker_ext.hosting.start import root_cause
+from broker_ext.system.sockets import reserve_port
 
 
 class CannotServe(CannotOperate):
@@ -63,10 +65,6 @@ def serving_config(
         raise CannotServe(text) from exc
     except ValueError as exc:
         raise CannotServe(str(exc)) from exc
-    for listener in config["listeners"].values():
-        host, _, port = (listener.get("bind") or "").rpartition(":")
-        if port == "0":
-            listener["bind"] = f"{host}:{_free_port(host)}"
     ours = plugin_options(config)
     if data is not None or "data" not in ours:
         ours["data"] = str((data or default_data()).absolute())
@@ -95,15 +93,25 @@ def needs_supervisor(config: Mapping[str, Any]) -> bool:
     return shards.get("index") is None if isinstance(shards, dict) else shards is not None
 
 
-def _free_port(host: str) -> int:
-    """Return a free port to replace port 0, so that `serve` can print the port.
+@contextmanager
+def reserved_ports(config: Mapping[str, Any]) -> Iterator[None]:
+    """Replace port 0 with a free port in a result of ``serving_config``. Raises CannotServe.
 
-    Another process may take the port before amqtt binds it. `serve` then fails with that error, and
-    can be run again.
+    The port is chosen before the start, because all addresses of a host and all shards need the
+    same port. On Linux, the port stays reserved during the block. Other systems would not let the
+    broker listen on a reserved port. If another process takes the port there, the start fails.
     """
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-            probe.bind((host, 0))
-            return int(probe.getsockname()[1])
-    except OSError as exc:
-        raise CannotServe(f"cannot listen on {BindAddress(host, 0)}: {root_cause(exc)}") from exc
+    with ExitStack() as reservations:
+        for listener in config["listeners"].values():
+            host, _, port = (listener.get("bind") or "").rpartition(":")
+            if port != "0":
+                continue
+            try:
+                reservation = reservations.enter_context(reserve_port(host))
+            except OSError as exc:
+                where = BindAddress(host, 0)
+                raise CannotServe(f"cannot listen on {where}: {root_cause(exc)}") from exc
+            listener["bind"] = f"{host}:{reservation.getsockname()[1]}"
+        if sys.platform != "linux":
+            reservations.close()
+        yield

@@ -126,11 +126,12 @@ def serve(  # noqa: PLR0913 - each is an option
         cluster={"servers": cluster, "name": name, "address": address},
         shards=shards,
     )
-    if not configuration.needs_supervisor(wanted):
-        (running.check if check_config else running.run)(wanted)
-        return
-    refuse_on_windows()
-    from broker_ext.cli.supervisor import Supervisor  # noqa: PLC0415 - only with shards
+    with configuration.reserved_ports(wanted):
+        if not configuration.needs_supervisor(wanted):
+            (running.check if check_config else running.run)(wanted)
+            return
+        refuse_on_windows()
+        from broker_ext.cli.supervisor import Supervisor  # noqa: PLC0415 - only with shards
 
-    supervisor = Supervisor(wanted, log_level, logs_json=log_format == "json")
-    (supervisor.check if check_config else supervisor.run)()
+        supervisor = Supervisor(wanted, log_level, logs_json=log_format == "json")
+        (supervisor.check if check_config else supervisor.run)()

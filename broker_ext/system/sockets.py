@@ -1,4 +1,7 @@
-"""Waits for a socket on any event loop. The Proactor loop of Windows has no ``add_reader``."""
+"""Socket operations that differ between operating systems and event loops.
+
+For example, the Proactor loop of Windows has no ``add_reader``.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,22 @@ def acknowledge_promptly(transport: asyncio.BaseTransport) -> None:
     if option is not None and sock is not None and not transport.is_closing():
         with suppress(OSError):  # not a TCP socket
             sock.setsockopt(socket.IPPROTO_TCP, option, 1)
+
+
+def reserve_port(host: str) -> socket.socket:
+    """Return a socket that is bound to a free port, and does not listen. Raises OSError.
+
+    While the socket is open, the system assigns the port to no other socket. Linux still lets a
+    server with SO_REUSEADDR listen on the port.
+    """
+    reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind((host, 0))
+    except OSError:
+        reservation.close()
+        raise
+    return reservation
 
 
 def watch_listener(listening: socket.socket, call: Callable[[], None]) -> Callable[[], object]:

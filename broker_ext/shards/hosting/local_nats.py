@@ -19,7 +19,6 @@ import os
 import re
 import secrets
 import shutil
-import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -28,6 +27,7 @@ from typing import Final
 
 from broker_ext.shards.hosting.child_process import ChildProcess, ChildStatus, LaunchOptions
 from broker_ext.shards.log.log_disk import LARGE_BYTES, file_bytes
+from broker_ext.system.sockets import reserve_port
 from storage.api.errors import StoreLocked
 from storage.disk.ownership import open_own
 from storage.disk.space import RESERVE_BYTES_MAX
@@ -111,9 +111,7 @@ class LocalNats:
         self._reserve = directory / "reserve"
         self._has_failed = False
         # Keep the port bound, so that the system does not assign it while the server is down.
-        self._reservation = socket.socket()
-        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._reservation.bind((HOST, 0))
+        self._reservation = reserve_port(HOST)
         self._port = self._reservation.getsockname()[1]
         self._password = f"p{secrets.token_hex(24)}"  # with a digit first, NATS reads a number
         self.url = f"nats://{USER}:{self._password}@{HOST}:{self._port}"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from broker_ext.cli.configuration import CannotServe, read_yaml, serving_config
+from broker_ext.cli.configuration import CannotServe, read_yaml, reserved_ports, serving_config
 from broker_ext.cli.running import LogWriter, set_up_logging
 from broker_ext.config.validation import BindAddress, parse_bind
 from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN, bound
@@ -201,11 +202,22 @@ def test_a_listener_without_a_socket_needs_no_loopback() -> None:
     assert list(bound(serving_config(loaded)["listeners"])) == []
 
 
-def test_port_0_is_a_free_port() -> None:
+def test_port_0_is_a_free_port_on_which_a_server_can_listen() -> None:
     config = serving_config({}, bind=BindAddress("127.0.0.1", 0))
-    ((kind, bind),) = bound(config["listeners"])
-    assert kind == "tcp"
-    assert bind.port > 0
+    with reserved_ports(config):
+        ((kind, bind),) = bound(config["listeners"])
+        assert kind == "tcp"
+        assert bind.port > 0
+        socket.create_server(bind).close()
+
+
+@pytest.mark.linux("other systems cannot listen on a reserved port")
+def test_no_other_socket_gets_the_chosen_port_before_the_broker_listens() -> None:
+    config = serving_config({}, bind=BindAddress("127.0.0.1", 0))
+    with socket.socket() as other, reserved_ports(config):
+        ((_, bind),) = bound(config["listeners"])
+        with pytest.raises(OSError, match="in use"):
+            other.bind(bind)
 
 
 @pytest.mark.parametrize(
