@@ -8,7 +8,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from typing import Any, Final
 
 import trustme
 
+from broker_ext.cli.demo.broker import free_ports
 from broker_ext.shards.hosting.local_nats import find_nats_server
 from interop.bench.client import HOST, USER, Link, Lost
 from interop.bench.clustering import JOINED
@@ -257,9 +257,8 @@ def _certify(pem: Path, group: str) -> ssl.SSLContext:
 
 
 def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((HOST, 0))
-        return int(probe.getsockname()[1])
+    (port,) = free_ports(1)
+    return port
 
 
 def rss_bytes(pid: int) -> tuple[int, int]:
