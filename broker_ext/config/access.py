@@ -70,7 +70,7 @@ class JwtOptions:
                 raise ValueError("proxy needs a jwks_url with https://")
         elif self.proxy_auth_file:
             raise ValueError("proxy_auth_file needs proxy")
-        check_number("refresh", self.refresh, 1, None)
+        check_number("refresh", self.refresh, 1, None, Seconds)
 
 
 def _is_trustworthy(url: str) -> bool:

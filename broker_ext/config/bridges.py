@@ -206,8 +206,9 @@ class BridgeOptions:
         for option in ("addresses", "topics"):
             if not getattr(self, option):
                 raise ValueError(f"{option} are missing")
-        for option, limits in _RANGES.items():
-            check_number(option, getattr(self, option), *limits)
+        types = option_types(BridgeOptions)
+        for option, (low, high) in _RANGES.items():
+            check_number(option, getattr(self, option), low, high, types[option])
         for option in ("client_id", "username", "state_topic", "local_state_topic"):
             _check_text(option, getattr(self, option))
         if set(self.state_topic + self.local_state_topic) & set("+#"):

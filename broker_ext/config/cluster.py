@@ -64,8 +64,8 @@ class ClusterSettings:
         if bool(self.cert_file) != bool(self.key_file):
             raise ValueError("a client certificate needs a cert_file and a key_file")
         check_log_name(self.log_name)
-        check_number("log_max_age", self.log_max_age, 1, None)
-        check_number("spread_after", self.spread_after, 0, None)
+        check_number("log_max_age", self.log_max_age, 1, None, Seconds)
+        check_number("spread_after", self.spread_after, 0, None, Seconds)
         check_number("the port of address", host_and_port(self.address)[1], 0, 65_535)
         for number, server in enumerate(self.servers, start=1):
             if not _is_url(server):

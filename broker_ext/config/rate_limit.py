@@ -27,7 +27,7 @@ class PublishRate:
     def __post_init__(self) -> None:
         """Raises ValueError."""
         check_number("messages_per_second", self.messages_per_second or None, MESSAGES_MIN, 10**9)
-        check_number("bytes_per_second", self.bytes_per_second, 0, 10**12)
+        check_number("bytes_per_second", self.bytes_per_second, 0, 10**12, Bytes)
 
 
 UNLIMITED: Final = PublishRate()

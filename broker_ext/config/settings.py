@@ -150,8 +150,6 @@ class Settings:
         "Size of SQLite's pages, either 1024 or 4096. Small pages halve the disk writes of light "
         "traffic, but large messages need twice the CPU time. The broker converts an existing "
         "store when it starts. If unset, a store keeps its page size, and a new store gets 4096.",
-        min(PAGE_SIZES),
-        max(PAGE_SIZES),
         read=_page_size,
     )
     commit_interval_s: Seconds = _option(
@@ -566,10 +564,9 @@ def _read_settings(given: object) -> Settings:
     settings = {}
     for name, value in options.items():
         about, setting = OPTIONS[name].metadata, OPTIONS[name].name
-        settings[setting] = about["read"](value) if about["read"] and value is not None else value
         if about["low"] is not None:
-            unit = " s" if setting.endswith("_s") else ""
-            check_number(name, value, about["low"], about["high"], unit)
+            check_number(name, value, about["low"], about["high"], _TYPES[name])
+        settings[setting] = about["read"](value) if about["read"] and value is not None else value
     pinned = tuple(name for name, value in options.items() if value == OPTIONS[name].default)
     read = Settings(**settings, pinned_defaults=pinned)
     if read.shards is not None:

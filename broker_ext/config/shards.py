@@ -49,8 +49,8 @@ class ShardSettings:
         """Raises ValueError."""
         check_number("count", self.count, 2, SHARDS_MAX)
         check_number("port_step", self.port_step, 0, 10_000)
-        check_number("log_max_bytes", self.log_max_bytes, LOG_BYTES_MIN, None)
-        check_number("give_up_after", self.give_up_after, 0, None)
+        check_number("log_max_bytes", self.log_max_bytes, LOG_BYTES_MIN, None, Bytes)
+        check_number("give_up_after", self.give_up_after, 0, None, Seconds)
         if self.index is not None:
             check_number("index", self.index, 0, self.count - 1)
 

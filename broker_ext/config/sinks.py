@@ -129,11 +129,10 @@ class SinkSettings(ABC):
             raise self.bad("retry has no delay")
         try:
             for delay in self.retry:
-                check_number("retry", delay, 0.001, 30 * 86_400)
-            for option in fields(self):
-                value = getattr(self, option.name)
-                if option.name in _RANGES and value is not None:
-                    check_number(option.name, value, *_RANGES[option.name])
+                check_number("retry", delay, 0.001, 30 * 86_400, Seconds)
+            for option, kind in option_types(type(self)).items():
+                if option in _RANGES:
+                    check_number(option, getattr(self, option), *_RANGES[option], kind)
         except ValueError as error:
             raise self.bad(str(error)) from None
 

@@ -15,7 +15,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
-from enum import Enum, auto
+from enum import Enum
 from types import NoneType, UnionType
 from typing import (
     Annotated,
@@ -42,8 +42,8 @@ NAMED_MAX: Final = 16
 class Unit(Enum):
     """What a number counts. The YAML may then name a larger unit: `15m`, `10GB`."""
 
-    SECONDS = auto()
-    BYTES = auto()
+    SECONDS = "s"
+    BYTES = "bytes"
 
 
 class ValueFormat(NamedTuple):
@@ -277,10 +277,9 @@ def read_values(
 
 
 def _read_value(name: str, given: object, kind: object) -> object:
-    if get_origin(kind) in (Union, UnionType) and NoneType in get_args(kind):
-        if given is None:
-            return None
-        (kind,) = (one for one in get_args(kind) if one is not NoneType)
+    if given is None and NoneType in get_args(kind):
+        return None
+    kind = _without_none(kind)
     if get_origin(kind) is Literal:
         if given not in get_args(kind):
             raise ValueError(
@@ -291,6 +290,13 @@ def _read_value(name: str, given: object, kind: object) -> object:
     value = _converted(given, expected)
     _check_format(name, value, expected)
     return value
+
+
+def _without_none(kind: object) -> object:
+    """Return X for the type ``X | None``, and any other type unchanged."""
+    if get_origin(kind) in (Union, UnionType) and NoneType in get_args(kind):
+        (kind,) = (one for one in get_args(kind) if one is not NoneType)
+    return kind
 
 
 def _format_of(kind: object) -> ValueFormat:
@@ -340,14 +346,19 @@ def _check_format(name: str, value: object, expected: ValueFormat) -> None:
 
 
 def check_number(
-    name: str, value: float | None, low: float, high: float | None, unit: str = ""
+    name: str, value: float | None, low: float, high: float | None, kind: object = float
 ) -> None:
-    """Raise ValueError unless the value is a number from low to high, or None."""
+    """Raise ValueError unless the value is a number from low to high, or None.
+
+    kind: the option's type. For a time or a size, the error names the unit.
+    """
     if value is None:
         return
     if not math.isfinite(value) or value < low or (high is not None and value > high):
         wanted = f"at least {low}" if high is None else f"{low} to {high}"
-        raise ValueError(f"{name} is {value}; it must be {wanted}{unit}")
+        if unit := _format_of(_without_none(kind)).unit:
+            wanted += f" {unit.value}"
+        raise ValueError(f"{name} is {value}; it must be {wanted}")
 
 
 def _items(value: object) -> list[object]:

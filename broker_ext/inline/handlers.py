@@ -101,5 +101,5 @@ def _delays_ms(retry: Sequence[float | str] | None) -> tuple[int, ...]:
     if len(delays_s) > RETRIES_MAX:
         raise ValueError(f"retry has more than {RETRIES_MAX} delays")
     for delay_s in delays_s:
-        check_number("retry", delay_s, 0.001, DELAY_S_MAX)
+        check_number("retry", delay_s, 0.001, DELAY_S_MAX, Seconds)
     return tuple(round(delay_s * 1000) for delay_s in delays_s)

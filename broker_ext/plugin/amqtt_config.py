@@ -15,7 +15,7 @@ from amqtt.contexts import ListenerType
 
 from broker_ext.config import environment
 from broker_ext.config.text_files import read_text
-from broker_ext.config.validation import check_number
+from broker_ext.config.validation import Seconds, check_number
 from broker_ext.config.yaml_file import our_options, read_config
 
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
@@ -115,8 +115,8 @@ def check_amqtt(amqtt_broker: Any) -> None:
     config = amqtt_broker.config
     if config.plugins is not None:
         check_old_sections(config.auth, config.topic_check)
-    check_number("session_expiry_interval", config.session_expiry_interval, 0, None)
-    check_number("timeout_disconnect_delay", config.timeout_disconnect_delay, 0, None)
+    check_number("session_expiry_interval", config.session_expiry_interval, 0, None, Seconds)
+    check_number("timeout_disconnect_delay", config.timeout_disconnect_delay, 0, None, Seconds)
     for (one, (host, port)), (other, there) in combinations(ports(amqtt_broker).items(), 2):
         if port and port == there[1] and _overlap(host, there[0]):
             raise ValueError(f"listeners {one!r} and {other!r} both bind port {port}")

@@ -199,8 +199,6 @@ def _default(option: Field[Any], meaning: str) -> str:
 
 def _valid_values(option: Field[Any]) -> str:
     low, high = option.metadata["low"], option.metadata["high"]
-    if option.metadata["read"]:  # the option's own text names the valid values
-        return ""
     if high is not None:
         return f" From {_as_yaml(option, low)} to {_as_yaml(option, high)}."
     return f" At least {_as_yaml(option, low)}." if low else ""

@@ -18,7 +18,7 @@ WORDS: Final = {name: re.findall(r"\w+", text)[1:] for name, text in TYPES.items
 NUMBERS: Final = {
     name: (one.metadata["low"], one.metadata["high"])
     for name, one in OPTIONS.items()
-    if TYPES[name] in {"int", "float", "Seconds", "WholeSeconds", "Bytes"}
+    if TYPES[name] in {"int", "float", "Seconds", "WholeSeconds", "Bytes"} and name != "page_size"
 }
 SECONDS: Final = [name for name, text in TYPES.items() if text in {"float", "Seconds"}]
 BRIDGE: Final = {"type": "bridge", "host": "127.0.0.1", "filters": ["a"]}
@@ -76,11 +76,11 @@ async def test_a_value_outside_the_choices_is_refused(tmp_path: Path, name: str)
         read_settings({name: word})
 
 
-@pytest.mark.parametrize("name", [name for name in NUMBERS if name != "page_size"])
+@pytest.mark.parametrize("name", NUMBERS)
 async def test_a_number_out_of_range_is_refused(tmp_path: Path, name: str) -> None:
     low, high = NUMBERS[name]
     wanted = f"at least {low}" if high is None else f"{low} to {high}"
-    wanted += " s" if "Seconds" in TYPES[name] else ""
+    wanted += {"Seconds": " s", "WholeSeconds": " s", "Bytes": " bytes"}.get(TYPES[name], "")
     bad = [low - 1] if high is None else [low - 1, high + 1]
     for value in bad:
         given = float(value) if name in SECONDS else value
@@ -128,6 +128,14 @@ async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
             "max_bytes is '10G'; it must be bytes, or a size such as 64KiB, 10GB",
         ),
         ({"max_age": "0.5s"}, "max_age is 0.5; it must be at least 1 s"),
+        (
+            {"shards": {"count": 2, "give_up_after": -1}},
+            "shards: give_up_after is -1; it must be at least 0 s",
+        ),
+        (
+            {"sinks": {"up": BRIDGE | {"keep_alive": 0}}},
+            "sinks.up: keep_alive is 0; it must be 1 to 65535 s",
+        ),
         ({"queue_qos0": "1"}, "queue_qos0 is '1'; it must be true or false"),
         ({"max_inflight": "010"}, "max_inflight is '010'; it must be a whole number"),
         ({"max_inflight": "on"}, "max_inflight is 'on'; it must be a whole number"),
