@@ -430,19 +430,18 @@ class Broker:
                 return
 
     async def _end_missing_options(self) -> None:
-        """Let missing options stop keeping messages for followers, if that is due."""
-        missing, now_ms = self._missing_options, self.clock.now_ms()
-        needs_space = self.committer.is_nearly_full or self.committer.full
-        if missing.has_just_ended("history_filters", now_ms, needs_space=needs_space):
-            self.settings = replace(self.settings, history_filters=())
-            self.history.drop_filters()
-        if missing.has_just_ended("retain_for", now_ms, needs_space=needs_space):
-            self.settings = replace(self.settings, retain_for_s=0)
-            self.retention.compaction.retain_for_s = 0
-        if needs_space and missing.is_kept("max_bytes"):
-            self.retention.compaction.fit_bytes_max = self.opened.bytes_max
-        if not self.committer.full:  # a full disk accepts only deletions
-            await missing.save(self.committer)
+        """Apply the defaults of missing options whose week is over, or whose space is needed."""
+        committer, metrics = self.committer, self.metrics
+        is_in_use = metrics.connects > 0 or metrics.published > 0
+        needs_space = is_in_use and (committer.is_nearly_full or committer.full)
+        if defaults := self._missing_options.end_due(self.clock.now_ms(), needs_space=needs_space):
+            self.settings = replace(self.settings, **defaults)
+            self.retention.compaction.retain_for_s = self.settings.retain_for_s
+            self.retention.compaction.bytes_max = self.bytes_max
+            if "history_filters" in defaults:
+                self.history.drop_filters()
+        if not committer.full:  # a full disk accepts only deletions
+            await self._missing_options.save(committer)
 
     async def _sample(self) -> None:
         log_state = await self.store.log()

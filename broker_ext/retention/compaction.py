@@ -62,7 +62,6 @@ class Compaction:
 
     bytes_max, messages_max: the limits of the history, or 0 for no limit.
     retain_for_s: how long a message stays although no consumer is owed the message.
-    fit_bytes_max: a lower limit for messages that no consumer is owed, or 0 (``missing_options``).
     wake: starts a run when enough has been published.
     on_pruned: is called with the outcome of each commit.
     state: the state of the history after the last compaction, or None before the first.
@@ -84,7 +83,6 @@ class Compaction:
         self.bytes_max = bytes_max
         self.messages_max = settings.max_messages or 0
         self.retain_for_s = settings.retain_for_s
-        self.fit_bytes_max = 0
         self.state: LogState | None = None
         self._running = asyncio.Lock()
         self._stepping: asyncio.Task[tuple[bool, LogState] | StoreError] | None = None
@@ -197,7 +195,6 @@ class Compaction:
     def _prune(self, *, indexes_all: bool, forces: bool) -> Prune:
         now_ms, max_age_s = self._committer.clock.now_ms(), self._settings.max_age_s
         waits_for_young = not (indexes_all or self._committer.full)
-        fit_bytes = self.fit_bytes_max or self.bytes_max
         return Prune(
             0,
             now_ms - int(self.retain_for_s * 1000),
@@ -207,7 +204,7 @@ class Compaction:
             messages_max=self.messages_max if forces else 0,
             now_ms=now_ms,
             young_ms=max(now_ms - YOUNG_MS, 0) if waits_for_young else 0,
-            fit_bytes=fit_bytes - fit_bytes // SPARE,
+            fit_bytes=self.bytes_max - self.bytes_max // SPARE,
             fit_messages=self.messages_max - self.messages_max // SPARE,
         )
 

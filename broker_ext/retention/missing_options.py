@@ -9,8 +9,9 @@ An option that is set, even to its default, applies at once. After the week, the
 keeping messages for followers. A limit falls back to its default only at the next start, so that
 no session is reset while nobody is watching.
 
-An option that is no longer configured must not fill the disk with messages that no consumer is
-owed. So once the disk is nearly full, the defaults apply to such messages. Backlogs stay protected.
+An option that is no longer configured must not make publishers wait. So the options that can fill
+the disk end early if the disk is nearly full. They stay while the broker has no clients, so that a
+start by mistake on a full disk deletes nothing.
 
 A cluster does not use this module, because its owners inherit limits (``cluster.node_options``).
 """
@@ -35,6 +36,8 @@ log = logging.getLogger("amqtt_durable")
 
 UNKNOWN_RETAIN_FOR_S: Final = 3650 * 86_400
 """Stands for the ``retain_for`` of a release that did not store the option."""
+OF_FOLLOWERS: Final = ("history_filters", "retain_for")
+FILL_THE_DISK: Final = (*OF_FOLLOWERS, "max_bytes")
 
 
 class RememberedOption(NamedTuple):
@@ -92,18 +95,20 @@ class MissingOptions:
             await committer.delete(REMEMBERED_OPTIONS.put(self._remembered))
             self._stored = dict(self._remembered)
 
-    def is_kept(self, name: str) -> bool:
-        """Return whether an option is in force although it is not configured."""
-        return name in self._remembered and self._remembered[name].until_ms > 0
+    def end_due(self, now_ms: int, *, needs_space: bool) -> dict[str, Any]:
+        """End the missing options that are due, and return their defaults by field of ``Settings``.
 
-    def has_just_ended(self, name: str, now_ms: int, *, needs_space: bool) -> bool:
-        """Return True, once, when a missing option's week is over, or its space is needed."""
-        if not (self.is_kept(name) and (needs_space or self._remembered[name].until_ms <= now_ms)):
-            return False
-        del self._remembered[name]
-        why = "the disk is nearly full" if needs_space else "a week has passed"
-        log.warning("%s is not configured and %s, so its default applies now", name, why)
-        return True
+        needs_space: the disk is nearly full, and the broker is in use.
+        """
+        defaults = {}
+        for name in FILL_THE_DISK if needs_space else OF_FOLLOWERS:
+            until_ms = self._remembered[name].until_ms if name in self._remembered else 0
+            if until_ms and (needs_space or until_ms <= now_ms):
+                del self._remembered[name]
+                defaults[OPTIONS[name].name] = OPTIONS[name].default
+                why = "the disk is nearly full" if needs_space else "a week has passed"
+                log.warning("%s is not configured and %s, so its default applies now", name, why)
+        return defaults
 
 
 async def _options_at_risk(store: Store, opened: Opened) -> dict[str, bool]:

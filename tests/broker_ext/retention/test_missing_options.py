@@ -9,6 +9,7 @@ from broker_ext.retention.missing_options import REMEMBERED_OPTIONS, MissingOpti
 from storage.api import HISTORY_CLIENT_ID, DropState
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.api.outbox import Backlog
+from storage.disk.space import DiskSpace
 from tests.broker_ext.admin.steps import dead_letter
 from tests.broker_ext.history.steps import publish, take
 from tests.resume.steps import backend, prune  # noqa: F401
@@ -90,28 +91,44 @@ async def test_removed_options_do_not_make_publishers_wait_for_disk_space(backen
         assert (broker.core.settings.history_filters, broker.core.settings.retain_for_s) == ((), 0)
 
 
-async def test_a_removed_limit_protects_only_backlogs_on_a_nearly_full_disk(
-    backend, monkeypatch, caplog
-):
-    readings, commands = [bytes([n]) * 10_000 for n in range(20)], [b"c" * 10_000] * 20
-    async with running(backend, max_bytes=0, **FOLLOWERS) as broker:
+@pytest.fixture
+def small_disk(monkeypatch):
+    """Make 100 kB the automatic limit of the history."""
+    monkeypatch.setattr(DiskSpace, "limit", lambda *_: 100_000)
+
+
+@pytest.mark.usefixtures("small_disk")
+async def test_a_removed_limit_ends_when_the_disk_is_nearly_full(disk, caplog):
+    readings, commands = [bytes([n]) * 10_000 for n in range(20)], [b"c" * 10_000] * 3
+    async with running(disk, max_bytes=0, **FOLLOWERS) as broker:
+        await broker.offline_session(b"device", b"commands")
+        await broker.offline_session(b"abandoned", b"sensors/#")
+        await publish(broker, b"commands", *commands)
+        await publish(broker, b"sensors/1", *readings)
+        await restart_with(broker)
+        assert "set `max_bytes: null`" in caplog.text
+        await broker.connect(b"publisher", clean=True)
+        await later(broker, days=8)
+        assert await broker.history() == commands + readings
+        broker.core.committer.note_space(is_nearly_full=True)
+        await later(broker, days=0)
+        assert await broker.history() == commands
+        assert "max_bytes is not configured and the disk is nearly full" in caplog.text
+        assert not (await broker.connect(b"abandoned")).connack.session_present
+        assert await (await broker.connect(b"device")).payloads(3) == commands
+
+
+@pytest.mark.usefixtures("small_disk")
+async def test_a_start_without_clients_deletes_nothing_on_a_nearly_full_disk(disk):
+    readings, commands = [b"reading"], [b"c" * 10_000] * 20
+    async with running(disk, max_bytes=0, **FOLLOWERS) as broker:
         await broker.offline_session(b"device", b"commands")
         await publish(broker, b"sensors/1", *readings)
         await publish(broker, b"commands", *commands)
-        apply = MissingOptions.apply
-
-        async def on_a_small_disk(self, settings, store, opened, now_ms):
-            return await apply(self, settings, store, replace(opened, bytes_max=1000), now_ms)
-
-        monkeypatch.setattr(MissingOptions, "apply", on_a_small_disk)
-        await restart_with(broker, history_filters=["sensors/#"], retain_for="30d")
-        broker.core.opened = replace(broker.core.opened, bytes_max=1000)
-        assert "set `max_bytes: null`" in caplog.text
-        await later(broker, days=1)
-        assert await broker.history() == readings + commands
+        await restart_with(broker)
         broker.core.committer.note_space(is_nearly_full=True)
         await later(broker, days=1)
-        assert await broker.history() == commands
+        assert await broker.history() == readings + commands
 
 
 async def test_configured_options_stay_in_force_on_a_nearly_full_disk(backend):
