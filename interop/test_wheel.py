@@ -1,6 +1,5 @@
 """Each command and program of the manual has a test, and these tests pass on an installed wheel."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -114,7 +113,7 @@ def test_the_manual_runs_from_a_wheel(tmp_path):
     assert subprocess.check_output(where, cwd=copy, text=True).startswith(str(packages))
     check_types(python, tmp_path)
     run = [python, "-m", "pytest", "-n0", *MANUAL_TESTS]
-    subprocess.run(run, cwd=copy, env={"WEB_READINGS_KILLS": "20", **os.environ}, check=True)
+    subprocess.run(run, cwd=copy, check=True)
 
 
 def check_types(python, folder):

@@ -11,8 +11,8 @@ import pytest
 
 pytestmark = pytest.mark.campaign
 
-SEEDS = {"single": "1-400", "crowd": "1-16", "bridge": "1-130", "shards": "1-75", "cluster": "1-40"}
-"""The seeds for each kind of deployment. Their worlds change with the broker and the scripts."""
+SEEDS = {"single": 400, "crowd": 16, "bridge": 130, "shards": 75, "cluster": 40}
+"""The last seed for each kind of deployment. The worlds change with the broker and the scripts."""
 
 
 def test_a_seed_replays_exactly_whatever_ran_before(simulate):
@@ -31,9 +31,17 @@ def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
 
 @pytest.mark.timeout(1800)
 @pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18")
-@pytest.mark.parametrize(("kind", "seeds"), SEEDS.items())
-def test_fixed_seeds_break_no_promise_and_reach_each_rare_state(simulate, kind, seeds):
-    code, printed = simulate(seeds, "--kind", kind, "--reach")
+@pytest.mark.parametrize("kind", SEEDS)
+def test_a_quarter_of_the_fixed_seeds_breaks_no_promise(simulate, kind):
+    code, printed = simulate(f"1-{SEEDS[kind] // 4}", "--kind", kind)
+    assert code == 0, printed
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("kind", SEEDS)
+def test_all_fixed_seeds_break_no_promise_and_reach_each_rare_state(simulate, kind):
+    code, printed = simulate(f"1-{SEEDS[kind]}", "--kind", kind, "--reach")
     assert code == 0, printed
 
 

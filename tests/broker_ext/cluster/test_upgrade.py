@@ -23,12 +23,10 @@ SAME_FORMAT = "0.6.0"
 """The release that has today's store format."""
 
 
-*OLDER, PREVIOUS, LATEST = RELEASES
+*OLDER, LATEST = RELEASES
 
 
-@pytest.fixture(
-    params=[*(pytest.param(one, marks=pytest.mark.nightly) for one in OLDER), PREVIOUS, LATEST]
-)
+@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.nightly) for one in OLDER), LATEST])
 def version(request):
     return request.param
 
