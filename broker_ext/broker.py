@@ -431,17 +431,14 @@ class Broker:
 
     async def _end_missing_options(self) -> None:
         """Apply the defaults of missing options whose week is over, or whose space is needed."""
-        committer, metrics = self.committer, self.metrics
-        is_in_use = metrics.connects > 0 or metrics.published > 0
-        needs_space = is_in_use and (committer.is_nearly_full or committer.full)
+        needs_space = self.committer.is_nearly_full or self.committer.full
         if defaults := self._missing_options.end_due(self.clock.now_ms(), needs_space=needs_space):
-            self.settings = replace(self.settings, **defaults)
-            self.retention.compaction.retain_for_s = self.settings.retain_for_s
-            self.retention.compaction.bytes_max = self.bytes_max
+            self.settings = self.sinks.settings = replace(self.settings, **defaults)
+            self.retention.change_limits(self.settings, self.bytes_max)
             if "history_filters" in defaults:
                 self.history.drop_filters()
-        if not committer.full:  # a full disk accepts only deletions
-            await self._missing_options.save(committer)
+        if not self.committer.full:  # a full disk accepts only deletions
+            await self._missing_options.save(self.committer)
 
     async def _sample(self) -> None:
         log_state = await self.store.log()

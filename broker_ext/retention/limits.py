@@ -72,6 +72,12 @@ class Retention:
         self._is_closed = False
         self._recount_s = 0.0
 
+    def change_limits(self, settings: Settings, bytes_max: int) -> None:
+        """Apply another ``retain_for``, and other limits of the history's size and of backlogs."""
+        self.compaction.retain_for_s = settings.retain_for_s
+        self.compaction.bytes_max = bytes_max
+        self.session_limits.settings = settings
+
     def wake(self) -> None:
         """Start compaction unless it is running. Called by a timer, and after enough new
         messages."""

@@ -9,9 +9,9 @@ An option that is set, even to its default, applies at once. After the week, the
 keeping messages for followers. A limit falls back to its default only at the next start, so that
 no session is reset while nobody is watching.
 
-An option that is no longer configured must not make publishers wait. So the options that can fill
-the disk end early if the disk is nearly full. They stay while the broker has no clients, so that a
-start by mistake on a full disk deletes nothing.
+An option that is no longer configured must not make publishers wait. So on a nearly full disk, all
+defaults apply at once. ``on_history_pruned`` is not remembered, because ``skip`` hides a gap from
+MQTT 3.1.1 clients, which only the configuration may ask for.
 
 A cluster does not use this module, because its owners inherit limits (``cluster.node_options``).
 """
@@ -37,7 +37,6 @@ log = logging.getLogger("amqtt_durable")
 UNKNOWN_RETAIN_FOR_S: Final = 3650 * 86_400
 """Stands for the ``retain_for`` of a release that did not store the option."""
 OF_FOLLOWERS: Final = ("history_filters", "retain_for")
-FILL_THE_DISK: Final = (*OF_FOLLOWERS, "max_bytes")
 
 
 class RememberedOption(NamedTuple):
@@ -96,14 +95,10 @@ class MissingOptions:
             self._stored = dict(self._remembered)
 
     def end_due(self, now_ms: int, *, needs_space: bool) -> dict[str, Any]:
-        """End the missing options that are due, and return their defaults by field of ``Settings``.
-
-        needs_space: the disk is nearly full, and the broker is in use.
-        """
+        """End the missing options that are due. Returns their defaults, by settings field."""
         defaults = {}
-        for name in FILL_THE_DISK if needs_space else OF_FOLLOWERS:
-            until_ms = self._remembered[name].until_ms if name in self._remembered else 0
-            if until_ms and (needs_space or until_ms <= now_ms):
+        for name, (_, until_ms) in list(self._remembered.items()):
+            if until_ms and (needs_space or (name in OF_FOLLOWERS and until_ms <= now_ms)):
                 del self._remembered[name]
                 defaults[OPTIONS[name].name] = OPTIONS[name].default
                 why = "the disk is nearly full" if needs_space else "a week has passed"
@@ -122,7 +117,6 @@ async def _options_at_risk(store: Store, opened: Opened) -> dict[str, bool]:
         "max_bytes": 0 < opened.bytes_max - opened.bytes_max // SPARE < history.bytes,
         "max_held_messages": history.messages > defaults.max_held_messages,
         "max_held_bytes": history.bytes > defaults.max_held_bytes,
-        "on_history_pruned": history.forced > 0,
         "keep_done": any(one.done for one in queues),
         "keep_dead": dead_letters > 0,
         "max_dead_letters": dead_letters > defaults.max_dead_letters,

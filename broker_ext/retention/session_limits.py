@@ -51,7 +51,7 @@ class SessionLimits:
         self._committer = consumers.committer
         self._store = consumers.committer.store
         self._compaction = compaction
-        self._settings = settings
+        self.settings = settings
         self._losses = losses
         self._metrics = metrics
         self._searching = asyncio.Lock()
@@ -65,7 +65,7 @@ class SessionLimits:
         return may_find and self._committer.clock.monotonic() >= self._rests_until_s
 
     def _may_be_exceeded(self, state: LogState) -> bool:
-        settings = self._settings
+        settings = self.settings
         is_large = (
             state.messages > settings.max_held_messages or state.bytes > settings.max_held_bytes
         )
@@ -96,7 +96,7 @@ class SessionLimits:
     # ------------------------------------------------------------------------ large backlogs
 
     async def _find_beyond(self) -> list[CountedBacklog]:
-        settings = self._settings
+        settings = self.settings
         stored = await self._store.candidates_above(
             settings.max_held_messages, settings.max_held_bytes
         )
@@ -109,9 +109,9 @@ class SessionLimits:
 
     def _exceeded(self, messages: int, size: int) -> str:
         """Return the name of the option whose limit a backlog exceeds, or ""."""
-        if messages > self._settings.max_held_messages:
+        if messages > self.settings.max_held_messages:
             return "max_held_messages"
-        return "max_held_bytes" if size > self._settings.max_held_bytes else ""
+        return "max_held_bytes" if size > self.settings.max_held_bytes else ""
 
     async def _bound(self, counted: CountedBacklog) -> None:
         """Recount a session's backlog, and drop QoS 0 messages or reset the session."""
@@ -129,8 +129,8 @@ class SessionLimits:
         Counting a backlog costs time in proportion to the limit. The surplus is also proportional
         to the limit, so the cost for each dropped message stays the same.
         """
-        messages = surplus(owed.messages, self._settings.max_held_messages)
-        size = surplus(owed.bytes, self._settings.max_held_bytes)
+        messages = surplus(owed.messages, self.settings.max_held_messages)
+        size = surplus(owed.bytes, self.settings.max_held_bytes)
         committer, sessions = self._committer, self._consumers.sessions
         while messages or size:
             # An online client could still receive messages that were counted as dropped.
@@ -151,7 +151,7 @@ class SessionLimits:
         For groups, and with ``on_history_pruned: skip``, only record the gap. Other consumers
         notice the loss at their next read.
         """
-        skips = self._settings.on_history_pruned == "skip"
+        skips = self.settings.on_history_pruned == "skip"
         was_skipping, self._is_skipping = self._is_skipping, False
         recorded = {
             (one.client_id, one.after) for one in self._losses.recent if one.kind == "skipped"

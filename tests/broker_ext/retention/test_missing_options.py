@@ -1,10 +1,12 @@
 """A start without the configuration deletes nothing that the missing options have kept."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
-from broker_ext.config.settings import Settings, read_settings
+from broker_ext.config.settings import OPTIONS, Settings, read_settings
+from broker_ext.retention import missing_options
 from broker_ext.retention.missing_options import REMEMBERED_OPTIONS, MissingOptions
 from storage.api import HISTORY_CLIENT_ID, DropState
 from storage.api.errors import ResumeHistoryUnavailable
@@ -91,14 +93,8 @@ async def test_removed_options_do_not_make_publishers_wait_for_disk_space(backen
         assert (broker.core.settings.history_filters, broker.core.settings.retain_for_s) == ((), 0)
 
 
-@pytest.fixture
-def small_disk(monkeypatch):
-    """Make 100 kB the automatic limit of the history."""
-    monkeypatch.setattr(DiskSpace, "limit", lambda *_: 100_000)
-
-
-@pytest.mark.usefixtures("small_disk")
-async def test_a_removed_limit_ends_when_the_disk_is_nearly_full(disk, caplog):
+async def test_a_removed_limit_ends_when_the_disk_is_nearly_full(disk, monkeypatch, caplog):
+    monkeypatch.setattr(DiskSpace, "limit", lambda *_: 100_000)  # the automatic limit
     readings, commands = [bytes([n]) * 10_000 for n in range(20)], [b"c" * 10_000] * 3
     async with running(disk, max_bytes=0, **FOLLOWERS) as broker:
         await broker.offline_session(b"device", b"commands")
@@ -107,7 +103,6 @@ async def test_a_removed_limit_ends_when_the_disk_is_nearly_full(disk, caplog):
         await publish(broker, b"sensors/1", *readings)
         await restart_with(broker)
         assert "set `max_bytes: null`" in caplog.text
-        await broker.connect(b"publisher", clean=True)
         await later(broker, days=8)
         assert await broker.history() == commands + readings
         broker.core.committer.note_space(is_nearly_full=True)
@@ -116,19 +111,6 @@ async def test_a_removed_limit_ends_when_the_disk_is_nearly_full(disk, caplog):
         assert "max_bytes is not configured and the disk is nearly full" in caplog.text
         assert not (await broker.connect(b"abandoned")).connack.session_present
         assert await (await broker.connect(b"device")).payloads(3) == commands
-
-
-@pytest.mark.usefixtures("small_disk")
-async def test_a_start_without_clients_deletes_nothing_on_a_nearly_full_disk(disk):
-    readings, commands = [b"reading"], [b"c" * 10_000] * 20
-    async with running(disk, max_bytes=0, **FOLLOWERS) as broker:
-        await broker.offline_session(b"device", b"commands")
-        await publish(broker, b"sensors/1", *readings)
-        await publish(broker, b"commands", *commands)
-        await restart_with(broker)
-        broker.core.committer.note_space(is_nearly_full=True)
-        await later(broker, days=1)
-        assert await broker.history() == readings + commands
 
 
 async def test_configured_options_stay_in_force_on_a_nearly_full_disk(backend):
@@ -150,23 +132,41 @@ async def test_an_explicit_default_applies_at_once(backend, caplog):
         assert WARNING not in caplog.text
 
 
-async def test_old_dead_letters_outlast_a_start_without_keep_dead(backend):
+async def test_old_dead_letters_outlast_a_start_without_keep_dead_while_the_disk_has_space(backend):
     async with running(backend, keep_dead_s=365 * 86_400.0) as broker:
         await dead_letter(broker, b"order")
         broker.clock.advance(ms=100 * DAY_MS)
         await restart_with(broker)
         await broker.core.sinks.purge()
         assert [one.dead for one in await broker.store.outbox.backlog()] == [1]
+        broker.core.committer.note_space(is_nearly_full=True)
+        await later(broker, days=0)
+        await broker.core.sinks.purge()
+        assert not any(one.dead for one in await broker.store.outbox.backlog())
 
 
-async def test_a_session_with_a_gap_outlasts_a_start_without_skip(backend):
+async def test_a_removed_limit_of_backlogs_ends_when_the_disk_is_nearly_full(backend, monkeypatch):
+    monkeypatch.setattr(OPTIONS["max_held_messages"], "default", 2)
+    async with running(backend, max_held_messages=10**9) as broker:
+        await broker.offline_session(b"device", b"t")
+        await publish(broker, b"t", b"1", b"2", b"3")
+        monkeypatch.setattr(missing_options, "Settings", partial(Settings, max_held_messages=2))
+        await broker.restart(max_held_messages=2)
+        await later(broker, days=1)
+        assert await broker.history() == [b"1", b"2", b"3"]
+        broker.core.committer.note_space(is_nearly_full=True)
+        await later(broker, days=0)
+        assert not (await broker.connect(b"device")).connack.session_present
+
+
+async def test_a_removed_skip_hides_no_gap_from_a_client(backend):
     async with running(backend, max_messages=2, on_history_pruned="skip") as broker:
         await broker.offline_session(b"device", b"t")
         await publish(broker, b"t", b"1", b"2", b"3")
         await prune(broker)
         await restart_with(broker)
         await prune(broker)
-        assert (await broker.connect(b"device")).connack.session_present
+        assert not (await broker.connect(b"device")).connack.session_present
 
 
 @pytest.mark.parametrize(
