@@ -17,6 +17,8 @@ from broker_ext.wire import Puback, Pubrec
 from storage.api import Entry
 from storage.commit.queues import Producer, Worker
 from storage.disk.space import DiskSpace
+from storage.disk.wal_index import WalIndex
+from storage.maintenance.files import database_file
 from tests.support.mqtt import running, will
 from tests.support.platforms import require_linux
 from tests.support.ports import free_port
@@ -190,6 +192,15 @@ async def publish_until_it_waits(camera, size):
     return sent[:-1], sent[-1]
 
 
+def has_just_checkpointed(data):
+    """Whether SQLite has just begun to overwrite its write-ahead log.
+
+    On a disk without a free byte, SQLite can commit only until it reaches the end of that file.
+    """
+    with closing(WalIndex(str(database_file(data, "sqlite")))) as wal:
+        return wal.frames < 20
+
+
 @pytest.mark.campaign
 @pytest.mark.parametrize("store", ["sqlite", "lmdb"])
 async def test_the_backlog_that_fills_a_disk_can_be_fetched(tmp_path, store):
@@ -212,6 +223,9 @@ async def test_a_backlog_can_be_fetched_when_another_program_took_the_last_byte(
         backlog = [os.urandom(2000) for _ in range(500)]
         for payload in backlog:
             await camera.deliver(b"camera", payload)
+        while store == "sqlite" and not has_just_checkpointed(data):
+            backlog.append(os.urandom(2000))
+            await camera.deliver(b"camera", backlog[-1])
         with pytest.raises(OSError, match="No space"):
             (data / "filler").write_bytes(bytes(24 * MIB))
         acknowledged, waiting = await publish_until_it_waits(camera, 2000)
