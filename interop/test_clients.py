@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import socket
 import threading
-import time
 from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
@@ -38,7 +37,7 @@ from broker_ext.wire import (
 )
 from broker_ext.wire.properties import Property
 from tests.support.mqtt import running
-from tests.support.waiting import REPLY_TIMEOUT_S
+from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
 PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "devices.md").read_text()
 HOST: Final = "127.0.0.1"
@@ -297,23 +296,33 @@ async def test_aiomqtt_acknowledges_before_the_program_has_the_message() -> None
 @library("aiomqtt")
 async def test_a_new_client_of_aiomqtt_forgets_a_qos_2_message() -> None:
     got = await aiomqtt_gets(leaves_after_pubrec, releases, anew=True)
-    assert not got, "or it waits for ever: see the next test"
+    assert not got, "or it waits for ever: see the test of a reused client"
+
+
+def closes_at_once(_connection: Accepted) -> None:
+    pass
 
 
 @library("aiomqtt")
-@pytest.mark.parametrize("anew", [False, True])
 @pytest.mark.campaign
-async def test_a_reused_aiomqtt_client_can_hang_while_reconnecting(anew: bool) -> None:
+async def test_a_reused_aiomqtt_client_can_hang_while_reconnecting(monkeypatch) -> None:
     """The hang needs the broker to close the connection before aiomqtt checks it."""
+    connect = aiomqtt.Client._client_connect
 
-    def closes(connection: Accepted) -> None:
-        connection.accept()
-        time.sleep(AGAIN_S)
+    def connect_in_a_slow_thread(client: aiomqtt.Client) -> None:
+        is_reconnecting = client._connected.done()
+        connect(client)
+        if is_reconnecting:
+            wait_until(lambda: client._client.socket() is None)
 
-    scripts = (closes, *(lambda _: None,) * 10, closes)
-    within_s = REPLY_TIMEOUT_S if anew else 5
-    got = await aiomqtt_gets(*scripts, anew=anew, timeout_s=0.2, within_s=within_s)
-    assert got == ([] if anew else None)
+    monkeypatch.setattr(aiomqtt.Client, "_client_connect", connect_in_a_slow_thread)
+    scripts = (Accepted.accept, closes_at_once, Accepted.accept)
+    assert await aiomqtt_gets(*scripts, anew=False, within_s=5) is None
+
+
+@library("aiomqtt")
+async def test_a_new_aiomqtt_client_reconnects_after_an_early_close() -> None:
+    assert await aiomqtt_gets(closes_at_once, Accepted.accept, anew=True, timeout_s=1) == []
 
 
 # ---------------------------------------------------------------------------------- gmqtt
