@@ -1,7 +1,7 @@
 """A pytest plugin that keeps plain ``pytest`` short, by marking slow tests as campaigns.
 
 Campaigns that only repeat another test, with LMDB or with other parameters, are also marked
-``nightly``. That keeps ``.ci/run`` short.
+``nightly``, as are those of MANY_SERVERS. That keeps ``.ci/run`` short.
 """
 
 from __future__ import annotations
@@ -78,6 +78,18 @@ SAMPLED = (
 """Prefixes of tests that repeat a costly scenario with many parameters. In a run of the whole
 project, all but a fixed sample of each test's cases count as campaigns."""
 
+MANY_SERVERS = (
+    "interop/test_hosts.py",
+    "tests/broker_ext/cluster/test_backup.py",
+    "tests/broker_ext/cluster/test_campaign.py",
+    "tests/broker_ext/cluster/test_failover.py",
+    "tests/broker_ext/cluster/test_nodes.py",
+    "tests/broker_ext/shards/test_host_maintenance.py",
+    "tests/broker_ext/shards/test_hosts.py",
+    "tests/broker_ext/shards/test_split_served.py",
+)
+"""The costliest campaigns of clusters and shards, which start many processes. They are nightly."""
+
 NEVER_NIGHTLY = ("tests/crash/", "tests/releases/")
 """Kills and the stores of earlier releases are checked before each merge, with every database."""
 
@@ -110,6 +122,8 @@ def pytest_collection_modifyitems(config, items):
         function, bracket, parameters = item.name.partition("[")
         on_sqlite = function + bracket + parameters.replace("lmdb", "sqlite")
         is_repeated = on_sqlite != item.name and (item.parent, on_sqlite) in collected
+        if item.nodeid.startswith(MANY_SERVERS):
+            item.add_marker(pytest.mark.nightly)
         if "chromium" in item.fixturenames:
             item.add_marker(pytest.mark.campaign)
         if is_repeated and item.path.parent != DATABASES:

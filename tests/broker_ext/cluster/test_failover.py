@@ -350,7 +350,6 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
     await until(lambda: asyncio.all_tasks() == tasks, timeout_s=5)
 
 
-@pytest.mark.nightly
 @pytest.mark.promise("P19")
 def test_the_fault_campaign_loses_nothing_when_the_owner_is_killed_or_unplugged():
     if not network.is_possible():

@@ -73,7 +73,6 @@ async def test_after_a_lost_host_is_replaced_another_host_may_fail(tmp_path, fla
 
 
 @pytest.mark.campaign
-@pytest.mark.nightly
 @pytest.mark.parametrize("version", ["0.3.0"])
 async def test_an_upgraded_host_takes_shards_when_the_last_older_host_stops(tmp_path, released):  # noqa: F811
     with generated(tmp_path / "hosts", loopback_names(), "--shards", "2") as hosts:
