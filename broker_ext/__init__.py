@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from broker_ext.inline.message import InlineMessage
     from broker_ext.inline.subscription import InlineSubscription
     from broker_ext.plugin.plugin import DurableSessionPlugin
+    from broker_ext.plugin.queries import ConnectedClient
     from storage import open_store
     from storage.api import Entry, Position
     from storage.api.errors import (
@@ -39,6 +40,7 @@ __all__ = [
     "Accepted",
     "Challenge",
     "Claimed",
+    "ConnectedClient",
     "DatabaseGenerationChanged",
     "DurableBroker",
     "DurableSessionPlugin",
@@ -71,6 +73,7 @@ __all__ = [
 _MODULES = {
     "broker_ext.hosting.broker": ("DurableBroker",),
     "broker_ext.plugin.plugin": ("DurableSessionPlugin",),
+    "broker_ext.plugin.queries": ("ConnectedClient",),
     "broker_ext.connections.authentication": ("Accepted", "Challenge", "Exchange"),
     "broker_ext.history.subscription": ("History", "HistoryMessage", "HistorySubscription"),
     "broker_ext.inline.errors": ("MessagesLost",),

@@ -28,6 +28,7 @@ from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.process import on_failed_start
+from broker_ext.plugin.queries import ConnectedClient, connected_clients, retained_payloads
 from storage.system.tasks import schedule
 
 PathName: TypeAlias = str | os.PathLike[str]
@@ -189,6 +190,20 @@ class DurableBroker:
             await plugin.broker.inline.handlers_subscribed()  # or the handler misses the message
             self._has_late_handler = False
         await plugin.publish(topic, payload, **options)
+
+    def clients(self) -> dict[str, ConnectedClient]:
+        """Return the connected clients by client id. Any thread may call this method.
+
+        Raises RuntimeError if the broker is not running, or is a standby.
+        """
+        return connected_clients(self.plugin._running())  # noqa: SLF001
+
+    def retained(self, topic_filter: str, /) -> dict[str, bytes]:
+        """Return the retained payloads that match a filter, by topic. Any thread may call this.
+
+        Raises ValueError for an invalid filter, and RuntimeError as ``clients`` does.
+        """
+        return retained_payloads(self.plugin._running(), topic_filter)  # noqa: SLF001
 
     @property
     def port(self) -> int:

@@ -17,6 +17,7 @@ from broker_ext.hosting.broker import DurableBroker, Function, PublishOptions
 from broker_ext.hosting.configuration import PLUGIN
 from broker_ext.inline.handlers import LossFunction
 from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.plugin.queries import ConnectedClient
 from broker_ext.testing.isolation import isolated
 from storage.maintenance.generation import start_new_generation
 
@@ -126,6 +127,14 @@ class BackgroundBroker:
     ) -> None:
         """Publish a message, and block until it is stored, as ``publish_blocking`` does."""
         self._broker.publish_blocking(topic, payload, **options)
+
+    def clients(self) -> dict[str, ConnectedClient]:
+        """Return the connected clients by client id."""
+        return self._broker.clients()
+
+    def retained(self, topic_filter: str, /) -> dict[str, bytes]:
+        """Return the retained payloads that match a filter, by topic."""
+        return self._broker.retained(topic_filter)
 
     def forget(self, client_id: str) -> None:
         """Cause a 410: delete a client's session, and disconnect the client if it is online.

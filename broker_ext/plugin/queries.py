@@ -1,0 +1,68 @@
+"""What a program can ask its own broker from any thread: who is connected, and what is retained.
+
+Each query copies a dictionary in one atomic step, and then reads only the copy. A query therefore
+never waits for the event loop, and also works inside the loop.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from broker_ext.broker import Broker
+from broker_ext.connections.connection import Connection
+from broker_ext.wire import valid_filter
+from storage.topics.filters import is_shared, is_wild, matches
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectedClient:
+    """A client that was connected when ``clients`` was called.
+
+    user: the verified user name, or None for an anonymous client.
+    address: the client's IP address and port, such as "192.0.2.7:50112".
+    since: when the client connected, in UTC.
+    is_persistent: whether the session outlives the connection.
+    """
+
+    user: str | None
+    address: str
+    since: datetime
+    is_persistent: bool
+
+
+def connected_clients(broker: Broker) -> dict[str, ConnectedClient]:
+    """Return the clients by client id, without inline subscriptions and the broker's own bridges.
+
+    Raises RuntimeError on a shard.
+    """
+    if broker.shard is not None:
+        raise RuntimeError("a shard knows only its own clients: ask the admin API for all sessions")
+    date_of = broker.committer.timeline.date_of
+    return {
+        client_id.decode(): ConnectedClient(
+            user=session.user.decode(errors="replace") or None,
+            address=session.peer.peername,
+            since=datetime.fromtimestamp(date_of(session.peer.since_ms) / 1000, UTC),
+            is_persistent=session.expiry_s != 0,
+        )
+        for client_id, session in broker.registry.owners.copy().items()
+        # Another thread can see a session just before its CONNACK, which sets ``since_ms``.
+        if isinstance(session.peer, Connection) and session.peer.since_ms
+    }
+
+
+def retained_payloads(broker: Broker, topic_filter: str) -> dict[str, bytes]:
+    """Return the payloads of the retained messages that match a filter, sorted by topic.
+
+    Raises TypeError or ValueError for an invalid filter.
+    """
+    if not isinstance(topic_filter, str):
+        raise TypeError(f"the topic filter must be a str, not {type(topic_filter).__name__}")
+    wanted = topic_filter.encode()
+    if not valid_filter(wanted) or is_shared(wanted):
+        raise ValueError(f"{topic_filter!r} is not a valid topic filter for retained messages")
+    retained = broker.retained
+    candidates = list(retained.messages) if is_wild(wanted) else [wanted]
+    topics = sorted(topic for topic in candidates if matches(wanted, topic))
+    return {topic.decode(): message.payload for topic in topics if (message := retained.get(topic))}
