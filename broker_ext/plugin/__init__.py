@@ -17,6 +17,7 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     access_server   detects outages of the server behind amqtt's HTTP plugins
     logins          decides who may connect, and as which user
     authenticators  what each authentication plugin of amqtt verifies
+    answers         awaits what an access check has forgotten to await
     certificates    the TLS files of one listener
     file_plugins    password and ACL files as amqtt plugins
     transports      connections that the host program's own server has accepted

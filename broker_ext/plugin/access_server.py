@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Final
 
 from broker_ext.access.errors import LoginRefusedError
+from broker_ext.plugin.answers import final_answer
 from broker_ext.wire import Reason
 
 log = logging.getLogger("amqtt_durable.access")
@@ -66,7 +67,7 @@ class AccessServer:
         # the plugin stops before the last packets are handled, and then raises without a request
         _failure.set("its plugin has stopped" if self._plugin.http.closed else "")
         try:
-            answer = await asking
+            answer = await final_answer(asking)
             if answer or not _failure.get():
                 return None if answer is None else bool(answer)
         except Exception:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from amqtt.events import BrokerEvents, MQTTEvents
 
+from broker_ext.plugin.answers import await_topic_answers
 from broker_ext.plugin.broker_methods import is_overridden
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.topic_checks import AclFactory, TopicChecks, run_now
@@ -50,6 +51,8 @@ class Plugins:
         self.authenticators: list[Any] = list(manager._auth_plugins)
         is_enabled = manager.is_topic_filtering_enabled()
         has_override = is_overridden(amqtt_broker, "_topic_filtering")
+        if has_override:
+            await_topic_answers(manager)
         self.topics = TopicChecks(
             manager._topic_plugins if is_enabled else (),
             amqtt_broker._topic_filtering if has_override else None,

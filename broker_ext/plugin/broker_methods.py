@@ -24,6 +24,7 @@ from amqtt.plugins.authentication import FileAuthPlugin
 from amqtt.session import Session as AmqttSession
 
 from broker_ext.access.errors import LoginRefusedError
+from broker_ext.plugin.answers import final_answer
 from broker_ext.plugin.views import SessionView
 from broker_ext.wire import Reason
 
@@ -272,7 +273,7 @@ class LoginOverride:
         listener = self._amqtt_broker.listeners_config[view.listener]
         token = _configuration_admits.set(admits)
         try:
-            return bool(await self._amqtt_broker._authenticate(view, listener))
+            return bool(await final_answer(self._amqtt_broker._authenticate(view, listener)))
         finally:
             _configuration_admits.reset(token)
 

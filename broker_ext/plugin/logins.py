@@ -29,6 +29,7 @@ from broker_ext.access.identities import DeniedUsersFile, may_use_client_id
 from broker_ext.config.access import ListenerAccess
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
 from broker_ext.plugin.access_server import AccessServer
+from broker_ext.plugin.answers import final_answer
 from broker_ext.plugin.authenticators import (
     BASE_PLUGIN,
     CERTIFICATE_PLUGIN,
@@ -286,7 +287,7 @@ class Logins:
             if has_login and decides_as(authenticator, BASE_PLUGIN):
                 continue
             view.is_anonymous = False  # a plugin sets this if it has not checked the name
-            answer = await authenticator.authenticate(session=view)
+            answer = await final_answer(authenticator.authenticate(session=view))
             is_marked_anonymous |= view.is_anonymous
             if answer is not None and not answer:
                 is_refused = True
@@ -442,9 +443,11 @@ class _CheckedExchange:
         self._admit = admit
 
     async def proceed(self, data: bytes | None) -> Challenge | Accepted | None:
-        outcome = await self._exchange.proceed(data)
-        if not isinstance(outcome, Accepted):
+        outcome = await final_answer(self._exchange.proceed(data))
+        if outcome is None or isinstance(outcome, Challenge):
             return outcome
+        if not isinstance(outcome, Accepted):
+            raise TypeError("Exchange.proceed() must return Challenge, Accepted or None")
         user = self._admit(outcome.user)
         return None if user is None else outcome._replace(user=user)
 

@@ -9,6 +9,7 @@ changes, each with the module that makes it:
     ListenerConfig   values that a listener states are restored after inheritance (amqtt_config)
     PluginManager    BrokerSysPlugin's handlers leave ``_event_plugin_callbacks`` (sys_topics)
     PluginManager    ``map_plugin_auth``, if the host overrides ``_authenticate`` (broker_methods)
+    PluginManager    ``map_plugin_topic``, if the host overrides ``_topic_filtering`` (answers)
     FileAuthPlugin   unless customized, a ``PasswordFile`` answers in its place, and the plugin
                      gets the attribute ``_unedited_users`` (passwords)
     HTTP plugin      its aiohttp session ``http`` gets a trace that sees each status (access_server)

@@ -19,6 +19,7 @@ from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabo
 from broker_ext.access.acl import Permissions
 from broker_ext.connections.hooks import ClientAcl
 from broker_ext.plugin.access_server import AccessServer, is_http_plugin
+from broker_ext.plugin.answers import final_answer
 from broker_ext.plugin.broker_methods import is_customized
 from broker_ext.plugin.file_plugins import AclFilePlugin
 from broker_ext.plugin.views import SessionView
@@ -146,13 +147,13 @@ UNRESTRICTED: Final[ClientAcl] = _AllOf(())
 
 async def _verdict(plugin: BaseTopicPlugin, **question: Any) -> bool:
     """Ask a topic plugin. As in amqtt, the answer None is a denial."""
-    return bool(await plugin.topic_filtering(**question))
+    return bool(await final_answer(plugin.topic_filtering(**question)))
 
 
 async def _host_verdict(
     override: TopicOverride, *, session: SessionView, topic: str, action: Action
 ) -> bool:
-    return bool(await override(session, topic, action))
+    return bool(await final_answer(override(session, topic, action)))
 
 
 class TopicChecks:
