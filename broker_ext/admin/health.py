@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
 
@@ -55,6 +55,8 @@ class Health:
     is_listening: Returns whether the MQTT listeners are bound.
     signing_keys: The signing keys of each JWT issuer.
     validities: Tells when the certificates and CRLs of the listeners expire.
+    has_address: For each listener's name, whether the listener has an address. amqtt does not open
+        a listener whose ``bind`` is blank.
     """
 
     def __init__(
@@ -64,12 +66,15 @@ class Health:
         is_listening: Callable[[], bool],
         signing_keys: Sequence[SigningKeys] = (),
         validities: Validities = list,
+        *,
+        has_address: Mapping[str, bool] = {},
     ) -> None:
         self._broker = broker
         self._data = data
         self._is_listening = is_listening
         self._signing_keys = signing_keys
         self._validities = validities
+        self._has_address = has_address
         self._owed = CachedAnswer(broker.clock, lambda: owed_usage(broker))
 
     async def ready(self) -> tuple[bool, dict[str, Any]]:
@@ -93,6 +98,11 @@ class Health:
         wall_ms = self._broker.clock.wall_ms()
         if any(validity.has_expired(wall_ms) for _, validity in self._validities()):
             return Check("listeners", "warning", "open, but a certificate or CRL has expired")
+        if closed := ", ".join(repr(name) for name, has in self._has_address.items() if not has):
+            if any(self._has_address.values()):
+                return Check("listeners", "ok", f"open, except for {closed}, whose bind is blank")
+            # not a failure, because a broker may serve only its bridges and handlers
+            return Check("listeners", "warning", f"no port is open: the bind of {closed} is blank")
         return Check("listeners", "ok", "clients can connect")
 
     def _certificates(self) -> Check:
