@@ -6,6 +6,7 @@ These ids are ignored:
 - A mount point. On a read-only root, systemd mounts a new id at each boot. A container may mount
   the id of its host, and may be started on another host with the same volume.
 - A file in memory, for example behind a link into /run.
+- A file on an overlay. A container gets that id from its image, and a rebuilt image has a new id.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Final
 
 _ID_FILE: Final = Path("/etc/machine-id")
 _MOUNT_TABLE: Final = Path("/proc/self/mounts")
-_IN_MEMORY: Final = ("tmpfs", "ramfs")
+_TEMPORARY_FILE_SYSTEMS: Final = ("tmpfs", "ramfs", "overlay", "fuse.fuse-overlayfs", "aufs")
 
 
 def machine_id() -> str:
@@ -28,9 +29,9 @@ def machine_id() -> str:
 
 
 def _is_temporary(file: Path) -> bool:
-    """Return whether a file is a mount point or is in memory. Raises OSError, ValueError.
+    """Return whether a file is a mount point, is in memory or is on an overlay.
 
-    ``os.path.ismount`` would miss a bind mount within one file system.
+    ``os.path.ismount`` would miss a bind mount within one file system. Raises OSError, ValueError.
     """
     try:
         lines = _MOUNT_TABLE.read_bytes().splitlines()
@@ -43,4 +44,4 @@ def _is_temporary(file: Path) -> bool:
     if file in file_systems:
         return True
     enclosing = [file_systems[parent] for parent in file.parents if parent in file_systems]
-    return bool(enclosing) and enclosing[0] in _IN_MEMORY
+    return bool(enclosing) and enclosing[0] in _TEMPORARY_FILE_SYSTEMS

@@ -38,6 +38,9 @@ def machine(tmp_path, monkeypatch):
         ("tmpfs {etc}/machine-id tmpfs ro 0 0\n", False),
         ("/dev/root {etc}/machine-id ext4 ro 0 0\n", False),
         ("tmpfs {etc} tmpfs rw 0 0\n", False),
+        ("overlay / overlay rw 0 0\n", False),
+        ("fuse-overlayfs / fuse.fuse-overlayfs rw 0 0\n", False),
+        ("overlay /var/lib/docker/overlay2/1/merged overlay rw 0 0\n", True),  # Docker's host
     ],
 )
 def test_only_a_plain_file_on_a_disk_counts(machine, mounts, counts):
