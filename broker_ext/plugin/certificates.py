@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import ssl
-from collections.abc import Callable, Iterable
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from amqtt.contexts import ListenerConfig, ListenerType
 from amqtt.errors import BrokerError
@@ -30,6 +33,8 @@ _OF_TLS: Final = (
 _NEED_A_CA: Final = ("require_certificate", "request_certificate", "crl_file")
 _KNOWN_PACKAGES: Final = ("amqtt.", "broker_ext.")
 """Of the plugins in these packages, only the certificate plugin reads a client certificate."""
+_REPLACING_LOADER: Final = threading.Lock()
+"""Brokers in several threads must not replace ``load_cert_chain`` at the same time."""
 
 
 def check_options(listener: ListenerConfig, options: ListenerAccess) -> None:
@@ -97,7 +102,7 @@ def load_tls(
 
     try:
         context.load_cert_chain(certfile, keyfile, pass_phrase)
-        if not is_encrypted:
+        with _default_pass_phrase(keyfile, pass_phrase) if is_encrypted else nullcontext():
             context = create(listener)
     except ssl.SSLError as error:
         if is_encrypted and error.reason != "KEY_VALUES_MISMATCH":
@@ -115,6 +120,29 @@ def load_tls(
     tls.validities += of_certificate(Path(certfile))
     _warn_of_surprises(tls, listener, options, reader)
     return tls
+
+
+@contextmanager
+def _default_pass_phrase(encrypted: str | Path, pass_phrase: Callable[[], str]) -> Iterator[None]:
+    """During the block, let ``load_cert_chain`` read one encrypted key file without a password.
+
+    An override of ``_create_ssl_context`` usually calls amqtt's method, which takes no pass phrase.
+    The alternative would be to write the decrypted key to a file.
+    """
+
+    def load(context: Any, certfile: Any, keyfile: Any = None, password: Any = None) -> None:
+        is_that_key = os.path.realpath(keyfile or certfile) == os.path.realpath(encrypted)
+        if password is None and is_that_key:
+            password = pass_phrase
+        original(context, certfile, keyfile, password)
+
+    with _REPLACING_LOADER:
+        original = ssl.SSLContext.load_cert_chain
+        ssl.SSLContext.load_cert_chain = load  # type: ignore[method-assign,assignment]
+        try:
+            yield
+        finally:
+            ssl.SSLContext.load_cert_chain = original  # type: ignore[method-assign]
 
 
 def _warn_of_surprises(

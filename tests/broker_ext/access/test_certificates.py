@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 import websockets
+from amqtt.broker import Broker
 from amqtt.errors import BrokerError
 from cryptography import x509
 
@@ -23,7 +24,7 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.broker_ext.access.tls import refusal
+from tests.broker_ext.access.tls import listening, refusal
 
 
 def with_tls(listener=TLS, /, **options):
@@ -164,3 +165,28 @@ async def test_an_encrypted_key_and_files_saved_on_windows(ca):
     async with with_tls(key_password_file="phrase", crl_file="ca.crl") as broker:  # noqa: S106
         await broker.reload()
         assert await broker.admits(None, tls=ca.issue("device"))
+
+
+def own_context(listener):
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=listener.cafile)
+    context.load_cert_chain(listener.certfile, listener.keyfile, password=read("phrase"))
+    return context
+
+
+@pytest.mark.parametrize("create", [Broker._create_ssl_context, own_context])
+async def test_an_override_can_require_certificates_with_an_encrypted_key(ca, monkeypatch, create):
+    def requiring(_broker, listener):
+        context = create(listener)
+        context.verify_mode = ssl.CERT_REQUIRED
+        return context
+
+    write("phrase", "sesame")
+    key = output_of("openssl", "pkey", "-in", "server.key", "-aes256", "-passout", "file:phrase")
+    write("server.key", key)
+    monkeypatch.setattr(Broker, "_create_ssl_context", requiring)
+    loader = ssl.SSLContext.load_cert_chain
+    async with listening(key_password_file="phrase", allow_anonymous=True) as broker:  # noqa: S106
+        assert "did not return a certificate" in await refusal(broker, client_context())
+        await broker.reload()
+        assert await broker.admits(None, tls=ca.issue("device"))
+        assert ssl.SSLContext.load_cert_chain is loader
