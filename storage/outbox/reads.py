@@ -3,18 +3,35 @@ records."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
-from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message, WaitingCounts
+from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message, State, WaitingCounts
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
 
 T = TypeVar("T")
+
+SEARCH_STEP: Final = 500
+"""How many keys of an index ``find`` reads in one transaction, so that other reads get a turn."""
+FINISHED_STEPS_MAX: Final = 40
+"""How many such steps ``find`` goes back in finished messages, of which there may be a million."""
+
+
+def _sound_rows(txn: ReadTxn, keys: Iterable[bytes]) -> Iterator[MessageRow]:
+    """Yield the undamaged messages whose ids are the last eight bytes of these index keys."""
+    for key in keys:
+        try:
+            row = row_of(txn, int.from_bytes(key[-8:], "big"))
+        except MessageDamaged:
+            continue  # ``check`` reports it
+        if row is not None:
+            yield row
 
 
 def backlog(txn: ReadTxn) -> list[Backlog]:
@@ -36,13 +53,9 @@ def waiting(txn: ReadTxn, queue: bytes) -> WaitingCounts:
         return WaitingCounts()
     new: list[int] = []
     retries: list[int] = []
-    for key, _ in txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1)):
-        try:
-            row = row_of(txn, int.from_bytes(key[-8:], "big"))
-        except MessageDamaged:
-            continue  # ``check`` reports it
-        if row is not None:
-            (retries if row.failure else new).append(row.body_bytes)
+    due = txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1))
+    for row in _sound_rows(txn, (key for key, _ in due)):
+        (retries if row.failure else new).append(row.body_bytes)
     return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
 
 
@@ -60,15 +73,10 @@ def dead_letters(txn: ReadTxn, queue: bytes, after: tuple[int, int], limit: int)
     dead = packed + b"\x01"
     start = dead + U64.pack(after[0]) + U64.pack(after[1] + 1)
     rows = txn.scan(Space.OUTBOX_ENDED, start, packed + b"\x02")
-    found: list[Message] = []
-    for key, _ in list(islice(rows, limit)):
-        try:
-            row = row_of(txn, int.from_bytes(key[-8:], "big"))
-        except MessageDamaged:
-            continue  # ``check`` reports it
-        if row is not None:
-            found.append(row.message(queue, _sound_body(txn, row), said_of(txn, row)))
-    return found
+    return [
+        row.message(queue, _sound_body(txn, row), said_of(txn, row))
+        for row in _sound_rows(txn, [key for key, _ in islice(rows, limit)])
+    ]
 
 
 def _sound_body(txn: ReadTxn, row: MessageRow) -> Entry | None:
@@ -100,8 +108,71 @@ class InTransaction(Protocol):
     async def __call__(self, work: Callable[[ReadTxn], T], /) -> T: ...
 
 
+class _Search:
+    """Looks in one queue for the copy of a message of the history. No index has the offsets.
+
+    The message may change its state between two transactions. The search therefore reads the
+    indexes in the order in which a message moves through them: by due time, then the dead letters,
+    and then the finished messages.
+    """
+
+    def __init__(self, read: InTransaction, packed_queue: bytes, offset: int) -> None:
+        self._read = read
+        self._prefix = packed_queue
+        self._queue = int.from_bytes(packed_queue, "big")
+        self._offset = offset
+        self._found: MessageRow | None = None
+
+    async def run(self) -> MessageRow | None:
+        finished, dead = self._prefix + b"\x00", self._prefix + b"\x01"
+        start = self._prefix
+        while start and self._found is None:
+            start = await self._read(partial(self._live_step, start))
+        stop = self._prefix + b"\x02"
+        while stop and self._found is None:
+            stop = await self._read(partial(self._ended_step, dead, stop))
+        stop = dead
+        for _ in range(FINISHED_STEPS_MAX):
+            if not stop or self._found is not None:
+                break
+            stop = await self._read(partial(self._ended_step, finished, stop))
+        return self._found
+
+    def _live_step(self, start: bytes, txn: ReadTxn) -> bytes:
+        """Check the next waiting messages. Returns the next ``start``, or b"" at the end.
+
+        Each step also checks the claimed messages, which may return to a due time already passed.
+        """
+        due = txn.scan(Space.OUTBOX_DUE, start, U64.pack(self._queue + 1))
+        keys = [key for key, _ in islice(due, SEARCH_STEP)]
+        has_leases = read_queue(txn, self._queue).counts[State.CLAIMED] > 0
+        leases = txn.scan(Space.OUTBOX_LEASE) if has_leases else ()
+        self._check(txn, keys + [key for key, _ in leases])
+        return keys[-1] + b"\x00" if len(keys) == SEARCH_STEP else b""
+
+    def _ended_step(self, start: bytes, stop: bytes, txn: ReadTxn) -> bytes:
+        """Check ended messages, newest first. Returns the next ``stop``, or b"" at the end."""
+        ended = txn.scan(Space.OUTBOX_ENDED, start, stop, reverse=True)
+        keys = [key for key, _ in islice(ended, SEARCH_STEP)]
+        self._check(txn, keys)
+        return keys[-1] if len(keys) == SEARCH_STEP else b""
+
+    def _check(self, txn: ReadTxn, keys: list[bytes]) -> None:
+        for row in _sound_rows(txn, keys):
+            if row.offset == self._offset and row.queue == self._queue:
+                self._found = _last_reissue(txn, row)
+                return
+
+
+def _last_reissue(txn: ReadTxn, row: MessageRow) -> MessageRow:
+    """Follow the reissues of a message, as far as their rows still exist."""
+    while row.reissued_as and (newer := next(_sound_rows(txn, [U64.pack(row.reissued_as)]), None)):
+        row = newer
+    return row
+
+
 class Reads:
-    """Implements ``OutboxReads`` by running each query in its own read transaction."""
+    """Implements ``OutboxReads``. Each query except ``find`` is one read transaction."""
 
     def __init__(self, read: InTransaction) -> None:
         self._read = read
@@ -119,6 +190,11 @@ class Reads:
         self, queue: bytes, after: tuple[int, int] = (0, 0), limit: int = 100
     ) -> list[Message]:
         return await self._read(lambda txn: dead_letters(txn, queue, after, limit))
+
+    async def find(self, queue: bytes, offset: int) -> Message | None:
+        packed = await self._read(lambda txn: txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue))
+        row = None if packed is None else await _Search(self._read, packed, offset).run()
+        return None if row is None else row.message(queue, None)
 
     async def show(self, message_id: int) -> Message | None:
         return await self._read(lambda txn: show(txn, message_id))
