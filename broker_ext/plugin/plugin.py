@@ -65,6 +65,7 @@ from broker_ext.plugin.process import (
     script_config_file,
 )
 from broker_ext.plugin.publish import publish
+from broker_ext.plugin.queries import ConnectedClient, connected_clients, retained_payloads
 from broker_ext.plugin.requires import IncompatibleAmqttError, broker_of
 from broker_ext.plugin.session_db import clear_queue, import_session_db
 from broker_ext.shards.directory import check_directory
@@ -274,6 +275,21 @@ class DurableSessionPlugin(BasePlugin[Any]):
             correlation_data=correlation_data,
             user_properties=user_properties,
         )
+
+    def clients(self) -> dict[str, ConnectedClient]:
+        """Return the connected clients by client id. Any thread may call this method.
+
+        Raises RuntimeError if the broker is not running, is a standby, or is a shard.
+        """
+        return connected_clients(self._running())
+
+    def retained(self, topic_filter: str, /) -> dict[str, bytes]:
+        """Return the retained payloads that match a filter, by topic. Any thread may call this.
+
+        Raises ValueError for an invalid filter, and RuntimeError if the broker is not running, or
+        is a standby.
+        """
+        return retained_payloads(self._running(), topic_filter)
 
     @property
     def history(self) -> History:
