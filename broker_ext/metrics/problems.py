@@ -66,6 +66,8 @@ class ProblemKind(StrEnum):
     """The session of a handler or inline subscription has a backlog that no code reads."""
     LOCKED_OUT = "locked_out"
     """The client is offline, and its last CONNECT was refused."""
+    LOGIN_QUEUE = "login_queue"
+    """Logins wait for a slow login check. They share a row with an empty client id."""
     TAKEOVERS = "takeovers"
     """Connections with this client id keep taking over from each other."""
     HANGS_UP = "hangs_up"
@@ -283,6 +285,7 @@ class ClientProblems:
         self._qos0_backlogs = _Recurrences(1, _qos0_backlog_text)
         self._denials = _Recurrences(1, _denial_text)
         self._ignored_names = _Recurrences(1, _ignored_name_text)
+        self._login_queue = _Recurrences(1, _login_queue_text)
         self._throttled = _Recurrences(1, _throttled_text)
         self._waiting_uploads = _Recurrences(1, _waiting_upload_text)
         self._connect_timeouts = _Recurrences(1, _connect_timeout_text)
@@ -295,6 +298,7 @@ class ClientProblems:
             ProblemKind.QOS0_BACKLOG: self._qos0_backlogs,
             ProblemKind.ACL_DROPS: self._denials,
             ProblemKind.NAME_IGNORED: self._ignored_names,
+            ProblemKind.LOGIN_QUEUE: self._login_queue,
             ProblemKind.THROTTLED: self._throttled,
             ProblemKind.UPLOAD_WAITS: self._waiting_uploads,
             ProblemKind.CONNECT_TIMEOUT: self._connect_timeouts,
@@ -393,6 +397,14 @@ class ClientProblems:
     def throttled(self, client_id: bytes, rate: PublishRate, now_ms: int) -> None:
         """Take note of a message that has to wait for its client's rate limit."""
         self._throttled.add(client_id, rate, now_ms)
+
+    def logins_queued(self, length: int, now_ms: int) -> None:
+        """Take note of the number of logins that wait for a slow login check."""
+        if self._login_queue.has(b"", now_ms):
+            length = max(length, self._login_queue[b""].last)
+        else:
+            self._login_queue.clear()
+        self._login_queue.add(b"", length, now_ms, is_new=False)
 
     def upload_waits(self, client_id: bytes, now_ms: int) -> None:
         """Take note of a large message that has to wait for memory or a temporary file."""
@@ -608,6 +620,13 @@ def _throttled_text(waits: _Recurrence[PublishRate]) -> str:
     limits = {"messages": waits.last.messages_per_second, "bytes": waits.last.bytes_per_second}
     rate = " and ".join(f"{limit:,} {unit}" for unit, limit in limits.items() if limit)
     return f"The client publishes more than its rate_limit of {rate} a second, and is slowed down."
+
+
+def _login_queue_text(queue: _Recurrence[int]) -> str:
+    return (
+        f"Logins had to wait for a slow login function or plugin, up to {queue.last:,} at a time. "
+        "This is normal while a fleet reconnects. Otherwise, make the login check faster."
+    )
 
 
 def _waiting_upload_text(_waits: _Recurrence[None]) -> str:

@@ -9,6 +9,7 @@ const SHOWN = 6;
 
 /** label: The name of the problem in a table.
     one, many: The end of a sentence that begins with one client, or with several.
+    all: A whole sentence instead, for a problem that names no client.
     tone: The CSS class, if it is not "warning". */
 const PROBLEMS = {
   follower_gap: { label: "follower gap", one: "could not resume from its position", many: "could not resume from their positions", tone: "loss" },
@@ -20,6 +21,7 @@ const PROBLEMS = {
   takeovers: { label: "takeovers", one: "keeps being taken over", many: "keep being taken over" },
   hangs_up: { label: "hangs up", one: "keeps hanging up at the same message", many: "keep hanging up at the same message" },
   no_acks: { label: "no acks", one: "does not acknowledge messages", many: "do not acknowledge messages" },
+  login_queue: { label: "login queue", all: "Logins have waited for a slow login check." },
   throttled: { label: "throttled", one: "publishes faster than its rate limit", many: "publish faster than their rate limits" },
   upload_waits: { label: "upload waits", one: "waits to upload a large message", many: "wait to upload large messages" },
   qos0_backlog: { label: "QoS 0 backlog", one: "waits behind stored QoS 0", many: "wait behind stored QoS 0" },
@@ -39,9 +41,10 @@ export const ClientName = ({ id }) => id ? html`<${Name} text=${id} href="#sessi
 /** Return a sentence and its tone for each kind of problem, naming the most affected client. */
 export function headlines({ counts, problems }) {
   return Object.keys(counts).flatMap((kind) => {
-    const { one, many, tone = "warning" } = problemNames(kind);
+    const { one, many, all, tone = "warning" } = problemNames(kind);
     const worst = problems.find((problem) => problem.kind === kind);
     if (!worst) return [];
+    if (all) return [{ tone, text: all }];
     const others = counts[kind] - 1;
     return [{ tone, text: html`<${ClientName} id=${worst.client_id} /> ${others > 0 ? `and ${plural(others, "other")} ${many}` : one}.` }];
   });
