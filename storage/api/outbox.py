@@ -648,6 +648,14 @@ class OutboxReads(Protocol):
         """
         ...
 
+    async def find(self, queue: bytes, offset: int) -> Message | None:
+        """Return a queue's copy of a message of the history, without its body and ``said``.
+
+        After a reissue, the newest copy is returned. Each message of the queue may cost a read. Of
+        the finished messages that are not dead letters, only the newest 20,000 are searched.
+        """
+        ...
+
     async def show(self, message_id: int) -> Message | None:
         """Return a message, or None if it does not exist. Raises MessageDamaged."""
         ...

@@ -421,6 +421,12 @@ class OutboxModel:
         )
         return [message for _, _, message in dead[:limit]]
 
+    def find(self, queue: bytes, offset: int) -> Message | None:
+        """See storage.outbox.OutboxReads."""
+        copies = [one for one in self._messages(queue) if one.offset == offset]
+        newest = max(copies, key=lambda one: one.id, default=None)
+        return None if newest is None else newest._replace(message=None, said=b"")
+
     def show(self, message_id: int) -> Message | None:
         """See storage.outbox.OutboxReads."""
         kept = self._of().messages.get(message_id)
