@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from broker_ext.system.sockets import watch_listener
+from storage.system.forks import CLOSED_IN_CHILD
 from storage.system.platform import native
 from storage.system.tasks import schedule
 
@@ -188,6 +189,7 @@ class Acceptor:
             client = _ClientSocket(family, socket.SOCK_STREAM, 0, descriptor)
             client.peer = peer
             if self._uses_spare or has_capacity(client):
+                CLOSED_IN_CHILD.add(client)
                 client.setblocking(False)
                 _disable_nagle(client)
                 self._tasks[client] = schedule(self._handle(client))

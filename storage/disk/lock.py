@@ -12,6 +12,7 @@ from pathlib import Path
 
 from storage.api.errors import StoreLocked, StoreUnavailable
 from storage.disk.ownership import open_own
+from storage.system.forks import CALLED_IN_CHILD
 from storage.system.platform import native
 
 
@@ -45,9 +46,11 @@ class DirectoryLock:
         except OSError:
             pass  # the disk is full: the lock works without a pid
         self._fd = fd
+        CALLED_IN_CHILD.add(self.release)  # the parent's descriptor keeps the lock
 
     def release(self) -> None:
         """Release the lock, if it is held."""
+        CALLED_IN_CHILD.discard(self.release)
         if self._fd >= 0:
             native.close_locked(self._fd)
             self._fd = -1
