@@ -1,4 +1,4 @@
-"""Runs the broker of `serve` in this process, with its log and its notifications for systemd."""
+"""Runs the broker of `serve` in this process, and writes its log."""
 
 from __future__ import annotations
 
@@ -7,37 +7,29 @@ import atexit
 import contextlib
 import json
 import logging
-import os
 import select
-import socket
 import sys
 from collections.abc import Iterator, Mapping
+from functools import partial
 from time import strftime
 from typing import Any, TextIO, cast
 
 import typer
-from amqtt.broker import Broker
+from amqtt.errors import BrokerError
 
 from broker_ext.cli.configuration import CannotServe
 from broker_ext.config.settings import read_settings
 from broker_ext.hosting.configuration import bound, plugin_options
+from broker_ext.hosting.runner import run_process
 from broker_ext.hosting.start import (
+    cannot_start,
     create_broker,
-    raise_open_files_limit,
-    root_cause,
-    start_broker,
+    open_broker,
     without_startup_errors,
 )
 from broker_ext.metrics.events import Event, LineWriter
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.process import calm_collector, claim_process
-from broker_ext.system.signals import (
-    RELOAD_SIGNALS,
-    handle_signals,
-    run_loop,
-    stop_on_signals,
-)
-from storage.system.tasks import spawn
 
 logger = logging.getLogger("amqtt_durable")
 
@@ -193,9 +185,16 @@ def _drop_unwritable_output() -> None:
 
 def run(config: dict[str, Any]) -> None:
     """Run a broker with this serving_config until a signal. Raises CannotServe."""
+
+    def on_started(plugin: DurableSessionPlugin) -> str:
+        calm_collector()
+        return announce(config, "" if plugin.admin_listener is None else plugin.admin_listener.url)
+
     claim_process()
-    raise_open_files_limit()
-    run_loop(_serve(config))
+    try:
+        run_process(partial(open_broker, config), on_started)
+    except BrokerError as error:
+        raise CannotServe(str(error)) from error
 
 
 def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None) -> None:
@@ -207,88 +206,31 @@ def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None)
     """
 
     async def make() -> list[str]:
-        broker = _make(config)
+        with without_startup_errors():
+            broker = create_broker(config)
         try:
             return DurableSessionPlugin.of(broker).check()
-        except Exception as exc:
-            raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
         finally:
             await broker.plugins_manager.close()
 
-    who_can_connect = asyncio.run(make())
+    try:
+        who_can_connect = asyncio.run(make())
+    except Exception as error:
+        raise CannotServe(str(cannot_start(error))) from error
     typer.echo(f"the configuration is valid: {_summary(described or config)}")
     for line in who_can_connect:
         typer.echo(line)
 
 
-async def _serve(config: dict[str, Any]) -> None:
-    """Run until a signal, then shut down."""
-    stop = stop_on_signals()
-    handle_signals(lambda: None, *RELOAD_SIGNALS)  # until the plugin's handler is installed
-    alive = spawn(stay_alive())
-    if plugin_options(config).get("cluster"):
-        notify("READY=1", "STATUS=follows the node that owns the sessions")
-        broker = await start_unless(stop, config)
-    else:
-        broker = await _start(config)
-    if broker is None:
-        return
-    plugin = DurableSessionPlugin.of(broker)
-    calm_collector()
-    announce(config, plugin.admin_listener.url if plugin.admin_listener is not None else "")
-    await stop.wait()
-    notify("STOPPING=1")
-    await broker.shutdown()
-    alive.cancel()
-
-
-async def start_unless(stop: asyncio.Event, config: dict[str, Any]) -> Broker | None:
-    """Start a broker, or return None if ``stop`` is set first.
-
-    A cluster node or shard may have to wait for its peers during the start. Raises CannotServe.
-    """
-    starting = asyncio.ensure_future(_start(config))
-    stopping = asyncio.ensure_future(stop.wait())
-    await asyncio.wait([starting, stopping], return_when=asyncio.FIRST_COMPLETED)
-    stopping.cancel()
-    if starting.done():
-        return starting.result()
-    starting.cancel()
-    await asyncio.wait([starting])
-    return None
-
-
-def _make(config: dict[str, Any]) -> Broker:
-    """Make amqtt's broker and its plugins, or raise CannotServe with the root cause."""
-    with without_startup_errors():
-        try:
-            return create_broker(config)
-        except Exception as exc:
-            # Plugins and the parsing of settings can raise any exception.
-            raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
-
-
-async def _start(config: dict[str, Any]) -> Broker:
-    """Start the broker. On failure, close its plugins and raise CannotServe with the cause."""
-    broker = _make(config)
-    handle_signals(DurableSessionPlugin.of(broker).reload, *RELOAD_SIGNALS)
-    with without_startup_errors():
-        try:
-            await start_broker(broker)
-        except Exception as exc:
-            raise CannotServe(f"the broker cannot start: {root_cause(exc)}") from exc
-    return broker
-
-
-def announce(config: Mapping[str, Any], page: str) -> None:
-    """Tell the user and systemd that the broker serves.
+def announce(config: Mapping[str, Any], page: str) -> str:
+    """Print that the broker serves, and return the printed line.
 
     page: The URL of the dashboard, or "" if there is none.
     """
     summary = _summary(config, page)
     with contextlib.suppress(OSError):  # a full disk or closed pipe must not stop the broker
         typer.echo(summary)
-    notify("READY=1", f"STATUS={summary}")
+    return summary
 
 
 def _summary(config: Mapping[str, Any], page: str = "") -> str:
@@ -302,27 +244,3 @@ def _summary(config: Mapping[str, Any], page: str = "") -> str:
         f"listening on {where or 'no socket'}; data {ours.data}; store {ours.store}; "
         f"{means}{page and f'; page {page}'}"
     )
-
-
-def notify(*assignments: str) -> None:
-    """Send assignments such as ``READY=1`` to systemd, if it has set NOTIFY_SOCKET."""
-    path = os.environ.get("NOTIFY_SOCKET", "")
-    if not path:
-        return
-    if path.startswith("@"):
-        path = f"\0{path[1:]}"  # unix(7): an abstract address
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as to:
-        to.setblocking(False)
-        to.sendto("\n".join(assignments).encode(), path)
-
-
-def watchdog_s() -> float:
-    """Return the interval of systemd's watchdog, or 0 if there is no watchdog."""
-    return int(os.environ.get("WATCHDOG_USEC", "0")) / 1_000_000
-
-
-async def stay_alive() -> None:
-    """Notify systemd's watchdog twice per interval, for as long as the event loop runs."""
-    while interval_s := watchdog_s():
-        notify("WATCHDOG=1")
-        await asyncio.sleep(interval_s / 2)

@@ -23,8 +23,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from amqtt.errors import BrokerError
+
 from broker_ext.cli import running
-from broker_ext.cli.configuration import CannotServe
+from broker_ext.hosting.runner import serving
+from broker_ext.hosting.start import open_broker
 from broker_ext.plugin.process import Supervision, calm_collector, claim_process
 from broker_ext.shards.clients.shared_ports import SharedPorts
 from broker_ext.shards.clients.sockets import ShardSockets
@@ -36,8 +39,9 @@ from broker_ext.shards.hosting.child_process import (
     LaunchOptions,
 )
 from broker_ext.system.signals import run_loop
+from broker_ext.system.systemd import watchdog_s
 from storage.api.errors import StoreError
-from storage.system.tasks import spawn
+from storage.system.tasks import run_until, spawn, until_cancelled
 
 SERVES: Final = "serves"
 FAILS: Final = "fails: "
@@ -78,7 +82,7 @@ def launch(setup: ShardSetup, *, is_dispensable: bool) -> LaunchOptions:
         _read,
         given=pickle.dumps(setup),
         inherited=setup.ports.all,
-        silence_s_max=running.watchdog_s() or HUNG_S,
+        silence_s_max=watchdog_s() or HUNG_S,
         is_dispensable=is_dispensable,
         after=partial(setup.ports.withdraw, setup.index),
     )
@@ -110,7 +114,7 @@ def main() -> None:
         sys.exit(1)
     try:
         run_loop(_serve(setup.config, tell))
-    except CannotServe as error:
+    except BrokerError as error:
         tell(f"{IS_UNFIT if _is_data_error(error) else FAILS}{error}")
         sys.exit(1)
 
@@ -136,12 +140,14 @@ async def _serve(config: dict[str, Any], tell: Callable[[str], None]) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     alive = spawn(_send_heartbeats(tell))
-    broker = await running.start_unless(stop, config)
-    if broker is not None:
-        calm_collector()
-        tell(SERVES)
-        await stop.wait()
-        await broker.shutdown()
+
+    async def serve() -> None:
+        async with serving(partial(open_broker, config)):
+            calm_collector()
+            tell(SERVES)
+            await until_cancelled()
+
+    await run_until(stop.wait(), serve())
     alive.cancel()
 
 

@@ -46,7 +46,8 @@ from broker_ext.shards.directory import (
     shard_directory,
 )
 from broker_ext.shards.hosting.child_process import ChildFailed, ChildProcess
-from broker_ext.system.signals import stop_on_signals
+from broker_ext.system import systemd
+from broker_ext.system.signals import stop_signals
 from storage.api.errors import StoreError, StoreLocked
 from storage.disk.lock import DirectoryLock
 from storage.system.files import make_directory
@@ -168,13 +169,16 @@ class Supervisor:
         return {child.name: child.restarts for child in (*self._shards, self._nats) if child}
 
     async def _supervise(self) -> None:
-        stop = stop_on_signals()
+        with stop_signals() as stop:
+            await self._supervise_until(stop)
+
+    async def _supervise_until(self, stop: asyncio.Event) -> None:
         ports = [address.port for address in self._addresses]
         view = AllShards(self._data, self._count, self._settings, ports, self._restarts)
         view.start()
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload, view)
         tasks = Tasks()
-        tasks.spawn(running.stay_alive())
+        tasks.spawn(systemd.stay_alive())
         if self._server is not None and self._nats is not None:
             tasks.spawn(self._server.watch(self._nats))
         try:
@@ -182,7 +186,7 @@ class Supervisor:
         except ChildFailed as error:
             raise CannotServe(str(error)) from error
         finally:
-            running.notify("STOPPING=1")
+            systemd.notify("STOPPING=1")
             await view.stop()
             have_stopped = await self._stop()
             await tasks.cancel()
@@ -196,13 +200,14 @@ class Supervisor:
         """
         # Tell systemd now, because a cluster node may wait indefinitely for the other hosts.
         if self._is_replica:
-            running.notify("READY=1", "STATUS=the shards join their clusters")
+            systemd.notify("READY=1", "STATUS=the shards join their clusters")
         for children in ([self._nats] if self._nats else [], self._shards):
             self._keeping += [asyncio.ensure_future(child.keep()) for child in children]
             await self._wait(_until_served(children), stop)
             if stop.is_set():
                 return
-        running.announce(self._config, page)
+        status = running.announce(self._config, page)
+        systemd.notify("READY=1", f"STATUS={status}")
         cluster = self._settings.cluster
         if cluster is not None and cluster.spread_after:
             directories = [shard_directory(self._data, index) for index in range(self._count)]
@@ -250,7 +255,7 @@ async def _until_served(children: Sequence[ChildProcess]) -> None:
         status = f"the broker serves without {', '.join(child.name for child in unfit)}"
         log.warning("%s", status)
         # Without READY, systemd's start timeout would also stop the working shards.
-        running.notify("READY=1", f"STATUS={status}")
+        systemd.notify("READY=1", f"STATUS={status}")
     for child in unfit:
         await child.has_served.wait()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
@@ -15,21 +16,22 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self, TypeAlias, TypedDict, TypeVar, Unpack
 
 from amqtt.broker import Broker
-from amqtt.errors import BrokerError
 
 from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import parse_bind
 from broker_ext.config.yaml_file import read_config
 from broker_ext.hosting.configuration import complete_config, plugin_options
-from broker_ext.hosting.program import run_program, until_cancelled
-from broker_ext.hosting.start import create_broker, root_cause, start_broker
+from broker_ext.hosting.program import run_program
+from broker_ext.hosting.second_import import duplicates_of
+from broker_ext.hosting.start import open_broker
+from broker_ext.hosting.thread import BrokerThread
 from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, check_name
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.plugin.plugin import DurableSessionPlugin
-from broker_ext.plugin.process import on_failed_start
 from broker_ext.plugin.queries import ConnectedClient, connected_clients, retained_payloads
-from storage.system.tasks import schedule
+
+log = logging.getLogger("amqtt_durable")
 
 PathName: TypeAlias = str | os.PathLike[str]
 Function = TypeVar("Function", bound=HandlerFunction)
@@ -55,6 +57,7 @@ class _Instance(NamedTuple):
 
     loop: asyncio.AbstractEventLoop
     plugin: DurableSessionPlugin
+    pid: int
 
 
 class DurableBroker:
@@ -67,8 +70,8 @@ class DurableBroker:
     options: the plugin's options, ``listeners``, ``session_expiry_interval`` and
         ``timeout_disconnect_delay``. They override ``config``, and sections are merged.
 
-    Run the broker with ``run``, with ``async with``, or with ``FastAPI(lifespan=broker.lifespan)``.
-    After a stop, the broker can be started again, also in another event loop.
+    Run the broker with ``run``, ``async with``, ``FastAPI(lifespan=broker.lifespan)`` or
+    ``start_thread``. After a stop, the broker can be started again, also in another event loop.
 
     The constructor needs no event loop, and opens neither the store nor a port. It raises
     ValueError for an invalid option, and for anonymous access from the network that no option asks
@@ -91,6 +94,7 @@ class DurableBroker:
         self._resources: list[Callable[[], AbstractAsyncContextManager[object]]] = []
         self._opened: AsyncExitStack | None = None
         self._instance: _Instance | None = None
+        self._thread: BrokerThread | None = None
 
     def handler(
         self,
@@ -114,6 +118,8 @@ class DurableBroker:
                 self._instance.plugin.add_handler(handler)
                 self._has_late_handler = True
             self._handlers[name] = handler
+            for other in duplicates_of(self, DurableBroker):
+                other._warn_of_missing_handlers([name])  # noqa: SLF001
             return function
 
         check_name(name)
@@ -170,10 +176,10 @@ class DurableBroker:
     ) -> None:
         """Publish a message from another thread, and return when the message is stored.
 
-        Use this method in a plain ``def`` handler or route. In the broker's event loop, the method
-        raises RuntimeError.
+        Use this method in a plain ``def`` handler or route. In the broker's event loop and in a
+        child process, the method raises RuntimeError.
         """
-        loop, plugin = self._running()
+        loop, plugin, _ = self._running()
         if _running_loop() is loop:
             raise RuntimeError("publish_blocking() would block the broker: use `await publish()`")
         publishing = self._publish(plugin, topic, payload, options)
@@ -221,13 +227,31 @@ class DurableBroker:
         main: a coroutine that runs once the broker has started, and is cancelled before the broker
             stops. If the coroutine returns or raises, the broker stops, too.
 
-        SIGHUP reloads files. Unless the program has set up logging, warnings and errors are
-        printed to stderr. If the broker fails, the cause is logged, and SystemExit ends the program
-        with code 1.
+        As under `amqtt-durable serve`, SIGHUP reloads files, and systemd is notified. Unless the
+        program has set up logging, warnings and errors are printed to stderr. If the broker fails,
+        the cause is logged, and SystemExit ends the program with code 1.
         """
         if not (main is None or inspect.iscoroutine(main)):
             raise TypeError("run() takes a coroutine, as in broker.run(main())")
-        run_program(self._start, self._stop, self._config, main or until_cancelled())
+        run_program(self._start, self._config, main)
+
+    def start_thread(self) -> None:
+        """Start the broker in a background thread, and return when the broker accepts clients.
+
+        A failed start raises its exception here. The broker runs until ``stop_thread``, or until
+        the interpreter exits. The thread does not keep the program alive, and handles no signals.
+        """
+        thread = BrokerThread(self)
+        thread.start()
+        self._thread = thread
+
+    def stop_thread(self) -> None:
+        """Stop the broker normally, if ``start_thread`` has started it, and wait for the stop.
+
+        Raises RuntimeError in the broker's event loop.
+        """
+        if self._thread is not None:
+            self._thread.stop()
 
     @asynccontextmanager
     async def lifespan(self, _app: object = None, /) -> AsyncIterator[None]:
@@ -236,71 +260,69 @@ class DurableBroker:
             yield
 
     async def __aenter__(self) -> Self:
-        await self._start(on_failure=lambda: None)
+        opened = AsyncExitStack()
+        try:
+            await self._start(opened, on_created=lambda _: None)
+        except BaseException:
+            await opened.aclose()
+            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._stop()
+        if self._opened is not None:
+            # No exception is thrown into a resource, so the code after its `yield` always runs.
+            await self._opened.aclose()
 
-    async def _start(self, on_failure: Callable[[], None]) -> DurableSessionPlugin:
+    async def _start(
+        self, opened: AsyncExitStack, on_created: Callable[[Broker], None]
+    ) -> DurableSessionPlugin:
+        """Open the resources and start the broker. ``open_broker`` explains the arguments."""
         if self._opened is not None:
             raise RuntimeError("the broker is already running")
-        opened = self._opened = AsyncExitStack()
-        try:
-            for resource in self._resources:
-                await opened.enter_async_context(resource())
-            try:
-                broker = create_broker(self._config)
-            except Exception as error:  # amqtt and other plugins can raise any exception
-                raise BrokerError(f"the broker cannot start: {root_cause(error)}") from error
-            on_failed_start(broker, on_failure)
+        self._opened = opened
+        opened.callback(self._mark_stopped)
+        for resource in self._resources:
+            await opened.enter_async_context(resource())
+
+        def prepare(broker: Broker) -> None:
             plugin = DurableSessionPlugin.of(broker)
             for handler in self._handlers.values():
                 plugin.add_handler(handler)
             # A handler can be called, and can publish, before the start has returned.
-            self._instance = _Instance(asyncio.get_running_loop(), plugin)
-            await _start_broker(broker, opened)
-        except BaseException:
-            await self._stop()
-            raise
-        return plugin
+            self._instance = _Instance(asyncio.get_running_loop(), plugin, os.getpid())
+            for other in duplicates_of(self, DurableBroker):
+                self._warn_of_missing_handlers(other._handlers)  # noqa: SLF001
+            on_created(broker)
 
-    async def _stop(self) -> None:
-        try:
-            if self._opened is not None:
-                # No exception is thrown into a resource, so the code after its `yield` always runs.
-                await self._opened.aclose()
-        finally:
-            self._opened = self._instance = None
+        return await open_broker(self._config, opened, prepare)
+
+    def _mark_stopped(self) -> None:
+        self._opened = self._instance = None
 
     def _running(self) -> _Instance:
-        if self._instance is None:
+        instance = self._instance  # read once, because the broker's thread may reset the attribute
+        if instance is None:
             raise RuntimeError(
-                "the broker is not running: start it with run(), `async with` or its lifespan"
+                "the broker is not running: start it with run(), start_thread(), `async with` or "
+                "its lifespan"
             )
-        return self._instance
+        if instance.pid != os.getpid():
+            raise RuntimeError(
+                "the broker runs in the parent process: return the result to that process, or "
+                "use an MQTT client"
+            )
+        return instance
 
-
-async def _start_broker(broker: Broker, opened: AsyncExitStack) -> None:
-    """Start a broker, and add its shutdown to ``opened``."""
-
-    async def start() -> None:
-        await start_broker(broker)
-        opened.push_async_callback(lambda: _uninterrupted(broker.shutdown()))
-
-    # A cluster node may wait for NATS for ever, so it handles a cancellation itself.
-    is_node = DurableSessionPlugin.of(broker).config.cluster is not None
-    await (start() if is_node else _uninterrupted(start()))
-
-
-async def _uninterrupted(step: Coroutine[Any, Any, None]) -> None:
-    """Finish a start or a shutdown before passing on a cancellation, which leaves a store open."""
-    task = schedule(step)
-    try:
-        await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await task
-        raise
+    def _warn_of_missing_handlers(self, names: Iterable[str]) -> None:
+        """If this broker runs, report the handlers that only its duplicate has."""
+        for name in names:
+            if self._instance is not None and name not in self._handlers:
+                log.warning(
+                    "handler %r is never called: a module has imported the running script, which "
+                    "created a second DurableBroker. Create the broker in a module of its own, "
+                    "and import that module everywhere",
+                    name,
+                )
 
 
 def checked_config(

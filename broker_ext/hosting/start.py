@@ -2,35 +2,79 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any
 
 from amqtt.broker import Broker
+from amqtt.errors import BrokerError
 
 from broker_ext.plugin.amqtt_config import honour_listeners
+from broker_ext.plugin.plugin import DurableSessionPlugin
 from storage.api.errors import StoreError
 from storage.system.platform import native
+from storage.system.tasks import schedule
 
 logger = logging.getLogger("amqtt_durable")
 
 
 def create_broker(config: Mapping[str, Any]) -> Broker:
-    """Create amqtt's broker and its plugins from a completed configuration, in an event loop."""
-    broker = Broker(dict(config))  # amqtt renames a key of its argument
-    honour_listeners(broker, config["listeners"])
+    """Create amqtt's broker and its plugins from a completed configuration, in an event loop.
+
+    Raises BrokerError.
+    """
+    try:
+        broker = Broker(dict(config))  # amqtt renames a key of its argument
+        honour_listeners(broker, config["listeners"])
+    except Exception as error:  # amqtt and other plugins can raise any exception
+        raise cannot_start(error) from error
     return broker
 
 
-async def start_broker(broker: Broker) -> None:
-    """Start a broker. If the start fails, close the broker's plugins, which amqtt leaves open."""
+async def open_broker(
+    config: Mapping[str, Any],
+    opened: contextlib.AsyncExitStack,
+    on_created: Callable[[Broker], None],
+) -> DurableSessionPlugin:
+    """Create and start a broker. Raises BrokerError.
+
+    opened: gets the broker's shutdown. Close the stack also if this call is cancelled.
+    on_created: is called just before the start.
+    """
+    broker = create_broker(config)
+    on_created(broker)
+
+    async def start() -> None:
+        try:
+            await broker.start()
+        except Exception:
+            with contextlib.suppress(Exception):  # do not hide the error of the start
+                await broker.plugins_manager.close()  # amqtt leaves the plugins open
+            raise
+        opened.push_async_callback(lambda: _uninterrupted(broker.shutdown()))
+
+    # A cluster node or a shard may wait for NATS for ever, so it handles a cancellation itself.
+    plugin = DurableSessionPlugin.of(broker)
+    needs_nats = plugin.config.cluster is not None or plugin.config.shards is not None
+    await (start() if needs_nats else _uninterrupted(start()))
+    return plugin
+
+
+async def _uninterrupted(step: Coroutine[Any, Any, None]) -> None:
+    """Finish a start or a shutdown before passing on a cancellation, which leaves a store open."""
+    task = schedule(step)
     try:
-        await broker.start()
-    except Exception:
-        with contextlib.suppress(Exception):  # do not hide the error of the start
-            await broker.plugins_manager.close()
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await task
         raise
+
+
+def cannot_start(error: BaseException) -> BrokerError:
+    """Return the error that reports a failed start in one line."""
+    return BrokerError(f"the broker cannot start: {root_cause(error)}")
 
 
 def root_cause(exc: BaseException) -> str:

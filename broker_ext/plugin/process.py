@@ -25,8 +25,14 @@ from amqtt.errors import PluginError
 from amqtt.plugins import manager
 
 from broker_ext.plugin.amqtt_config import expanded_options
-from broker_ext.system.signals import RELOAD_SIGNALS, STOP_SIGNALS, handle_signals
-from storage.system.threads import LastingExecutor
+from broker_ext.system.signals import (
+    RELOAD_SIGNALS,
+    STOP_SIGNALS,
+    handle_signals,
+    reset_child_signals,
+)
+from storage.system.forks import CALLED_IN_CHILD
+from storage.system.threads import LastingExecutor, is_main_thread
 
 log = logging.getLogger("amqtt_durable.seam")
 
@@ -127,7 +133,7 @@ def outlive_main_thread() -> None:
     left alone. Raises ValueError if Python can start no more threads.
     """
     loop: Any = asyncio.get_running_loop()
-    is_main = threading.current_thread() is threading.main_thread()
+    is_main = is_main_thread()
     if not is_main and (3, 12) <= sys.version_info < (3, 12, 3):
         advice = (
             "Python 3.12.0 to 3.12.2 cannot start threads after the main thread has returned: keep "
@@ -231,6 +237,7 @@ def own_process() -> None:
 
     for number in STOP_SIGNALS:
         _handle(number, interrupt)
+    CALLED_IN_CHILD.add(reset_child_signals)
 
 
 def _handle(number: int, call: Callable[[], None]) -> None:

@@ -6,8 +6,11 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
+
+from storage.system.forks import CALLED_IN_CHILD
 
 STOP_SIGNALS: tuple[int, ...]
 RELOAD_SIGNALS: tuple[int, ...]
@@ -49,14 +52,36 @@ def handle_signals(call: Callable[[], None], *numbers: int) -> None:
             signal.signal(number, call_in_loop)
 
 
-def stop_on_signals() -> asyncio.Event:
-    """Return an event that SIGTERM or SIGINT sets; a second signal ends the process at once."""
-    stop = asyncio.Event()
+@contextmanager
+def stop_signals() -> Iterator[asyncio.Event]:
+    """Yield an event that SIGTERM or SIGINT sets. A second signal ends the process at once.
 
-    def on_signal() -> None:
-        if stop.is_set():
+    These are not signal handlers of the event loop, because a handler or plugin may block the loop.
+    Raises ValueError outside the main thread.
+    """
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    was_signalled = False
+
+    def on_signal(*_: object) -> None:
+        nonlocal was_signalled
+        if was_signalled:
             os._exit(1)  # like a crash, this loses nothing that was acknowledged (P1)
-        stop.set()
+        was_signalled = True
+        loop.call_soon_threadsafe(stop.set)
 
-    handle_signals(on_signal, *STOP_SIGNALS)
-    return stop
+    with ExitStack() as restore:
+        CALLED_IN_CHILD.add(reset_child_signals)
+        restore.callback(CALLED_IN_CHILD.discard, reset_child_signals)
+        for number in STOP_SIGNALS:
+            restore.callback(signal.signal, number, signal.signal(number, on_signal))
+        yield stop
+
+
+def reset_child_signals() -> None:
+    """Let SIGTERM end a forked child, because ``multiprocessing`` stops its workers that way.
+
+    The child keeps the handler of SIGINT. Ctrl-C reaches all processes of a terminal, and the
+    workers must survive until the parent has finished its running calls.
+    """
+    signal.set_wakeup_fd(-1)  # or the parent's event loop would handle the child's signals
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future
-from contextlib import AsyncExitStack
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, NamedTuple, Self, TypeVar, Unpack
+from typing import Any, Final, Self, TypeVar, Unpack
 
 from amqtt.errors import PluginError
 
@@ -22,14 +20,6 @@ from broker_ext.testing.isolation import isolated
 from storage.maintenance.generation import start_new_generation
 
 T = TypeVar("T")
-
-
-class _Serving(NamedTuple):
-    """One run of the broker. Setting ``stopping`` shuts the broker down."""
-
-    thread: threading.Thread
-    loop: asyncio.AbstractEventLoop
-    stopping: asyncio.Event
 
 
 class BackgroundBroker:
@@ -48,7 +38,8 @@ class BackgroundBroker:
         self._broker = DurableBroker("replaced by each start")
         self._options = options
         self._directory: TemporaryDirectory[str] | None = None
-        self._serving: _Serving | None = None
+        self._serving: ExitStack | None = None
+        """While the broker runs: stops the broker, and then restores its configuration."""
 
     @classmethod
     def of(cls, application: DurableBroker, /, *, port: int = 0, **options: Any) -> Self:
@@ -81,17 +72,23 @@ class BackgroundBroker:
         """
         if self._serving is not None:
             raise RuntimeError("the broker is already running")
-        started: Future[_Serving] = Future()
-        serve = self._serve(self._options | {"data": self._data()}, started)
-        threading.Thread(target=asyncio.run, args=[serve], name="mqtt-broker", daemon=True).start()
-        self._serving = started.result()
+        options = self._options | {"data": self._data()}
+        with ExitStack() as stack:
+            try:
+                bind = f"{self.host}:{self.port}"
+                stack.enter_context(isolated(self._broker, bind=bind, **options))
+            except ValueError as error:
+                raise PluginError(f"{PLUGIN}: {error}") from error
+            self._broker.start_thread()
+            stack.callback(self._broker.stop_thread)
+            self.port = self._broker.port
+            self._serving = stack.pop_all()
 
     def stop(self) -> None:
         """Disconnect all clients and stop the broker, if it runs. The store is kept."""
         serving, self._serving = self._serving, None
         if serving is not None:
-            serving.loop.call_soon_threadsafe(serving.stopping.set)
-            serving.thread.join()
+            serving.close()
 
     def restart(self) -> None:
         """Stop the broker, and start it again on the same port. Persistent sessions resume."""
@@ -159,35 +156,11 @@ class BackgroundBroker:
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the broker's event loop, and return its result."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._running().loop).result()
-
-    def _running(self) -> _Serving:
-        if self._serving is None:
-            raise RuntimeError("the broker is not running")
-        return self._serving
+        loop = self._broker._running().loop  # noqa: SLF001 - programs have no use for the loop
+        return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
 
     def _data(self) -> Path:
         if "data" in self._options:
             return Path(self._options["data"]).expanduser()
         self._directory = self._directory or TemporaryDirectory(prefix="amqtt-durable-")
         return Path(self._directory.name)
-
-    async def _serve(self, options: dict[str, Any], started: Future[_Serving]) -> None:
-        async with AsyncExitStack() as stack:
-            try:
-                self._configure(stack, options)
-                await stack.enter_async_context(self._broker)
-                self.port = self._broker.port
-            except Exception as error:  # noqa: BLE001 - ``start`` raises it in the caller's thread
-                await stack.aclose()
-                started.set_exception(error)
-                return
-            loop, stopping = asyncio.get_running_loop(), asyncio.Event()
-            started.set_result(_Serving(threading.current_thread(), loop, stopping))
-            await stopping.wait()
-
-    def _configure(self, stack: AsyncExitStack, options: dict[str, Any]) -> None:
-        try:
-            stack.enter_context(isolated(self._broker, bind=f"{self.host}:{self.port}", **options))
-        except ValueError as error:
-            raise PluginError(f"{PLUGIN}: {error}") from error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 CANCEL_AGAIN_S: Final = 0.5
@@ -94,3 +94,24 @@ def abandon(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
+async def run_until(interruption: Awaitable[object], work: Coroutine[Any, Any, object]) -> None:
+    """Run a coroutine, but cancel it when ``interruption`` completes.
+
+    Returns when the coroutine has ended, or raises the coroutine's exception.
+    """
+    working, waiting = schedule(work), asyncio.ensure_future(interruption)
+    try:
+        await asyncio.wait([working, waiting], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        waiting.cancel()
+        is_interrupted = working.cancel()
+        await asyncio.wait([working])
+        if not (is_interrupted and working.cancelled()):
+            working.result()
+
+
+async def until_cancelled() -> None:
+    """Wait for ever."""
+    await asyncio.Event().wait()

@@ -10,10 +10,15 @@ import concurrent.futures
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from threading import BoundedSemaphore, Thread
+from threading import BoundedSemaphore, Thread, current_thread, main_thread
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+
+def is_main_thread() -> bool:
+    """Whether the caller runs in the main thread, which alone can handle signals."""
+    return current_thread() is main_thread()
 
 
 class LastingExecutor(Executor):

@@ -3,45 +3,14 @@
 import re
 import signal
 import socket
-import sys
-from contextlib import contextmanager
 
 import pytest
 
+from tests.broker_ext.hosting.programs import listening_port, program
 from tests.support.ports import is_listening
-from tests.support.processes import background
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.campaign
-
-PROGRAM = """
-import asyncio, logging, threading, time
-from broker_ext import DurableBroker
-
-broker = DurableBroker("data", bind="127.0.0.1:{port}")
-
-@broker.resource
-async def pool():
-    print("opening", flush=True)
-    {opening}
-    yield
-    print("closed", flush=True)
-
-{run}
-"""
-
-
-@contextmanager
-def program(folder, *, port=0, opening="pass", run="broker.run()"):
-    """Provide the process, and a function that returns its output."""
-    log = folder / "log"
-    command = [sys.executable, "-c", PROGRAM.format(port=port, opening=opening, run=run)]
-    with log.open("w") as out, background(command, cwd=folder, stdout=out, stderr=out) as process:
-        yield process, log.read_text
-
-
-def listening_port(output):
-    return int(wait_until(lambda: re.search(r"listening on 127\.0\.0\.1:(\d+)", output()))[1])
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
@@ -122,3 +91,61 @@ def test_an_exception_in_main_stops_the_broker_and_ends_the_program(tmp_path):
     with program(tmp_path, run=MAIN.format(work="1 / 0")) as (process, output):
         assert process.wait(TIMEOUT_S) == 1
     assert "ended\nclosed\nTraceback" in output()
+
+
+@pytest.mark.unix_socket
+@pytest.mark.linux("systemd")
+def test_systemd_is_notified_and_a_reload_during_the_start_is_harmless(tmp_path, monkeypatch):
+    monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+    monkeypatch.setenv("WATCHDOG_USEC", "600000000")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.settimeout(TIMEOUT_S)
+        systemd.bind(str(tmp_path / "notify"))
+        with program(tmp_path, opening="signal.raise_signal(signal.SIGHUP)") as (process, _):
+            assert systemd.recv(4096) == b"WATCHDOG=1"
+            assert systemd.recv(4096).startswith(b"READY=1\nSTATUS=listening on 127.0.0.1:")
+            process.terminate()
+            assert systemd.recv(4096) == b"STOPPING=1"
+            assert process.wait(TIMEOUT_S) == 0
+
+
+BLOCKED_SERVE = """
+from broker_ext import DurableSessionPlugin
+from broker_ext.cli import configuration, running
+
+async def block(plugin):
+    print("working")
+    time.sleep(600)
+
+DurableSessionPlugin.on_broker_post_start = block
+listeners = {"default": {"bind": "127.0.0.1:0"}}
+running.run(configuration.serving_config({"listeners": listeners}, admin="off"))
+"""
+
+
+def test_a_second_signal_also_ends_serve_if_a_plugin_blocks_the_event_loop(tmp_path):
+    with program(tmp_path, run=BLOCKED_SERVE) as (process, output):
+        wait_until(lambda: "working" in output())
+        wait_until(lambda: process.terminate() or process.poll() is not None)
+        assert process.returncode == 1
+
+
+IMPORTED_TWICE = """
+broker.handler("own", "a")(print)
+
+async def main():
+    import late
+
+if __name__ == "__main__":
+    import early
+    broker.run(main())
+"""
+
+
+def test_handlers_on_a_second_import_of_the_script_are_reported(tmp_path):
+    for name in ("early", "late"):
+        source = f"from main import broker\nbroker.handler('{name}', 'a')(print)"
+        (tmp_path / f"{name}.py").write_text(source)
+    with program(tmp_path, run=IMPORTED_TWICE) as (process, output):
+        assert process.wait(TIMEOUT_S) == 0
+    assert re.findall(r"handler '(\w+)' is never called", output()) == ["early", "late"]

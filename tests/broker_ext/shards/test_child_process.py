@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from broker_ext.cli import running
 from broker_ext.cli.supervisor import _until_served
 from broker_ext.shards.hosting import child_process
 from broker_ext.shards.hosting.child_process import (
@@ -18,6 +17,7 @@ from broker_ext.shards.hosting.child_process import (
     ChildStatus,
     LaunchOptions,
 )
+from broker_ext.system import systemd
 from tests.support.waiting import until
 
 
@@ -110,7 +110,7 @@ async def test_a_dispensable_child_is_retried_after_damage_but_not_after_a_gener
 
 async def test_the_supervisor_starts_without_a_damaged_child_unless_all_are_damaged(monkeypatch):
     told = []
-    monkeypatch.setattr(running, "notify", lambda *said: told.extend(said))
+    monkeypatch.setattr(systemd, "notify", lambda *said: told.extend(said))
     fit = shell("echo serves; exec sleep 600", [])
     unfit = shell("echo damaged; exit 1", [], is_dispensable=True)
     async with kept(fit), kept(unfit):

@@ -1,0 +1,108 @@
+"""Runs a broker as the main task of a process, for `serve` and ``DurableBroker.run``.
+
+The runner provides the event loop, handles signals, and notifies systemd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from typing import Any, TypeAlias
+
+from amqtt.broker import Broker
+from amqtt.errors import BrokerError
+
+from broker_ext.hosting.start import cannot_start, raise_open_files_limit, without_startup_errors
+from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.plugin.process import on_failed_start
+from broker_ext.system import systemd
+from broker_ext.system.signals import RELOAD_SIGNALS, handle_signals, run_loop, stop_signals
+from storage.system.tasks import run_until, spawn, until_cancelled
+from storage.system.threads import is_main_thread
+
+Start: TypeAlias = Callable[
+    [AsyncExitStack, Callable[[Broker], None]], Awaitable[DurableSessionPlugin]
+]
+"""Starts a broker. The arguments are the last two of ``open_broker``."""
+
+
+def run_process(
+    start: Start,
+    announce: Callable[[DurableSessionPlugin], str],
+    main: Coroutine[Any, Any, object] | None = None,
+) -> None:
+    """Run a broker until SIGTERM, SIGINT or the end of ``main``. Raises BrokerError.
+
+    Outside the main thread, signals and systemd are left to the host program.
+
+    announce: tells the user that the broker has started, and returns the status for systemd.
+    main: runs after the start, and is cancelled before the broker stops.
+    """
+    raise_open_files_limit()
+    serve = _serve(start, announce, main)
+    run_loop(_until_signal(serve) if is_main_thread() else serve)
+
+
+async def _until_signal(serve: Coroutine[Any, Any, None]) -> None:
+    """Cancel ``serve`` at SIGTERM or SIGINT, also while the broker is still starting."""
+    with stop_signals() as stop:
+        handle_signals(lambda: None, *RELOAD_SIGNALS)  # no file that can be reloaded is read yet
+        alive = spawn(systemd.stay_alive())
+        try:
+            await run_until(stop.wait(), serve)
+        finally:
+            alive.cancel()
+
+
+async def _serve(
+    start: Start,
+    announce: Callable[[DurableSessionPlugin], str],
+    main: Coroutine[Any, Any, object] | None,
+) -> None:
+    failed = asyncio.Event()
+
+    def watch(broker: Broker) -> None:
+        on_failed_start(broker, failed.set)
+        # A node may wait for its cluster for longer than systemd waits for a start.
+        if DurableSessionPlugin.of(broker).config.cluster is not None:
+            _notify("READY=1", "STATUS=follows the node that owns the sessions")
+
+    async with serving(start, watch) as plugin:
+        status = announce(plugin)
+        _notify("READY=1", f"STATUS={status}")
+        try:
+            await run_until(failed.wait(), main or until_cancelled())
+        finally:
+            _notify("STOPPING=1")
+    if failed.is_set():
+        raise BrokerError("the cluster node has failed, so the program ends")
+
+
+@asynccontextmanager
+async def serving(
+    start: Start, on_created: Callable[[Broker], None] = lambda _: None
+) -> AsyncIterator[DurableSessionPlugin]:
+    """Run a broker during an ``async with`` block, and reload its files at SIGHUP.
+
+    A failed start is not logged, and raises a BrokerError that names the cause in one line.
+    """
+
+    def prepare(broker: Broker) -> None:
+        if is_main_thread():  # before the start, because a standby also reloads its files
+            handle_signals(DurableSessionPlugin.of(broker).reload, *RELOAD_SIGNALS)
+        on_created(broker)
+
+    # ``aclosing`` throws no exception into a resource, so the code after its `yield` always runs.
+    async with aclosing(AsyncExitStack()) as opened:
+        try:
+            with without_startup_errors():
+                plugin = await start(opened, prepare)
+        except BrokerError as error:
+            raise cannot_start(error) from error
+        yield plugin
+
+
+def _notify(*assignments: str) -> None:
+    if is_main_thread():
+        systemd.notify(*assignments)

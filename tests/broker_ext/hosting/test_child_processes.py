@@ -1,0 +1,86 @@
+"""``multiprocessing`` in a program that runs the broker."""
+
+import os
+import signal
+
+import pytest
+
+from broker_ext.testing import BackgroundBroker
+from storage.api.errors import StoreLocked
+from storage.disk.lock import DirectoryLock
+from tests.broker_ext.hosting.programs import listening_port, program
+from tests.support.device import Device
+from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+pytestmark = [pytest.mark.campaign, pytest.mark.linux("fork")]
+
+TERMINATES_WORKERS = """
+fork = multiprocessing.get_context("fork")
+
+def publish():
+    broker.publish_blocking("b")
+
+@broker.handler("work", "a")
+def work(message):
+    for _ in range(10):
+        child = fork.Process(target=time.sleep, args=[600])
+        child.start()
+        child.terminate()
+        child.join()
+    with fork.Pool(1) as pool:
+        pool.apply_async(publish, error_callback=print).wait()
+
+async def main():
+    await broker.publish("a")
+    await broker.handlers_idle()
+    print("finished")
+
+broker.run(main())
+"""
+
+KEEPS_A_WORKER = """
+def work():
+    print("working")
+    time.sleep(600)
+
+@broker.handler("work", "a")
+async def start_worker(message):
+    multiprocessing.get_context("fork").Process(target=work, daemon=True).start()
+
+broker.run()
+"""
+
+
+def test_a_child_ends_at_sigterm_and_cannot_publish(tmp_path):
+    with program(tmp_path, run=TERMINATES_WORKERS) as (process, output):
+        assert process.wait(TIMEOUT_S) == 0
+    assert "the broker runs in the parent process" in output()
+    assert output().endswith("finished\nclosed\n")
+
+
+def test_a_child_keeps_neither_the_lock_nor_the_port_nor_a_connection(tmp_path):
+    with (
+        program(tmp_path, port=free_port(), run=KEEPS_A_WORKER) as (process, output),
+        Device(listening_port(output), "camera") as camera,
+    ):
+        camera.deliver("a", b"")
+        wait_until(lambda: "working" in output())
+        camera.deliver("the/parent/still/serves", b"")
+        with pytest.raises(StoreLocked):
+            DirectoryLock(tmp_path / "data").acquire()
+        process.kill()
+        process.wait()
+        camera.wait_until_closed()
+        with BackgroundBroker(data=tmp_path / "data", port=camera.port):
+            assert camera.connect().session_present
+
+
+def test_ctrl_c_ends_the_program_and_its_daemon_without_a_traceback(tmp_path):
+    with program(tmp_path, run=KEEPS_A_WORKER) as (process, output):
+        with Device(listening_port(output), "camera") as camera:
+            camera.deliver("a", b"")
+        wait_until(lambda: "working" in output())
+        os.killpg(process.pid, signal.SIGINT)
+        assert process.wait(TIMEOUT_S) == 0
+    assert "Traceback" not in output()
