@@ -52,6 +52,7 @@ LOCAL: Final = frozenset(
         "cluster",
         "admin",
         "pinned_defaults",
+        "written",
     }
 )
 """Options that may differ between nodes."""

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Annotated, Any, Final, Literal, TypeAlias
 from urllib.parse import urlsplit
 
+from broker_ext.config.marks import protects
 from broker_ext.config.sinks import checked_http_url
 from broker_ext.config.validation import (
     Seconds,
@@ -46,12 +47,12 @@ class JwtOptions:
     audience: str = ""
     key_file: str = ""
     jwks_url: str = ""
-    ca_file: str = ""
+    ca_file: str = field(default="", metadata=protects())
     user_claim: str = "sub"
     refresh: Seconds = 300.0
     audience_claim: str = "aud"
     proxy: str = ""
-    proxy_auth_file: str = ""
+    proxy_auth_file: str = field(default="", metadata=protects())
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
@@ -113,20 +114,24 @@ class ListenerAccess:
     client_ids: restrict each user to the client ids that match a list of patterns.
     """
 
-    password_file: str = ""
-    acl_file: str = ""
-    allow_anonymous: bool | None = None
-    require_certificate: bool = False
+    password_file: str = field(default="", metadata=protects())
+    acl_file: str = field(default="", metadata=protects())
+    allow_anonymous: bool | None = field(
+        default=None, metadata=protects(alternatives=("password_file", "jwt"), off=True)
+    )
+    require_certificate: bool = field(default=False, metadata=protects())
     request_certificate: bool | None = None
-    user_from: Literal["cn", "subject", "san_dns", "san_email", "san_uri"] | None = None
-    crl_file: str = ""
-    key_password_file: str = ""
-    min_tls_version: Literal["1.2", "1.3"] | None = None
-    ciphers: str = ""
-    proxy_from: tuple[str, ...] = ()
-    jwt: JwtOptions | None = None
-    denied_users_file: str = ""
-    client_ids: ClientIds = field(default_factory=dict)
+    user_from: Literal["cn", "subject", "san_dns", "san_email", "san_uri"] | None = field(
+        default=None, metadata=protects()
+    )
+    crl_file: str = field(default="", metadata=protects())
+    key_password_file: str = field(default="", metadata=protects())
+    min_tls_version: Literal["1.2", "1.3"] | None = field(default=None, metadata=protects())
+    ciphers: str = field(default="", metadata=protects())
+    proxy_from: tuple[str, ...] = field(default=(), metadata=protects())
+    jwt: JwtOptions | None = field(default=None, metadata=protects())
+    denied_users_file: str = field(default="", metadata=protects())
+    client_ids: ClientIds = field(default_factory=dict, metadata=protects())
 
     def __post_init__(self) -> None:
         """Raises ValueError."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
+from broker_ext.config.marks import DELETES_BY_AGE, protects
 from broker_ext.config.sinks import TlsSettings, tls_settings
 from broker_ext.config.validation import (
     Bytes,
@@ -180,10 +181,10 @@ class BridgeOptions:
     version: int = 5
     client_id: str = ""
     username: str = ""
-    password_file: str = ""
-    tls: TlsSettings | None = None
+    password_file: str = field(default="", metadata=protects())
+    tls: TlsSettings | None = field(default=None, metadata=protects())
     clean_start: bool = False
-    session_expiry: WholeSeconds | None = None
+    session_expiry: WholeSeconds | None = field(default=None, metadata=DELETES_BY_AGE)
     try_private: bool = True
     retain: bool = True
     retained_sync: Literal["auto", "new_session"] = "auto"

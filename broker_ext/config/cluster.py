@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from broker_ext.config.marks import DELETES_BY_AGE, protects
 from broker_ext.config.validation import Bytes, Seconds, check_number, option_types, read_values
 
 LOG_NAME_CHARS_MAX: Final = 32
@@ -48,15 +49,15 @@ class ClusterSettings:
     name: str
     address: str = ""
     server_reference: str = ""
-    credentials: str = ""
-    ca_file: str = ""
-    cert_file: str = ""
+    credentials: str = field(default="", metadata=protects())
+    ca_file: str = field(default="", metadata=protects())
+    cert_file: str = field(default="", metadata=protects())
     key_file: str = ""
     handshake_first: bool = False
     bootstrap: bool = True
     log_name: str = "0"
     log_max_bytes: Bytes | None = None
-    log_max_age: Seconds = 86_400.0
+    log_max_age: Seconds = field(default=86_400.0, metadata=DELETES_BY_AGE)
     spread_after: Seconds = 30.0
 
     def __post_init__(self) -> None:

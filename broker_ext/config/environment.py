@@ -11,6 +11,11 @@ from typing import Final
 
 OPTION: Final = "expand_env"
 """The option of the plugin that switches references on. Without it, ``${`` is ordinary text."""
+UNSET: Final = "options left out by expand_env"
+"""The entry that the YAML reader adds to the plugin's options if ``${NAME:-}`` had no value.
+
+The entry lists the paths of those options, so that ``broker_ext.config.review`` sees them as empty.
+"""
 
 REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?::-((?:(?!\$\{)[^}])*))?\}")
 _TOKEN: Final = re.compile(rf"{REFERENCE.pattern}|\$?\$\{{")

@@ -7,15 +7,17 @@ page ``options`` is generated from these fields, and from the docstrings of the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import Field, dataclass, field, fields, replace
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
+from broker_ext.config import environment
 from broker_ext.config.access import AccessSettings, access_settings
 from broker_ext.config.bridges import BridgeOptions, bridges_settings
 from broker_ext.config.cluster import ClusterSettings, cluster_settings
 from broker_ext.config.events import receipt_filters
 from broker_ext.config.filters import FilterRule, filter_rules
+from broker_ext.config.marks import DELETES_BY_AGE, DELETES_BY_SIZE, protects
 from broker_ext.config.misplaced_options import SECTIONS, option_names, with_place
 from broker_ext.config.rate_limit import RateLimitSettings, rate_limit_settings
 from broker_ext.config.shards import ShardsSection, shard_settings
@@ -37,6 +39,9 @@ from storage.api import Headroom
 from storage.disk.support import PAGE_SIZES
 from storage.encryption.keys import looks_like_a_key
 
+_ENCRYPTS: Final = protects(alternatives=("seal_key_file", "seal_key_env"), is_remembered=False)
+"""An encrypted store refuses by itself to open without its keys, even if the line is removed."""
+
 
 def _option(
     default: object,
@@ -45,6 +50,7 @@ def _option(
     high: float | None = None,
     *,
     read: Callable[[Any], object] | None = None,
+    mark: Mapping[str, object] = {},
 ) -> Any:
     """Declare a field that is an option.
 
@@ -53,8 +59,9 @@ def _option(
     low: the lowest valid number.
     high: the highest valid number.
     read: turns the value of the YAML into the setting, or raises ValueError.
+    mark: says that the option protects or deletes (``broker_ext.config.marks``).
     """
-    about = {"meaning": meaning, "low": low, "high": high, "read": read}
+    about = {"meaning": meaning, "low": low, "high": high, "read": read, **mark}
     return field(default=default, metadata=about)
 
 
@@ -87,8 +94,8 @@ class AdminSettings:
     """
 
     bind: str = "127.0.0.1:8080"
-    token_file: str = ""
-    cert_file: str = ""
+    token_file: str = field(default="", metadata=protects())
+    cert_file: str = field(default="", metadata=protects())
     key_file: str = ""
     behind_proxy: bool = False
 
@@ -166,12 +173,16 @@ class Settings:
         "from publishers.",
         65_536,
     )
-    seal_key_file: str = _option("", "File with the keys for encryption at rest.")
+    seal_key_file: str = _option("", "File with the keys for encryption at rest.", mark=_ENCRYPTS)
     seal_key_env: str = _option(
-        "", "Name of an environment variable that contains the encryption keys, instead of a file."
+        "",
+        "Name of an environment variable that contains the encryption keys, instead of a file.",
+        mark=_ENCRYPTS,
     )
     seal_topics: bool = _option(
-        False, "Also encrypt topic names and topic filters. Requires encryption keys."
+        False,
+        "Also encrypt topic names and topic filters. Requires encryption keys.",
+        mark=protects(is_remembered=False),
     )
     cluster: ClusterSettings | None = _option(
         None, "Replication to other nodes, with failover.", read=cluster_settings
@@ -185,7 +196,10 @@ class Settings:
 
     # What one client may do
     access: AccessSettings | None = _option(
-        None, "Users, ACLs, client certificates and proxies.", read=access_settings
+        None,
+        "Users, ACLs, client certificates and proxies.",
+        read=access_settings,
+        mark=protects(is_remembered=False),
     )
     rate_limit: RateLimitSettings | None = _option(
         None,
@@ -233,6 +247,7 @@ class Settings:
         "Maximum payload bytes queued in memory for one clean session. The limit also applies to "
         "the QoS 0 messages waiting in memory for any one client.",
         1,
+        mark=DELETES_BY_SIZE,
     )
     max_total_queued_bytes: Bytes | None = _option(
         None,
@@ -240,6 +255,7 @@ class Settings:
         "plus 256 bytes per recipient. At the limit, the largest queue drops its newest messages. "
         "If unset, the limit is four times `max_queued_bytes`, and at least 64 MiB.",
         1,
+        mark=DELETES_BY_SIZE,
     )
     max_retained_messages: int = _option(
         100_000,
@@ -248,7 +264,10 @@ class Settings:
         0,
     )
     max_retained_bytes: Bytes = _option(
-        64 << 20, "Maximum total size of retained messages, including their topics.", 0
+        64 << 20,
+        "Maximum total size of retained messages, including their topics.",
+        0,
+        mark=DELETES_BY_SIZE,
     )
     max_delayed_wills: int = _option(
         100_000, "Maximum number of wills with a Will Delay Interval per user.", 0
@@ -324,6 +343,7 @@ class Settings:
         "How long a message stays in the history even if no session needs it, counted from when "
         "the message was stored. Followers need this option.",
         0,
+        mark=DELETES_BY_AGE,
     )
     max_downtime_s: Seconds = _option(
         365 * 86_400.0,
@@ -342,12 +362,14 @@ class Settings:
         "Maximum age of a stored message. Older messages are deleted even if a session still "
         "needs them.",
         1,
+        mark=DELETES_BY_AGE,
     )
     max_bytes: Bytes | None = _option(
         None,
         "Maximum total size of the messages in the history. Only 0 means no limit. The default "
         "is about half of the disk space that was free when the store was created.",
         0,
+        mark=DELETES_BY_SIZE,
     )
     max_messages: int | None = _option(None, "Maximum number of messages in the history.", 1)
     max_held_messages: int = _option(
@@ -361,6 +383,7 @@ class Settings:
         "Maximum size of the backlog of one persistent session. A session that exceeds the limit "
         "is reset.",
         1,
+        mark=DELETES_BY_SIZE,
     )
     on_history_pruned: Literal["reset", "skip"] = _option(
         "reset",
@@ -376,6 +399,7 @@ class Settings:
         3600.0,
         "How long the broker keeps the backlog of a stored subscription while access is denied.",
         0,
+        mark=DELETES_BY_AGE,
     )
     filters: tuple[FilterRule, ...] = _option(
         (), "The rules `expire_after` and `keep: latest`, by topic filter.", read=filter_rules
@@ -428,21 +452,25 @@ class Settings:
         "How long the outbox keeps the audit record of a delivered message. A sink keeps only its "
         "newest records that fit into `max_dead_bytes`, at 256 bytes each: a million by default.",
         0,
+        mark=DELETES_BY_AGE,
     )
-    keep_dead_s: Seconds = _option(90 * 86_400, "How long a dead letter is kept.", 0)
+    keep_dead_s: Seconds = _option(
+        90 * 86_400, "How long a dead letter is kept.", 0, mark=DELETES_BY_AGE
+    )
     max_dead_letters: int = _option(
         100_000,
-        "Maximum number of dead letters per queue. Each sink has a queue, and all sessions share "
-        "one queue. The oldest dead letters are deleted first. The limit for all queues together "
-        "is four times this value.",
+        "Maximum number of dead letters per queue. Each sink and each handler has a queue, and "
+        "all sessions share one queue. The oldest dead letters are deleted first. The limit for "
+        "all queues together is four times this value.",
         0,
     )
     max_dead_bytes: Bytes = _option(
         256 << 20,
         "Maximum total size of the dead letters per queue, applied like `max_dead_letters`. The "
-        "same size separately limits a sink's records of delivered messages, and a webhook's "
-        "messages that await a retry.",
+        "same size separately limits a sink's records of delivered messages, and the messages "
+        "of each webhook or handler that await a retry.",
         0,
+        mark=DELETES_BY_SIZE,
     )
 
     # Dashboard and admin API
@@ -463,6 +491,8 @@ class Settings:
     prune_interval_s: Seconds = 1.0
     pinned_defaults: tuple[str, ...] = ()
     """The options that the YAML sets explicitly to their default, so they must not be adjusted."""
+    written: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+    """The options before any conversion, for ``broker_ext.config.review``."""
 
     def raised_by(self, headroom: Headroom) -> dict[str, int]:
         """Return higher defaults, by option, for the limits that an upgraded store needs raised.
@@ -551,7 +581,9 @@ def _read_settings(given: object) -> Settings:
         msg = f"the plugin's options are {shown(given)}, not a mapping"
         raise ValueError(msg)  # noqa: TRY004 - see broker_ext.config.validation
     _refuse_a_key("seal_key" in given, given.get("seal_key_file"), given.get("seal_key_env"))
-    options = read_values(_TYPES, given)
+    options = read_values(
+        _TYPES, {name: given[name] for name in given if name != environment.UNSET}
+    )
     if IS_WINDOWS and (options.get("cluster") or options.get("shards")):
         raise ValueError(ONLY_SINGLE_BROKER)
     if options.get("expand_env") and given["expand_env"] is not True:  # nothing was expanded
@@ -568,7 +600,7 @@ def _read_settings(given: object) -> Settings:
             check_number(name, value, about["low"], about["high"], _TYPES[name])
         settings[setting] = about["read"](value) if about["read"] and value is not None else value
     pinned = tuple(name for name, value in options.items() if value == OPTIONS[name].default)
-    read = Settings(**settings, pinned_defaults=pinned)
+    read = Settings(**settings, pinned_defaults=pinned, written=given)
     if read.shards is not None:
         read.shards.check_limits(read.max_packet_bytes, read.max_topic_bytes)
         if read.cluster is not None and read.cluster.server_reference:

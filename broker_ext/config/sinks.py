@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 from urllib.parse import SplitResult, urlsplit
 
+from broker_ext.config.marks import protects
 from broker_ext.config.text_files import BLANKS, FILE_BYTES_MAX, read_text
 from broker_ext.config.validation import (
     Seconds,
@@ -70,11 +71,11 @@ class TlsSettings:
     alpn: the list of protocol names to offer.
     """
 
-    ca_file: str = ""
-    cert_file: str = ""
+    ca_file: str = field(default="", metadata=protects(alternatives=("ca_path",)))
+    cert_file: str = field(default="", metadata=protects())
     key_file: str = ""
     check_hostname: bool = True
-    ca_path: str = ""
+    ca_path: str = field(default="", metadata=protects(alternatives=("ca_file",)))
     alpn: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -109,7 +110,7 @@ class SinkSettings(ABC):
     timeout: Seconds = 10.0
     retry: tuple[Seconds, ...] = tuple(ms / 1000 for ms in RETRY_DELAYS_MS)
     outstanding: int = 1000
-    tls: TlsSettings | None = None
+    tls: TlsSettings | None = field(default=None, metadata=protects())
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
@@ -161,7 +162,7 @@ class WebhookSettings(SinkSettings):
         retries.
     retry: the delays before each retry of a message. The default lasts about a day: 5 s, 30 s,
         2 min, 10 min, 30 min, and then an hour 23 times. With the default, failures do not count
-        while the webhook is paused.
+        while the webhook is paused, except in a cluster.
     qos0: also forward QoS 0 messages. They are dropped and counted while the outbox is full, the
         sink has a backlog, or the store is stalled or full.
     secret_file: a file with signing secrets, one per line, each at least 16 bytes long. During a
@@ -183,12 +184,12 @@ class WebhookSettings(SinkSettings):
     workers: int = 4
     retry: tuple[Seconds, ...] = field(default_factory=lambda: _DAY_OF_RETRIES_S)
     qos0: bool = False
-    secret_file: str = ""
+    secret_file: str = field(default="", metadata=protects())
     headers: Mapping[str, str] = field(default_factory=dict)
     header_files: Mapping[str, str] = field(default_factory=dict)
     dead_letter_on: tuple[int, ...] = ()
     proxy: str = ""
-    proxy_auth_file: str = ""
+    proxy_auth_file: str = field(default="", metadata=protects())
 
     def __post_init__(self) -> None:
         # super() without arguments fails here, because ``slots=True`` replaces the class
@@ -253,7 +254,7 @@ class BridgeSettings(SinkSettings):
     version: int = 5
     client_id: str = ""
     username: str = ""
-    password_file: str = ""
+    password_file: str = field(default="", metadata=protects())
     qos: int = 1
     retain: bool = True
     topic_prefix: str = ""
@@ -285,7 +286,7 @@ class BridgeSettings(SinkSettings):
         return f"{scheme}://{host}:{self.port or (8883 if self.tls else 1883)}"
 
 
-_TYPES: Final[dict[str, type[WebhookSettings | BridgeSettings]]] = {
+SINK_TYPES: Final[dict[str, type[WebhookSettings | BridgeSettings]]] = {
     "webhook": WebhookSettings,
     "bridge": BridgeSettings,
 }
@@ -300,9 +301,9 @@ def _sink(name: str, options: object) -> SinkSettings:
     if not isinstance(options, dict):
         raise ValueError(f"sinks.{name}: its options must be a mapping")  # noqa: TRY004
     given = dict(options)
-    kind = _TYPES.get(str(given.pop("type", "")))
+    kind = SINK_TYPES.get(str(given.pop("type", "")))
     if kind is None:
-        raise ValueError(f"sinks.{name}: type must be one of {', '.join(_TYPES)}")
+        raise ValueError(f"sinks.{name}: type must be one of {', '.join(SINK_TYPES)}")
     known = {one.name: one for one in fields(kind) if one.name != "name"}
     types = option_types(kind)
     del types["name"]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -91,7 +92,18 @@ def read_config(
     _Checker(file, is_expanded=True).check(root, "", checks_numbers=True)
     expanded: dict[str, Any] = reader.construct_document(root)
     our_options(expanded)[environment.OPTION] = False
+    if unset := list(_left_out(our_options(loaded), our_options(expanded))):
+        our_options(expanded)[environment.UNSET] = unset
     return expanded
+
+
+def _left_out(written: dict[str, Any], expanded: dict[str, Any]) -> Iterator[str]:
+    """Yield the path of each option that the expansion has removed."""
+    for name, value in written.items():
+        if name not in expanded:
+            yield str(name)
+        elif isinstance(value, dict):
+            yield from (f"{name}.{path}" for path in _left_out(value, expanded[name]))
 
 
 def our_options(config: dict[str, Any]) -> dict[str, Any]:

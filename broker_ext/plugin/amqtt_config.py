@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Iterator, Mapping
 from itertools import combinations
@@ -18,6 +19,10 @@ from broker_ext.config.text_files import read_text
 from broker_ext.config.validation import Seconds, check_number
 from broker_ext.config.yaml_file import our_options, read_config
 
+log = logging.getLogger("amqtt_durable")
+
+SHORT_EXPIRY_S: Final = 100
+"""A ``session_expiry_interval`` below this number was probably meant as days or hours."""
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
 _honoured: Final[WeakSet[Any]] = WeakSet()
 """The brokers whose listeners ``honour_listeners`` has restored."""
@@ -30,6 +35,11 @@ def ports(amqtt_broker: Any) -> dict[str, tuple[str | None, int]]:
         for name, listener in amqtt_broker.listeners_config.items()
         if listener.type != ListenerType.EXTERNAL and listener.bind
     }
+
+
+def has_address(amqtt_broker: Any) -> dict[str, bool]:
+    """Return whether each listener has a ``bind``, without which amqtt skips the listener."""
+    return {name: one.bind is not None for name, one in amqtt_broker.listeners_config.items()}
 
 
 def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> None:
@@ -111,7 +121,7 @@ def unused_certificates(amqtt_broker: Any) -> Iterator[str]:
 
 
 def check_amqtt(amqtt_broker: Any) -> None:
-    """Raise ValueError for a configuration that cannot work as it is written."""
+    """Raise ValueError for a configuration that cannot work, and warn about doubtful values."""
     config = amqtt_broker.config
     if config.plugins is not None:
         check_old_sections(config.auth, config.topic_check)
@@ -120,6 +130,25 @@ def check_amqtt(amqtt_broker: Any) -> None:
     for (one, (host, port)), (other, there) in combinations(ports(amqtt_broker).items(), 2):
         if port and port == there[1] and _overlap(host, there[0]):
             raise ValueError(f"listeners {one!r} and {other!r} both bind port {port}")
+    for warning in _doubtful_values(amqtt_broker):
+        log.warning("%s", warning)
+
+
+def _doubtful_values(amqtt_broker: Any) -> Iterator[str]:
+    expiry_s = amqtt_broker.config.session_expiry_interval
+    if expiry_s and expiry_s < SHORT_EXPIRY_S:
+        yield (
+            f"session_expiry_interval is read as {expiry_s} second(s), so a client that is offline "
+            "for longer loses its session: check the unit"
+        )
+    for name, listener in amqtt_broker.listeners_config.items():
+        if listener.type == ListenerType.EXTERNAL:
+            continue
+        if listener.bind is None:
+            yield f"listener {name!r} has a blank bind, so it opens no port"
+        elif not listener.bind:
+            port = DEFAULT_PORTS[listener.type]
+            yield f"listener {name!r} has an empty bind, which means port {port} of all interfaces"
 
 
 def allows_anonymous(auth: object) -> bool:

@@ -67,7 +67,7 @@ def test_references_are_expanded_to_typed_values(monkeypatch, written, variable,
 
 
 def test_an_empty_default_leaves_the_option_out():
-    assert our_options(read(f"{ON}    max_inflight: ${{UNSET:-}}\n")) == {"expand_env": False}
+    assert "max_inflight" not in our_options(read(f"{ON}    max_inflight: ${{UNSET:-}}\n"))
 
 
 @pytest.mark.parametrize(

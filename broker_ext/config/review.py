@@ -1,0 +1,149 @@
+"""Finds valid values that probably come from an unset variable or a forgotten unit.
+
+The review reads the options as they were written, because ``Settings`` does not distinguish an
+empty option from a missing option, or ``7`` from ``7s``. An option is identified by its *path*,
+such as ``sinks.cloud.tls``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import fields
+from typing import Any, Final, NamedTuple
+
+from broker_ext.config import environment
+from broker_ext.config.access import JwtOptions, ListenerAccess
+from broker_ext.config.bridges import BridgeOptions
+from broker_ext.config.cluster import ClusterSettings
+from broker_ext.config.marks import MARK, DeletingLimit, ProtectingOption
+from broker_ext.config.settings import AdminSettings, Settings
+from broker_ext.config.sinks import SINK_TYPES, TlsSettings
+from broker_ext.config.validation import Unit, unquoted
+
+_EXPIRE_AFTER: Final = DeletingLimit(Unit.SECONDS, 59)
+"""Messages are often meant to expire after a minute or a few minutes."""
+_SUBSECTIONS: Final = {"access", "listeners", "jwt", "tls"}
+"""For these options, ``{}`` is a section with all defaults, and not an empty value."""
+
+
+class _WrittenSection(NamedTuple):
+    """One mapping of the configuration.
+
+    prefix: the beginning of the paths of the section's options.
+    marks: the mark of each marked option, by the option's name.
+    values: the options as they were written.
+    inherited: the options that apply unless the section overrides them.
+    """
+
+    prefix: str
+    marks: Mapping[str, object]
+    values: Mapping[str, Any]
+    inherited: Mapping[str, Any] = {}
+
+
+class OptionReview:
+    """The findings about the options of a valid configuration.
+
+    protecting: the paths of the protections that are on, for the next start to compare.
+    empty: the paths of the protecting options that are empty.
+    exempting: the paths whose empty value exempts a listener from an option of ``access``.
+    warnings: one sentence for each doubtful value.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.protecting: set[str] = set()
+        self.empty: list[str] = []
+        self.exempting: list[str] = []
+        self.warnings: list[str] = []
+        written = settings.written or {}
+        self._unset = written.get(environment.UNSET, ())
+        for section in _sections(written):
+            for name, mark in section.marks.items():
+                if isinstance(mark, ProtectingOption):
+                    self._review_protection(section, name, mark)
+                elif isinstance(mark, DeletingLimit):
+                    self._review_limit(section.prefix + name, section.values.get(name), mark)
+
+    def _review_protection(
+        self, section: _WrittenSection, name: str, mark: ProtectingOption
+    ) -> None:
+        path, value = section.prefix + name, section.values.get(name)
+        is_inherited = not _is_empty(name, section.inherited.get(name))
+        if name not in section.values and (is_inherited or path not in self._unset):
+            return
+        in_force = {**section.inherited, **section.values}
+        if not _is_empty(name, value):
+            if mark.is_remembered and unquoted(value) is not mark.off:
+                self.protecting.add(path)
+        elif any(in_force.get(other) for other in mark.alternatives):
+            return
+        elif is_inherited:
+            self.exempting.append(path)
+        else:
+            self.empty.append(path)
+            self.warnings.append(
+                f"{path} is empty, so it protects nothing: give the option a value, or remove its "
+                "line if you do not need this protection"
+            )
+
+    def _review_limit(self, path: str, value: object, mark: DeletingLimit) -> None:
+        number = unquoted(value)
+        if not isinstance(number, int | float) or not 0 < number <= mark.doubtful_max:
+            return
+        if mark.unit is Unit.SECONDS:
+            unit, examples = "second", f"{number}d or {number}s"
+        else:
+            unit, examples = "byte", f"{number}MB or {number / 1000:g}KB"
+        plural = "" if number == 1 else "s"
+        self.warnings.append(
+            f"{path} has no unit, so it is read as {number} {unit}{plural}, and messages beyond "
+            f"this limit can be lost: write the unit, as in {examples}"
+        )
+
+
+def _is_empty(name: str, value: object) -> bool:
+    if value is False or (value == {} and name in _SUBSECTIONS):
+        return False
+    return not value
+
+
+def _sections(written: Mapping[str, Any]) -> Iterator[_WrittenSection]:
+    """Yield each section that has marked options."""
+    yield _WrittenSection("", _marks(Settings), written)
+    yield _WrittenSection("admin.", _marks(AdminSettings), _within(written, "admin"))
+    yield _WrittenSection("cluster.", _marks(ClusterSettings), _within(written, "cluster"))
+    yield from _access_sections(_within(written, "access"))
+    for name, sink in _within(written, "sinks").items():
+        yield from _with_tls(f"sinks.{name}.", SINK_TYPES[str(sink["type"])], sink)
+    for name, bridge in _within(written, "bridges").items():
+        yield from _with_tls(f"bridges.{name}.", BridgeOptions, bridge)
+    for name, rule in _within(written, "filters").items():
+        yield _WrittenSection(f"filters.{name}.", {"expire_after": _EXPIRE_AFTER}, rule)
+
+
+def _access_sections(access: Mapping[str, Any]) -> Iterator[_WrittenSection]:
+    marks = _marks(ListenerAccess)
+    common_marks = {**marks, "listeners": ProtectingOption(is_remembered=False)}
+    sections = [_WrittenSection("access.", common_marks, access)]
+    for name, listener in _within(access, "listeners").items():
+        sections.append(_WrittenSection(f"access.listeners.{name}.", marks, listener, access))
+    for section in sections:
+        yield section
+        jwt = _within(section.values, "jwt")
+        yield _WrittenSection(f"{section.prefix}jwt.", _marks(JwtOptions), jwt)
+
+
+def _with_tls(prefix: str, declared: type, values: Mapping[str, Any]) -> Iterator[_WrittenSection]:
+    yield _WrittenSection(prefix, _marks(declared), values)
+    yield _WrittenSection(f"{prefix}tls.", _marks(TlsSettings), _within(values, "tls"))
+
+
+def _within(values: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    """Return the options of a subsection, or {} if the subsection is missing or a scalar."""
+    found = values.get(name)
+    return found if isinstance(found, dict) else {}
+
+
+def _marks(declared: type) -> dict[str, object]:
+    marked = (one for one in fields(declared) if MARK in one.metadata)
+    return {one.name.removesuffix("_s"): one.metadata[MARK] for one in marked}
