@@ -31,6 +31,7 @@ from broker_ext.cli import running, shard_process
 from broker_ext.cli.configuration import CannotServe
 from broker_ext.cli.owner_placement import spread_owners
 from broker_ext.cli.shard_configuration import shard_config
+from broker_ext.config.protections import remember_protections, review_options
 from broker_ext.config.settings import read_settings
 from broker_ext.hosting.configuration import bound, our_plugin
 from broker_ext.hosting.start import raise_open_files_limit, root_cause
@@ -103,6 +104,7 @@ class Supervisor:
             # Validate the last shard, which has the longest name and the highest port.
             shard_config(config, shards.count - 1)
             check_layout(self._data, shards.count, is_replica=self._is_replica)
+            review_options(self._settings)
         except (StoreError, ValueError) as error:
             raise _cannot_start(error) from error
 
@@ -120,6 +122,7 @@ class Supervisor:
         with ExitStack() as held:
             try:
                 manifest = self._claim(held)
+                remember_protections(self._settings)
                 ports = SharedPorts.bind(self._listeners, self._count, held)
                 servers = [] if self._is_replica else [self._prepare_nats(held)]
             except (StoreError, OSError) as error:
