@@ -29,7 +29,7 @@ from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, c
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.plugin.plugin import DurableSessionPlugin
-from broker_ext.plugin.queries import ConnectedClient, connected_clients, retained_payloads
+from broker_ext.plugin.queries import ConnectedClient
 
 log = logging.getLogger("amqtt_durable")
 
@@ -202,14 +202,14 @@ class DurableBroker:
 
         Raises RuntimeError if the broker is not running, or is a standby.
         """
-        return connected_clients(self.plugin._running())  # noqa: SLF001
+        return self.plugin.clients()
 
     def retained(self, topic_filter: str, /) -> dict[str, bytes]:
         """Return the retained payloads that match a filter, by topic. Any thread may call this.
 
         Raises ValueError for an invalid filter, and RuntimeError as ``clients`` does.
         """
-        return retained_payloads(self.plugin._running(), topic_filter)  # noqa: SLF001
+        return self.plugin.retained(topic_filter)
 
     @property
     def port(self) -> int:
