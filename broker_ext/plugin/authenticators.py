@@ -22,6 +22,7 @@ from broker_ext.plugin.views import SessionView
 
 BASE_PLUGIN: Final = "amqtt.plugins.base"
 CERTIFICATE_PLUGIN: Final = "amqtt.contrib.cert"
+PASSWORD_FILE_PLUGIN: Final = "broker_ext.plugin.file_plugins"  # noqa: S105 - a module
 JWT_PLUGIN: Final = "amqtt.contrib.jwt"
 LDAP_PLUGIN: Final = "amqtt.contrib.ldap"
 

@@ -21,6 +21,7 @@ from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.session import IncomingApplicationMessage
 
 from broker_ext.access.errors import LoginRefusedError
+from broker_ext.access.login_queue import PendingLogin
 from broker_ext.connections.authentication import Exchange
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.connection_set import ConnectionSet
@@ -89,11 +90,14 @@ class AmqttHooks:
         await self._plugins.departed(connect.client_id)
         self._show(connect)
         view = self.view
-        view.is_awaited, view.password_bytes = partial(self._is_awaited, connect), connect.password
+        view.password_bytes = connect.password
+        view.pending_login = PendingLogin(
+            connect.client_id, partial(self._is_awaited, connect), self._report_queue
+        )
         try:
             user = await self._logins.authenticate(view)
         finally:
-            view.is_awaited = view.password_bytes = None
+            view.pending_login = view.password_bytes = None
         if user is not None:
             view.user = user
             self._report_ignored_name(connect.client_id)
@@ -177,7 +181,14 @@ class AmqttHooks:
         connection = self._connection
         if connection is None or connection.ended is not None:
             return False
-        return not connection.connection_set.failures.are_too_many(connection.address, connect)
+        is_limited = connection.connection_set.failures.are_too_many(connection.address, connect)
+        return not is_limited or self.remembers(connect)
+
+    def _report_queue(self, length: int) -> None:
+        """Tell ``problems`` how many logins wait for a slow check."""
+        if (connection := self._connection) is not None:
+            now_ms = connection.registry.committer.clock.now_ms()
+            connection.connection_set.events.problems.logins_queued(length, now_ms)
 
     def remembers(self, connect: Connect) -> bool:
         """Whether the client is known without checking a password.

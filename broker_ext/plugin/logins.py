@@ -10,6 +10,7 @@ A decision is the user name, ``ANONYMOUS``, or None for a refusal. The first ste
 6. amqtt's certificate plugin verifies the client id, which then replaces any claimed user name.
 7. The client is unverified, and ``Unverified`` says what the listener does with such clients.
 
+The program's login function counts as an authentication plugin.
 ``plugin.authenticators`` lists what each of amqtt's plugins verifies.
 An enhanced authentication (MQTT 5) replaces steps 2 to 7. If the host program overrides
 ``Broker._authenticate``, the override surrounds all steps: see ``Logins._ask_host``.
@@ -22,10 +23,12 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from broker_ext.access.errors import LoginRefusedError
 from broker_ext.access.identities import DeniedUsersFile, may_use_client_id
+from broker_ext.access.login_queue import LoginQueue
 from broker_ext.config.access import ListenerAccess
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
 from broker_ext.plugin.access_server import AccessServer
@@ -34,12 +37,14 @@ from broker_ext.plugin.authenticators import (
     BASE_PLUGIN,
     CERTIFICATE_PLUGIN,
     JWT_PLUGIN,
+    PASSWORD_FILE_PLUGIN,
     Authenticator,
     decides_as,
     is_anonymous_plugin,
     misleads_ldap,
     overrides_certificate_plugin,
 )
+from broker_ext.plugin.login_function import FunctionLogin
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.views import SessionView
@@ -105,6 +110,11 @@ class Logins:
     def __init__(self, mechanisms: LoginMechanisms) -> None:
         self._mechanisms = mechanisms
         self._options = mechanisms.options
+        self._queues = [_queue_for(one) for one in mechanisms.authenticators]
+        self._host_queue = LoginQueue()
+        self._function = next(
+            (one for one in mechanisms.authenticators if isinstance(one, FunctionLogin)), None
+        )
         anonymous_plugins: list[Any] = list(filter(is_anonymous_plugin, mechanisms.authenticators))
         for plugin in anonymous_plugins:
             check("AnonymousAuthPlugin", plugin)
@@ -115,7 +125,8 @@ class Logins:
         # Only these mechanisms reserve user names. Any other plugin that abstains may be just a ban
         # list, combined with topic plugins that need the name of every client.
         self._guards_names = any(one.verifies_users for one in self._options.values()) or any(
-            decides_as(one, JWT_PLUGIN) for one in mechanisms.authenticators
+            one is self._function or decides_as(one, JWT_PLUGIN)
+            for one in mechanisms.authenticators
         )
         self._unverified = {name: self._rule_for_unverified(name) for name in self._options}
         self._needs_advice = set(filter(self._may_rely_on_anonymous_plugin, self._options))
@@ -166,7 +177,7 @@ class Logins:
 
     def _rule_for_unverified(self, listener: str) -> Unverified:
         is_admitted = self._options[listener].admits_anonymous
-        if is_admitted is None:
+        if is_admitted is None and self._function is None:
             is_admitted = self._amqtt_admits_unverified(listener)
         if not is_admitted:
             return Unverified.REFUSE
@@ -197,7 +208,7 @@ class Logins:
         verifiers = self._verifiers(listener)
         has_only_plugins = bool(verifiers) and not any(isinstance(one, Users) for one in verifiers)
         is_closed = self._unverified[listener] is Unverified.REFUSE
-        return self._needs_name and has_only_plugins and is_closed
+        return self._needs_name and has_only_plugins and is_closed and self._function is None
 
     # ------------------------------------------------------------------------------ one client
 
@@ -281,13 +292,13 @@ class Logins:
         is_accepted = rule is not Unverified.REFUSE
         has_login = self._options[view.listener].verifies_users
         is_verified = is_refused = is_marked_anonymous = False
-        for authenticator in self._mechanisms.authenticators:
+        for authenticator, queue in zip(self._mechanisms.authenticators, self._queues, strict=True):
             if misleads_ldap(authenticator, view):
                 return None
             if has_login and decides_as(authenticator, BASE_PLUGIN):
                 continue
             view.is_anonymous = False  # a plugin sets this if it has not checked the name
-            answer = await final_answer(authenticator.authenticate(session=view))
+            answer = await _ask(queue, view, partial(authenticator.authenticate, session=view))
             is_marked_anonymous |= view.is_anonymous
             if answer is not None and not answer:
                 is_refused = True
@@ -341,7 +352,7 @@ class Logins:
 
         if self._options[view.listener].verifies_users and not await configuration_admits():
             return None
-        if not await host(view, configuration_admits):
+        if not await _ask(self._host_queue, view, partial(host, view, configuration_admits)):
             return None
         if user is not None:
             return user
@@ -351,6 +362,8 @@ class Logins:
         """Whether a password is a valid token, or was verified before and is still valid."""
         tokens = self._mechanisms.tokens.get(view.listener)
         if tokens is not None and tokens.is_valid(password):
+            return True
+        if self._function is not None and self._function.remembers(name, password):
             return True
         files = self._mechanisms.password_files
         return any(file.remembers(view, name, password) for file in files)
@@ -383,6 +396,30 @@ class Logins:
             yield (
                 f"{_name_of(plugin)}.authenticate() must check or set session.username, because "
                 "amqtt's UserAuthCertPlugin verifies only the client id"
+            )
+        if self._function is not None:
+            for listener in self._options:
+                yield from self._function_warnings(listener)
+
+    def _function_warnings(self, listener: str) -> Iterator[str]:
+        """Describe the logins of a listener that the login function does not decide alone."""
+        options = self._options[listener]
+        bypasses = {
+            "a certificate (user_from)": options.user_from,
+            "a token (jwt)": options.jwt,
+            "no user name (allow_anonymous)": options.admits_anonymous,
+            "a plugin's authentication method": self._mechanisms.methods,
+            "the approval of Broker._authenticate()": self._mechanisms.host,
+        }
+        if used := [credential for credential, is_used in bypasses.items() if is_used]:
+            yield (
+                f"listener {listener!r} does not ask the login function about clients with "
+                f"{' or '.join(used)}"
+            )
+        if any(listener in users.listeners for users in self._mechanisms.password_files):
+            yield (
+                f"listener {listener!r} accepts a password only if both the password file and the "
+                "login function accept the password"
             )
 
     def describe(self, listener: str) -> str:
@@ -427,7 +464,7 @@ class Logins:
                 yield "anyone whom no plugin refuses, as an anonymous client"
             else:
                 yield "anyone, as an anonymous client"
-        elif options.admits_anonymous is None and not self._needs_name:
+        elif options.admits_anonymous is None and not (self._needs_name or self._function):
             # As in amqtt, the file of FileAuthPlugin has no opinion on a client without a name.
             plugins = [_name_of(one) for one in verifiers if not isinstance(one, Users)]
             if 0 < len(plugins) < len(verifiers):
@@ -452,7 +489,26 @@ class _CheckedExchange:
         return None if user is None else outcome._replace(user=user)
 
 
+def _queue_for(authenticator: Authenticator) -> LoginQueue | None:
+    """Return a queue for a check that may be slow. A password file has a queue of its own."""
+    if isinstance(authenticator, FunctionLogin):
+        return LoginQueue(authenticator.calls_max)
+    is_file = isinstance(authenticator, Users) or decides_as(authenticator, PASSWORD_FILE_PLUGIN)
+    return None if is_file or is_anonymous_plugin(authenticator) else LoginQueue()
+
+
+def _ask(
+    queue: LoginQueue | None, view: SessionView, question: Callable[[], Awaitable[object]]
+) -> Awaitable[object]:
+    """Return the answer of a login check, in the client's turn. Raises NotVerifiedError."""
+    if queue is None or view.pending_login is None:
+        return final_answer(question())
+    return queue.ask(view.pending_login, lambda: final_answer(question()))
+
+
 def _name_of(verifier: Authenticator) -> str:
+    if isinstance(verifier, FunctionLogin):
+        return "the login function"
     if isinstance(verifier, Users):
         return f"the password file {verifier.file.path}"
     return "the HTTP plugin" if isinstance(verifier, AccessServer) else type(verifier).__name__

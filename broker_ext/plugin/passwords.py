@@ -39,8 +39,8 @@ async def verify_session(file: PasswordFile, session: AmqttSession) -> bool:
     """
 
     def in_turn() -> None:
-        is_awaited = getattr(session, "is_awaited", None)
-        if is_awaited is not None and not is_awaited():
+        login = getattr(session, "pending_login", None)
+        if login is not None and not login.is_awaited():
             raise NotVerifiedError
 
     password = getattr(session, "password_bytes", None) or (session.password or "").encode()

@@ -19,6 +19,7 @@ from broker_ext.wire import Reason
 from storage.api import Entry
 
 if TYPE_CHECKING:
+    from broker_ext.access.login_queue import PendingLogin
     from broker_ext.access.tokens import Token
 
 
@@ -91,8 +92,8 @@ class SessionView(AmqttSession):
     """The verified token, if the client's password is a token of the option ``jwt``."""
     password_bytes: bytes | None = None
     """The password as it was sent, during authentication."""
-    is_awaited: Callable[[], bool] | None = None
-    """During authentication: whether the client still waits for its password to be verified."""
+    pending_login: PendingLogin | None = None
+    """During authentication: what a queue of logins needs to know about the client."""
     ours: Session | None = None
 
     def __init__(self) -> None:

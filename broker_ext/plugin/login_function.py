@@ -1,0 +1,137 @@
+"""The function of ``DurableBroker(login=...)``, as an authentication plugin."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import inspect
+import logging
+import os
+import traceback
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final, NoReturn, TypeAlias
+
+from amqtt.contexts import BaseContext
+from amqtt.plugins.base import BaseAuthPlugin
+from amqtt.session import Session as AmqttSession
+
+from broker_ext.access.errors import LoginRefusedError
+from broker_ext.access.rate_limits import KNOWN_MAX
+from broker_ext.inline.calls import FunctionCaller
+from broker_ext.plugin.access_server import WARN_EVERY_S
+from broker_ext.plugin.answers import final_answer
+from broker_ext.wire import Reason
+
+log = logging.getLogger("amqtt_durable.access")
+
+LoginFunction: TypeAlias = Callable[[str, str, str], bool | Awaitable[bool]]
+"""Takes a user name, a password and a client id, and returns whether the client may connect."""
+
+PLAIN_CALLS_MAX: Final = 8
+"""Each concurrent call has a thread, and may use a database connection and the memory of a hash."""
+ASYNC_CALLS_MAX: Final = 256
+THREADS_MAX: Final = 64
+"""The limit including the threads of calls that hang."""
+
+
+def login_plugin(function: LoginFunction) -> dict[str, Any]:
+    """Return the entry for amqtt's ``plugins`` section. Raises ValueError."""
+    try:
+        inspect.signature(function, follow_wrapped=False).bind("user", "password", "client id")
+    except TypeError:
+        raise ValueError("login must be a function of (user, password, client_id)") from None
+    except ValueError:
+        pass  # a compiled function may have no signature
+    return {f"{__name__}.{FunctionLogin.__name__}": {"function": function}}
+
+
+class FunctionLogin(BaseAuthPlugin):
+    """Admits the users that the program's function accepts, and refuses every other client.
+
+    calls_max: the limit on concurrent calls, which ``LoginQueue`` applies.
+    """
+
+    @dataclass
+    class Config:
+        """The plugin's options."""
+
+        function: Any  # amqtt cannot check the type of a callable
+
+    def __init__(self, context: BaseContext) -> None:
+        super().__init__(context)
+        self._function: LoginFunction = self._get_config_option("function")
+        self._is_async = inspect.iscoroutinefunction(self._function)
+        self.calls_max = ASYNC_CALLS_MAX if self._is_async else PLAIN_CALLS_MAX
+        self._idle: list[FunctionCaller] = []
+        self._busy: set[FunctionCaller] = set()
+        self._key = os.urandom(32)
+        self._accepted: set[bytes] = set()
+        """Keyed hashes of up to KNOWN_MAX user names with their accepted passwords."""
+        self._logged_s = -inf
+
+    async def authenticate(self, *, session: AmqttSession) -> bool:
+        """Ask the function. Raises LoginRefusedError if the function fails."""
+        user, password = session.username, getattr(session, "password_bytes", None) or b""
+        if not user:
+            return False
+        try:
+            text = password.decode()  # in session.password, different invalid bytes look the same
+        except UnicodeDecodeError:
+            return False
+        is_accepted = await self._call(user, text, str(session.client_id))
+        if is_accepted:
+            if len(self._accepted) >= KNOWN_MAX:
+                self._accepted.pop()
+            self._accepted.add(self._digest(user, password))
+        else:
+            self._accepted.discard(self._digest(user, password))
+        return is_accepted
+
+    def remembers(self, user: str, password: bytes) -> bool:
+        """Whether the function accepted this password last time, so the client is not guessing."""
+        return self._digest(user, password) in self._accepted
+
+    def _digest(self, user: str, password: bytes) -> bytes:
+        return hmac.digest(self._key, user.encode() + b"\0" + password, "sha256")
+
+    async def _call(self, user: str, password: str, client_id: str) -> bool:
+        answer: object = None
+
+        def call(_: None) -> Awaitable[None] | None:
+            nonlocal answer
+            answer = self._function(user, password, client_id)
+            return None if isinstance(answer, bool) else await_answer()
+
+        async def await_answer() -> None:
+            nonlocal answer
+            answer = await final_answer(answer)
+
+        if not self._is_async and len(self._busy) >= THREADS_MAX:
+            self._fail(f"hangs in {THREADS_MAX} threads")
+        caller = self._idle.pop() if self._idle else FunctionCaller("login")
+        self._busy.add(caller)
+        try:
+            error = await caller.call(call, None, is_async=self._is_async)
+        finally:
+            self._busy.remove(caller)
+            self._idle.append(caller)
+        if error is not None:  # the exception's text may contain the password (P13)
+            frames = "".join(traceback.format_tb(error.__traceback__)).rstrip()
+            self._fail(f"has raised {type(error).__name__}\n{frames}")
+        if not isinstance(answer, bool):
+            self._fail(f"must return True or False, not {type(answer).__name__}")
+        return answer
+
+    def _fail(self, cause: str) -> NoReturn:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._logged_s + WARN_EVERY_S:
+            self._logged_s = now_s
+            log.error("a client is refused, because the login function %s", cause)
+        raise LoginRefusedError(Reason.SERVER_UNAVAILABLE, "the login function fails")
+
+    async def close(self) -> None:
+        """Let each thread end after its current call."""
+        for caller in (*self._idle, *self._busy):
+            caller.close()
