@@ -46,7 +46,7 @@ HANDED_OUT = {
 """Programs use these, but do not construct them."""
 
 INTERNAL = {
-    "History": "checkpoint close closed followed load open_reader",
+    "History": "checkpoint close closed drop_filters followed load open_reader",
     "HistorySubscription": "begin next_entry",
     "Message": "worker",
     "Schedule": "settlement",

@@ -13,6 +13,7 @@ from broker_ext.shards.log.records import CONTENTS, RecordCodec, RecordContents
 from storage.api.errors import StoreLocked
 from storage.maintenance.files import locked
 from storage.rows.meta import FORMAT
+from tests.broker_ext.cluster.releases import RELEASES
 from tests.broker_ext.shards.stores import homed
 from tests.releases.deployment import Deployment
 from tests.support.releases import source_of
@@ -20,8 +21,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.campaign
 
-COMMITS = {14: "fc2c9a22", 15: "9a024b9a", 16: "80af9657", 17: "4cad9deb"}
-"""The releases that have shards, by store format."""
+FORMATS = {"0.3.0": 14, "0.4.0": 15, "0.5.0": 16, "0.6.0": 17, "0.7.0": 17}
+"""The store format of each release that has shards."""
 DEVICES = [homed(index, 2, b"device") for index in range(2)]
 
 
@@ -54,12 +55,12 @@ class ShardedDeployment(Deployment):
 
 
 @pytest.fixture
-def release(tmp_path_factory, store_format):
-    return source_of(COMMITS[store_format], tmp_path_factory)
+def release(tmp_path_factory, version):
+    return source_of(RELEASES[version], tmp_path_factory)
 
 
-@pytest.mark.parametrize("store_format", COMMITS)
-async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, store_format):
+@pytest.mark.parametrize("version", FORMATS)
+async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, version):
     deployment, options = ShardedDeployment(tmp_path, "sqlite"), {"shards": 2, "events": True}
     deployment.release = release
     async with deployment.serving(**options):
@@ -82,8 +83,8 @@ async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, 
     async with deployment.serving(**options, on_generation_change="reset"):
         for device in DEVICES:
             assert await (await deployment.resume(device)).payloads(3) == [b"1", b"2", b"3"]
-    is_logged = f"from format {store_format}" in (tmp_path / "log").read_text()
-    assert is_logged == (store_format < FORMAT)
+    is_logged = f"from format {FORMATS[version]}" in (tmp_path / "log").read_text()
+    assert is_logged == (FORMATS[version] < FORMAT)
     await until(deployment.has_ended)
     deployment.command("restore", tmp_path / "backup", "--force")
     async with deployment.serving(**options):
@@ -102,7 +103,7 @@ sys.stdout.buffer.write(*codec.pack(codec.unpack([record], records.CONTENTS), 10
 """
 
 
-@pytest.mark.parametrize("store_format", [16])
+@pytest.mark.parametrize("version", ["0.5.0"])
 def test_shards_without_fingerprints_share_the_log_during_an_upgrade(release):
     codec, packet_ids = RecordCodec(0, bytes(8), lambda: None), [(b"device", 1, b"first", 7)]
     (record,) = codec.pack(RecordContents(packet_ids=packet_ids, fingerprints=[2**64 - 1]), 1000)

@@ -19,8 +19,8 @@ __all__ = ["released"]
 
 pytestmark = pytest.mark.campaign
 
-SAME_FORMAT = "0.6.0"
-"""The release that has today's store format."""
+SAME_FORMAT = {"0.6.0", "0.7.0"}
+"""The releases that have today's store format."""
 
 
 *OLDER, LATEST = RELEASES
@@ -67,7 +67,7 @@ async def test_records_that_no_surviving_node_had_applied_are_kept(old, version)
         await a.stop(SIGKILL)
     await start(b)
     await start(a, c)
-    assert version == SAME_FORMAT or "snapshot is installed" in c.log()
+    assert version in SAME_FORMAT or "snapshot is installed" in c.log()
     await c.ask("cluster_move", node=c.name)
     await c.owns()
     assert await resumes(c)
@@ -98,7 +98,7 @@ async def test_a_rolling_upgrade_keeps_sessions_and_refuses_a_standby_of_an_olde
         with closing(await Wire.open(b, "forwarded")) as forwarded:
             assert forwarded.session_present
     c.start(command=released)
-    if version == SAME_FORMAT:  # the older node applies the new owner's records, and takes over
+    if version in SAME_FORMAT:  # the older node applies the new owner's records, and takes over
         await c.ready()
         await b.stop()
         await c.owns()
