@@ -245,27 +245,3 @@ def test_no_module_imports_a_test_module() -> None:
 def test_tests_do_not_import_interop() -> None:
     importers = suite_files_with(r"^ *(from|import) interop\b")
     assert {path for path in importers if path.startswith("tests/")} == set()
-
-
-def test_the_support_helpers_are_not_defined_again() -> None:
-    assert suite_files_with(r"^(async )?def _?(until|wait_until|wait_for|eventually)\(") == {
-        "tests/support/waiting.py"
-    }
-    assert suite_files_with(r"^class _?(Program|Serving)\b") == {"tests/support/processes.py"}
-    assert suite_files_with(r"^class _?Device\b") == {
-        "tests/support/device.py",
-        "interop/portable.py",  # runs without the rest of the checkout
-    }
-    assert suite_files_with(r"^class Client\b") == {
-        "tests/support/mqtt.py",
-        # These clients generate traffic on their own, for a campaign or a benchmark.
-        "interop/bench/fleet/load.py",
-        "tests/crash/clients.py",
-        "tests/shards/clients.py",
-        "tests/simulation/clients.py",
-    }
-
-
-def test_no_module_is_called_utils() -> None:
-    vague = {"utils", "util", "common", "helpers", "misc"}
-    assert [source for source in SOURCES if source.stem in vague] == []

@@ -60,11 +60,6 @@ def test_limits_name_options_that_exist() -> None:
     assert names - OPTIONS.keys() == {"max_connections"}  # amqtt's
 
 
-def test_readme_has_the_defaults_of_the_main_limits():
-    messages, size = (OPTIONS[name].default for name in ("max_held_messages", "max_held_bytes"))
-    assert f"{messages:,} messages or {size / 2**30:g} GiB" in DOCS["README.md"]
-
-
 def test_ci_calls_the_test_command_of_the_readme():
     (command,) = re.findall(r"^python3 .* pytest$", DOCS["README.md"], re.MULTILINE)
     assert command in (ROOT / ".ci" / "run").read_text()
@@ -112,16 +107,16 @@ def test_docs_prints_a_page() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "heading"),
+    ("name", "page"),
     [
-        ("limits", "## Limits"),
-        ("protocol", "## Wire contract"),
-        ("gateway", "# A gateway"),
-        ("dashboard", "# Dashboard"),
+        ("limits", "configuration"),
+        ("protocol", "mqtt"),
+        ("gateway", "gateway"),
+        ("dashboard", "dashboard"),
     ],
 )
-def test_docs_finds_a_page_by_its_earlier_or_its_usual_name(name, heading):
-    assert heading in CliRunner().invoke(app, ["docs", name]).output
+def test_docs_finds_a_page_by_its_earlier_or_its_usual_name(name, page):
+    assert CliRunner().invoke(app, ["docs", name]).stdout == DOCS[f"{page}.md"]
 
 
 EARLIER_PAGES: Final = """

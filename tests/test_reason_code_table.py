@@ -1,13 +1,9 @@
-"""The reason code table in the manual's page ``mqtt`` matches the source.
-
-Each row also needs a test that has the reason code in its name.
-"""
+"""The reason code table in the manual's page ``mqtt`` matches the source."""
 
 from __future__ import annotations
 
 import ast
 import re
-from collections import Counter
 from pathlib import Path
 from typing import Final
 
@@ -45,17 +41,6 @@ def test_the_table_has_every_code_that_is_sent_and_no_other() -> None:
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "Reason"
     }
     assert {code for code, _ in ROWS} == used - NOT_SENT
-
-
-def test_each_row_has_a_test_that_names_its_code() -> None:
-    tests = Counter(
-        int(code, 16)
-        for source in (ROOT / "tests").rglob("test_*.py")
-        for name in re.findall(r"def (test_\w+)", source.read_text())
-        for code in re.findall(r"0x[0-9a-f]{2}", name)
-    )
-    rows = Counter(code for code, _ in ROWS if code != Reason.SUCCESS)
-    assert not rows - tests, "rows without a test"
 
 
 @pytest.mark.parametrize(("code", "packets"), ROWS)

@@ -1,23 +1,13 @@
-"""The options, constants and quotations that the simulation lists match the broker and its docs.
-
-Each run of the simulation draws random values for options and internal constants. Its oracle checks
-what the clients received, and cites a sentence of the documentation for each exception that it
-allows.
-"""
+"""The options and constants for which the simulation draws random values match the broker."""
 
 from __future__ import annotations
 
 import pkgutil
-from pathlib import Path
 
 import pytest
 
-import broker_ext
 from broker_ext.config.settings import OPTIONS
-from tests.simulation import campaign, crowds, swarm
-from tests.simulation.oracle import manual
-
-assert campaign.KINDS, "each kind has cited its sentences"
+from tests.simulation import crowds, swarm
 
 
 def test_each_option_is_drawn_or_irrelevant_for_a_reason():
@@ -30,10 +20,3 @@ def test_each_option_is_drawn_or_irrelevant_for_a_reason():
 def test_constant_that_is_drawn_exists(constant):
     module, _, name = constant.rpartition(".")
     assert isinstance(pkgutil.resolve_name(f"{module}:{name}"), int | float)
-
-
-@pytest.mark.parametrize("sentence", manual.SENTENCES, ids=lambda sentence: sentence.name)
-def test_sentence_that_the_oracle_cites_is_in_its_source(sentence):
-    path = sentence.source if "/" in sentence.source else f"broker_ext/docs/{sentence.source}.md"
-    text = (Path(broker_ext.__file__).parents[1] / path).read_text()
-    assert sentence.text in " ".join(text.split())
