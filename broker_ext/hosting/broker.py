@@ -28,6 +28,7 @@ from broker_ext.hosting.thread import BrokerThread
 from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, check_name
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.plugin.amqtt_config import expanded_options
+from broker_ext.plugin.login_function import LoginFunction
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.queries import ConnectedClient
 
@@ -67,6 +68,9 @@ class DurableBroker:
     bind: the address of the default listener, which is 127.0.0.1:1883 unless ``config`` names
         another address. Port 0 selects a free port.
     config: the path of a YAML file as for `amqtt-durable serve`, or a dictionary with such content.
+    login: a plain or async function of the user name, the password and the client id, which returns
+        True to admit the client and False to refuse the client. After an exception or any other
+        result, the client gets "server unavailable".
     options: the plugin's options, ``listeners``, ``session_expiry_interval`` and
         ``timeout_disconnect_delay``. They override ``config``, and sections are merged.
 
@@ -85,9 +89,11 @@ class DurableBroker:
         *,
         bind: str | None = None,
         config: PathName | Mapping[str, Any] | None = None,
+        login: LoginFunction | None = None,
         **options: Any,
     ) -> None:
-        self._config = checked_config(data, bind, config, options)
+        self._config = checked_config(data, bind, config, options | {"login": login})
+        self._login = login
         self._handlers: dict[str, Handler] = {}
         self._has_late_handler = False
         """Whether a handler was added to the running broker, and may not be subscribed yet."""

@@ -33,6 +33,7 @@ from broker_ext.config.validation import (
     shown,
 )
 from broker_ext.plugin.amqtt_config import allows_anonymous, check_old_sections
+from broker_ext.plugin.login_function import login_plugin
 
 PLUGIN = "broker_ext.DurableSessionPlugin"
 PLUGIN_NAMES = (PLUGIN, "broker_ext.plugin.DurableSessionPlugin")
@@ -48,7 +49,9 @@ class OpenListener(ValueError):
         self.bind = bind
 
     def __str__(self) -> str:
-        return self.describe(configuration="a configuration", loopback=f"bind={DEFAULT_BIND!r}")
+        return self.describe(
+            configuration="login= or a configuration", loopback=f"bind={DEFAULT_BIND!r}"
+        )
 
     def describe(self, *, configuration: str, loopback: str) -> str:
         """Return the message, with the caller's terms for its configuration and its address."""
@@ -84,6 +87,7 @@ def complete_config(
     loaded: the content of a configuration file, or {} without a file.
     bind: replaces the address of the default listener.
     options: override the file. A section such as ``access`` is merged with the file's section.
+        The function ``login`` becomes an authentication plugin.
 
     Raises ValueError if the configuration is invalid, and its subclass OpenListener. Of the
     plugin's options, only ``access`` is checked here.
@@ -93,6 +97,8 @@ def complete_config(
         plugins = _plugins(loaded)
         name = our_plugin(plugins)
         overrides = {one: value for one, value in options.items() if one not in _AMQTT_OPTIONS}
+        if (login := overrides.pop("login", None)) is not None:
+            plugins |= login_plugin(login)
         ours = _merged(plugins.get(name) or {}, overrides)
         listeners = _listeners(loaded, bind)
         _check_amqtt(loaded, listeners)
