@@ -33,6 +33,7 @@ from broker_ext.admin.users import UserFiles
 from broker_ext.bridges.bridges import reload_diallers
 from broker_ext.broker import Broker
 from broker_ext.config.access import AccessSettings
+from broker_ext.config.protections import remember_protections, review_options
 from broker_ext.config.settings import Settings, read_settings
 from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
@@ -44,6 +45,7 @@ from broker_ext.metrics.log_limits import limited_logs
 from broker_ext.plugin.access import AccessControl
 from broker_ext.plugin.amqtt_config import (
     check_amqtt,
+    has_address,
     honour_listeners,
     inherited_transports,
     ports,
@@ -381,7 +383,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         return access.who_can_connect(names_denied=True)
 
     def _load(self) -> tuple[Plugins, AccessControl]:
-        """Check amqtt's configuration, and read the files of access control."""
+        """Check the configuration, and read the files of access control."""
+        review_options(self.config)
         check_amqtt(self._amqtt_broker)
         check_overrides(self._amqtt_broker)
         plugins = Plugins(self._amqtt_broker, has_shards=self.config.shards is not None)
@@ -480,9 +483,11 @@ class DurableSessionPlugin(BasePlugin[Any]):
             if self._member is not None:
                 refuse_messages(self._amqtt_broker, starting)  # until this node is the owner
                 self._member.attach(starting)
+                remember_protections(config)  # a standby may never get past ``start``
                 self._answer_operators(starting, access)  # a standby also serves the admin API
             await starting.start()
             broker = starting
+            remember_protections(config)
             if self._member is not None:
                 await self._reload_files(access)  # the files may have changed during standby
             self._take_over(broker, access)
@@ -579,7 +584,12 @@ class DurableSessionPlugin(BasePlugin[Any]):
             validities=access.validities,
         )
         health = Health(
-            broker, self._data, lambda: self._is_listening, access.signing_keys, access.validities
+            broker,
+            self._data,
+            lambda: self._is_listening,
+            access.signing_keys,
+            access.validities,
+            has_address=has_address(self._amqtt_broker),
         )
         self._control = Control(calls, health, self._data)
         self._control.start()
