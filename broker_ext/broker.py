@@ -298,8 +298,10 @@ class Broker:
             )
 
     async def stop(self) -> None:
-        """End all sessions, commit the pending writes, and close the store."""
-        await self.inline.stop_handlers()
+        """End all sessions, commit the pending writes, and close the store.
+
+        The caller that has started handlers stops them first, while their calls can still publish.
+        """
         self.registry.stopping = self.groups.stopping = True
         await self._timers.cancel()
         await self.retention.close()
