@@ -374,6 +374,7 @@ class ClaimNext(Operation["Claimed"]):
     bytes_max: the most payload bytes to claim. One message is claimed in any case.
     after: claim only messages that sort after this (due_ms, id).
     generation: becomes ``Message.generation`` of the claimed messages that have none.
+    is_early: also claim messages that are not due yet.
 
     Outcome: Claimed.
     """
@@ -385,6 +386,7 @@ class ClaimNext(Operation["Claimed"]):
     bytes_max: int = CLAIM_BYTES_MAX
     after: tuple[int, int] = (0, 0)
     generation: str = ""
+    is_early: bool = False
 
 
 class Claimed(NamedTuple):
@@ -454,12 +456,14 @@ class Reap(Operation["Reaped"]):
     attempt counts, so a message may become a dead letter.
 
     all_leases: end the running leases too. This is for a start, when all earlier workers are gone.
+    spares: in the queues whose names begin with this, the lapse is recorded but uses up no attempt.
     Outcome: Reaped.
     """
 
     now_ms: int
     limit: int
     all_leases: bool = False
+    spares: bytes | None = None
 
 
 class Reaped(NamedTuple):

@@ -17,6 +17,7 @@ from storage.api.errors import ClaimNotHeld, MessageDamaged, ReissueRefused
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
     FAILED_ATTEMPTS_KEPT,
+    FOREVER_MS,
     MOVES,
     SAID_BYTES_MAX,
     SESSIONS,
@@ -100,6 +101,12 @@ def _fail(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> Messag
     if 0 < row.attempts_max <= row.attempts:
         return _end(row, MessageEvent.EXHAUST, now_ms)
     return _move(row, MessageEvent.RETRY, due_ms=due_ms, until_ms=0)
+
+
+def _fail_uncounted(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> MessageRow:
+    """Return the row after a failure that is recorded, but uses up no attempt."""
+    failed = _attempted(row, now_ms, failure)
+    return _move(failed, MessageEvent.RETRY, attempts=row.attempts, due_ms=due_ms, until_ms=0)
 
 
 def _settled(row: MessageRow, now_ms: int, due_ms: int, failure: Failure) -> MessageRow:
@@ -234,7 +241,7 @@ def claim_next(tables: Tables, op: ClaimNext) -> Claimed:
         return Claimed(())
     after_ms, after_id = op.after
     start = U64.pack(queue.number) + U64_U64.pack(after_ms, after_id + 1)
-    stop = U64_U64.pack(queue.number, op.now_ms + 1)
+    stop = U64_U64.pack(queue.number, FOREVER_MS if op.is_early else op.now_ms + 1)
     keys = _keys(tables.txn, Space.OUTBOX_DUE, start, stop, op.limit)
     if not keys:
         return Claimed(())
@@ -307,8 +314,7 @@ def settle(tables: Tables, op: Settle) -> State:
     if op.is_counted or SETTLED_BY[op.failure] is not MessageEvent.RETRY:
         after = _settled(row, op.now_ms, due_ms, op.failure)
     else:
-        failed = _attempted(row, op.now_ms, op.failure)
-        after = _move(failed, MessageEvent.RETRY, attempts=row.attempts, due_ms=due_ms, until_ms=0)
+        after = _fail_uncounted(row, op.now_ms, due_ms, op.failure)
     if op.erase and after.state is State.DEAD:
         after = after._replace(has_body=0)
     _put_answered(tables, after, row, op.said)
@@ -336,7 +342,9 @@ def reap(tables: Tables, op: Reap) -> Reaped:
     keys = _keys(tables.txn, Space.OUTBOX_LEASE, b"", stop, op.limit)
     ids: dict[State, list[int]] = {State.WAITING: [], State.DEAD: []}
     for row in _rows(tables, Space.OUTBOX_LEASE, keys):
-        after = _fail(row, op.now_ms, row.due_ms, Failure.LAPSED)
+        is_spared = op.spares is not None and tables.queue(row.queue).name.startswith(op.spares)
+        fail = _fail_uncounted if is_spared else _fail
+        after = fail(row, op.now_ms, row.due_ms, Failure.LAPSED)
         tables.put(after, row)
         ids[after.state].append(row.id)
     return Reaped(tuple(ids[State.WAITING]), tuple(ids[State.DEAD]), len(keys) == op.limit)

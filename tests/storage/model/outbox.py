@@ -191,7 +191,7 @@ class OutboxModel:
         due = sorted(
             (message.due_ms, message.id, message)
             for message in self._messages(op.queue)
-            if message.state is State.WAITING and message.due_ms <= op.now_ms
+            if message.state is State.WAITING and (op.is_early or message.due_ms <= op.now_ms)
             if (message.due_ms, message.id) > op.after
         )[: op.limit]
         if not due:
@@ -269,7 +269,13 @@ class OutboxModel:
         )[: op.limit]
         ids: dict[State, list[int]] = {State.WAITING: [], State.DEAD: []}
         for _, _, message in lapsed:
-            state = self._fail(message, op.now_ms, message.due_ms, Failure.LAPSED)
+            if op.spares is not None and message.queue.startswith(op.spares):
+                state = State.WAITING
+                changes = _failed(message, op.now_ms, Failure.LAPSED)
+                del changes["attempts"]
+                self._change(message, state=state, until_ms=0, **changes)
+            else:
+                state = self._fail(message, op.now_ms, message.due_ms, Failure.LAPSED)
             ids[state].append(message.id)
         return Reaped(tuple(ids[State.WAITING]), tuple(ids[State.DEAD]), len(lapsed) == op.limit)
 

@@ -161,7 +161,16 @@ class Walk:
         after = pick([*[(0, 0)] * 8, *((one.due_ms, one.id) for one in self.messages[-3:])])
         generation = pick(["", "first", "second"])
         self.add(
-            ClaimNext(pick(QUEUES), self.now_ms, until_ms, limit, bytes_max, after, generation)
+            ClaimNext(
+                pick(QUEUES),
+                self.now_ms,
+                until_ms,
+                limit,
+                bytes_max,
+                after,
+                generation,
+                is_early=pick([False, False, True]),
+            )
         )
 
     def settle_all(self, pick: Pick) -> None:
@@ -201,7 +210,7 @@ class Walk:
         limit = pick([1, 2, 1000])
         queue = pick([b"", b"", b"never", *QUEUES])
         ops: list[Op] = [
-            *[Reap(self.now_ms, limit, all_leases=pick([False, False, True]))] * 2,
+            *[Reap(self.now_ms, limit, pick([False, False, True]), pick([None, *QUEUES]))] * 2,
             ExpireWaiting(self.now_ms, limit),
             *[Purge(done_ms, dead_ms, limit, queue, audit_ms)] * 2,
             Trim(pick([0, 1, 3]), pick([0, 20, 999]), pick([1, 5]), pick([20, 999]), limit),
