@@ -63,47 +63,66 @@ async def publish(  # noqa: PLR0913 - each is a key of the request
     )
     if len(content) > PAYLOAD_BYTES_MAX:
         raise OperationRefused(413, f"the payload exceeds {PAYLOAD_BYTES_MAX:,} bytes")
-    return await publish_message(
-        broker, topic, content, qos, retain=retain, expiry_s=expiry_s, properties=properties
-    )
+    message = checked_message(broker, topic, content, qos, retain, properties)
+    return await publish_message(broker, message, expiry_s)
 
 
-async def publish_message(
-    broker: Broker,
-    topic: str,
-    content: bytes,
-    qos: int,
-    *,
-    retain: bool,
-    expiry_s: float,
-    properties: bytes,
-) -> responses.Published:
-    """Check and publish a message, and wait for its commit. Raises OperationRefused."""
+def checked_message(
+    broker: Broker, topic: str, content: bytes, qos: int, retain: bool, properties: bytes
+) -> Entry:
+    """Return a message to publish. Raises OperationRefused."""
     name = _string(topic, "topic", check_topic)
     _check_limits(broker, name, len(content), len(properties), qos, retain=retain)
-    await _wait_for_capacity(broker)
-    # Nothing is awaited until the message is routed, so the checks remain valid.
-    audience = broker.router.audience(name)
-    assert audience is not None, "the limits of topics were checked"
-    if retain and not broker.retained.takes(name, content, properties):
-        raise OperationRefused(409, "max_retained_messages or max_retained_bytes is reached")
+    return Entry(0, name, content, qos, RETAINED if retain else 0, b"", 0, properties)
+
+
+async def publish_message(broker: Broker, message: Entry, expiry_s: float) -> responses.Published:
+    """Publish a checked message, and wait for its commit. Raises OperationRefused."""
     committer = broker.committer
-    has_subscribers, offset = not audience.is_empty, committer.last + 1
-    expires_ms = broker.clock.now_ms() + round(expiry_s * 1000) if expiry_s else 0
-    broker.metrics.published += 1
+    while not has_capacity(broker):
+        freed = asyncio.Event()
+        committer.when_has_capacity(freed.set)
+        await freed.wait()
+    # Nothing is awaited until the message is routed, so the checks remain valid.
     if (shared_log := broker.router.shared_log) is not None:
-        flags = RETAINED if retain else 0
-        await shared_log.publish(Entry(0, name, content, qos, flags, b"", expires_ms, properties))
+        await shared_log.publish(message._replace(expires_ms=_accept(broker, message, expiry_s)))
         return {"offset": 0, "has_subscribers": True}  # no shard knows the others' subscribers
-    is_stored = broker.router.publish(
-        name, content, qos, retain=retain, expires_ms=expires_ms, properties=properties
-    )
+    audience = broker.router.audience(message.topic)
+    assert audience is not None, "the limits of topics were checked"
+    has_subscribers, offset = not audience.is_empty, committer.last + 1
+    is_stored = route_message(broker, message, expiry_s)
     is_logged = audience.log and committer.last >= offset
-    if is_stored or is_logged or (qos and committer.confirm_ownership()):
+    if is_stored or is_logged or (message.qos and committer.confirm_ownership()):
         committed = asyncio.Event()
         committer.after(committed.set)
         await committed.wait()
     return {"offset": offset if is_logged else 0, "has_subscribers": has_subscribers}
+
+
+def route_message(broker: Broker, message: Entry, expiry_s: float) -> bool:
+    """Publish a checked message on a broker that has capacity, and is no shard.
+
+    Returns whether the open batch stores the message. Raises OperationRefused.
+    """
+    return broker.router.publish(
+        message.topic,
+        message.payload,
+        message.qos,
+        retain=message.flags == RETAINED,
+        expires_ms=_accept(broker, message, expiry_s),
+        properties=message.properties,
+    )
+
+
+def _accept(broker: Broker, message: Entry, expiry_s: float) -> int:
+    """Count a message as published, and return when it expires. Raises OperationRefused."""
+    is_retained = message.flags == RETAINED
+    if is_retained and not broker.retained.takes(
+        message.topic, message.payload, message.properties
+    ):
+        raise OperationRefused(409, "max_retained_messages or max_retained_bytes is reached")
+    broker.metrics.published += 1
+    return broker.clock.now_ms() + round(expiry_s * 1000) if expiry_s else 0
 
 
 def _check_limits(
@@ -124,21 +143,16 @@ def _check_limits(
         raise OperationRefused(413, "the message exceeds max_packet_bytes")
 
 
-async def _wait_for_capacity(broker: Broker) -> None:
-    """Wait while back pressure pauses publishers.
+def has_capacity(broker: Broker) -> bool:
+    """Return False while back pressure pauses publishers.
 
     Raises OperationRefused if the broker is stopping, cannot write, or has a nearly full disk.
     """
-    while True:
-        if broker.registry.stopping or not broker.is_writing:
-            raise OperationRefused(503, "the store cannot write; nothing was published")
-        if broker.committer.is_nearly_full:
-            raise OperationRefused(503, "the disk is nearly full; nothing was published")
-        if not broker.committer.must_wait():
-            return
-        has_capacity = asyncio.Event()
-        broker.committer.when_has_capacity(has_capacity.set)
-        await has_capacity.wait()
+    if broker.registry.stopping or not broker.is_writing:
+        raise OperationRefused(503, "the store cannot write; nothing was published")
+    if broker.committer.is_nearly_full:
+        raise OperationRefused(503, "the disk is nearly full; nothing was published")
+    return not broker.committer.must_wait()
 
 
 def encode_message_properties(

@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
+from broker_ext.inline.mistakes import CHAIN, Chain
 from storage.api import settle
+
+ABANDONED_MAX: Final = 32
+"""With this many threads of one handler still running after their timeout, a further timeout takes
+effect only when one of the threads has ended."""
+ABANDONED_LOOK_S: Final = 0.25
 
 _Result: TypeAlias = tuple[object, BaseException | None]
 """What a function has returned and raised. A future cannot carry StopIteration as its exception."""
 
 
 class FunctionCaller:
-    """Makes one call at a time. A plain ``def`` always runs in the same thread.
+    """Makes one call at a time. A plain ``def`` runs in the same thread until a timeout.
 
     The thread is a daemon and belongs to no executor, so a function that hangs delays neither other
     work nor the end of the process.
 
     name: the name of the thread.
+    abandoned: the threads whose calls have timed out. The callers of a handler share this set.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, abandoned: set[Thread]) -> None:
+        self.chain = Chain()
+        self._abandoned = abandoned
+        self._thread: Thread | None = None
         self._name = name
         self._calls: SimpleQueue[Callable[[], None] | None] | None = None
 
@@ -58,11 +68,34 @@ class FunctionCaller:
             return TypeError("the function has returned a generator, which nothing runs")
         return error
 
+    async def within(
+        self, timeout_s: float, call: Awaitable[BaseException | None]
+    ) -> BaseException | None:
+        """Await the result of ``call``, or return a TimeoutError.
+
+        A coroutine is cancelled. A thread cannot be interrupted, so the thread is left behind.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await call
+        except TimeoutError as expired:
+            error = TimeoutError(f"the call has not returned within {timeout_s:g} s")
+            error.__cause__ = expired.__cause__  # its traceback shows where a coroutine has hung
+        if self._thread is not None:
+            self._abandoned.add(self._thread)
+            self.close()
+        while True:
+            self._abandoned -= {thread for thread in self._abandoned if not thread.is_alive()}
+            if len(self._abandoned) <= ABANDONED_MAX:
+                return error
+            await asyncio.sleep(ABANDONED_LOOK_S)
+
     def _in_thread(self, call: Callable[[], object]) -> asyncio.Future[_Result]:
         if self._calls is None:
             calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-            Thread(target=_serve, args=(calls,), name=self._name, daemon=True).start()
-            self._calls = calls
+            thread = Thread(target=_serve, args=(calls, self.chain), name=self._name, daemon=True)
+            thread.start()
+            self._thread, self._calls = thread, calls
         future: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
         self._calls.put(partial(_run, call, future))
         return future
@@ -71,9 +104,11 @@ class FunctionCaller:
         """Let the thread end after its current call."""
         if self._calls is not None:
             self._calls.put(None)
+            self._thread = self._calls = None
 
 
-def _serve(calls: SimpleQueue[Callable[[], None] | None]) -> None:
+def _serve(calls: SimpleQueue[Callable[[], None] | None], chain: Chain) -> None:
+    CHAIN.set(chain)
     while (call := calls.get()) is not None:
         call()
 

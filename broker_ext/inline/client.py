@@ -4,8 +4,8 @@ A named subscription is an ordinary persistent session with the client id ``$inl
 client library, the client opens its session again if the broker ends the session, for example for a
 reset. The notice on the session's record then says what was lost (``history.resume``).
 
-Due retries are delivered only while the session has no backlog. A message that fails slowly, such
-as with a timeout, would otherwise take turns with the new messages, and hold them back.
+While the session has a backlog, a handler's due retries get a share of the time (``inline.share``).
+``subscribe`` gets reissued messages only while there is no backlog.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from broker_ext.inline.handlers import Handler
 from broker_ext.inline.message import InlineMessage
 from broker_ext.inline.peer import InlinePeer
 from broker_ext.inline.retries import Retries
+from broker_ext.inline.share import RetryShare
 from broker_ext.sessions.peer import DISCONNECTED, STORE, CloseReason
 from broker_ext.wire.home import INLINE
 from storage.api.errors import StoreUnavailable
@@ -65,13 +66,21 @@ class InlineClient:
         if name is not None:
             parts = sessions.registry.parts
             delays_ms = DAY_OF_RETRIES_MS if handler is None else handler.retry_delays_ms
-            self.retries = Retries(parts, self.client_id, delays_ms, self._changed)
+            sweeps = handler is not None and bool(handler.reject_on)
+            self.retries = Retries(parts, self.client_id, delays_ms, self._changed, sweeps=sweeps)
+        self.retry_share = RetryShare(1 if handler is None else handler.concurrency)
         self.peer = self._new_peer()
         self._error: Exception | None = None
         self._turn_ends_s = 0.0
 
     def _new_peer(self) -> InlinePeer:
-        return InlinePeer(self.sessions.registry, self._changed, self.retries, self._max_inflight)
+        return InlinePeer(
+            self.sessions.registry,
+            self._changed,
+            self.retries,
+            self._max_inflight,
+            is_handler=self._is_handler,
+        )
 
     def begin(self, *, insists: bool = False) -> None:
         """Begin to open the session. Raises RuntimeError if that is not possible now.
@@ -125,13 +134,15 @@ class InlineClient:
             self.report_loss()
             if retries is not None and (retries.count or retries.has_due):
                 is_full = retries.is_full
-                if (is_full or not self.peer.has_backlog) and (message := retries.take()):
+                has_turn = is_full or self.retry_share.has_turn or not self.peer.has_backlog
+                if has_turn and (message := retries.take()):
                     return message
                 if is_full:
                     await self._next_change()
                     continue
-            if (message := await self.peer.next_message()) is not None:
+            if (message := self.peer.take()) is not None:
                 return message
+            await self.peer.wait()
 
     def _ends_batch(self) -> bool:
         peer = self.peer
@@ -161,7 +172,7 @@ class InlineClient:
         while not (self.is_closed or registry.stopping):
             peer = self.peer = self._new_peer()
             try:
-                await peer.open(self.client_id, self._filters, keeps_unwanted=self._is_handler)
+                await peer.open(self.client_id, self._filters)
                 insists = True
                 self._changed.set()
                 await peer.run()

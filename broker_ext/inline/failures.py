@@ -2,6 +2,7 @@
 
 The text of an exception can contain the payload, as that of ``float(message.payload)`` does. So the
 log has only the exception's type and traceback (P13), and the text is stored with the message.
+A test's store is deleted with the test, so ``broker_ext.testing`` has the text logged.
 """
 
 from __future__ import annotations
@@ -9,13 +10,12 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from broker_ext.inline.errors import MessagesLost
-from broker_ext.inline.message import InlineMessage
-from broker_ext.inline.retries import Retries
 from broker_ext.metrics.events import text_of
-from broker_ext.metrics.problems import TOPIC_BYTES_MAX, ClientProblems, ProblemKind
+from broker_ext.metrics.problems import ClientProblems, ProblemKind
 from broker_ext.wire.home import INLINE
 from storage.api.outbox import SAID_BYTES_MAX
 from storage.system.clock import Clock
@@ -28,6 +28,19 @@ LINES_MAX: Final = 100
 """The most lines of all subscriptions in that time."""
 CAUSES_MAX: Final = 5
 """How many related exceptions a log line shows."""
+
+_tests: list[None] = []
+"""Has an item for each running block of ``logging_texts``."""
+
+
+@contextmanager
+def logging_texts() -> Iterator[None]:
+    """Also log the texts of exceptions during a ``with`` block. Only for tests."""
+    _tests.append(None)
+    try:
+        yield
+    finally:
+        _tests.pop()
 
 
 def exception_text(error: BaseException) -> bytes:
@@ -57,10 +70,11 @@ def _related(error: BaseException) -> Iterator[BaseException]:
 
 
 def _traceback(error: BaseException) -> str:
-    """Format the tracebacks of an exception and its causes, without their texts."""
+    """Format the tracebacks of an exception and its causes."""
     lines: list[str] = []
     for one in _related(error):
-        lines.append(f"{'Caused by ' if lines else ''}{type(one).__name__}:")
+        title = repr(exception_text(one).decode()) if _tests else type(one).__name__
+        lines.append(f"{'Caused by ' if lines else ''}{title}:")
         lines += "".join(traceback.format_tb(one.__traceback__)).splitlines()
     return "".join(f"\n  {line}" for line in lines)
 
@@ -114,54 +128,49 @@ class Failures:
         self._note(ProblemKind.HANDLER_FAILS, client_id, text)
 
     def call_failed(
-        self, client_id: bytes, message: InlineMessage, error: BaseException, *, is_kept: bool
-    ) -> str:
-        """Log an exception of a handler's function, and return a sentence for ``problems``.
-
-        is_kept: the message has moved to the outbox, because the function had not settled it.
-        """
-        kind, topic = type(error).__name__, message.topic[:TOPIC_BYTES_MAX]
+        self, client_id: bytes, topic: str, error: BaseException, consequence: str, level: int
+    ) -> None:
+        """Log an exception of a handler's function."""
+        kind = type(error).__name__
         if self._may_log(client_id, kind):
-            log.error(
+            log.log(
+                level,
                 "handler %r has raised %s for a message to %r; %s, and more errors of this type "
                 "are left out for a minute%s",
                 _name(client_id),
                 kind,
                 topic,
-                "the message and the exception's text move to the outbox (see `problems`)"
-                if is_kept
-                else "the message is not retried after its ack() or reject()",
+                consequence,
                 _traceback(error),
             )
-        return f"The handler has raised {kind} for a message to {topic!r}."
 
-    def handler_fails(
-        self, client_id: bytes, retries: Retries, sentences: list[str], *, is_new: bool
-    ) -> None:
-        """List a handler in ``problems``, with these sentences and the state of its retries."""
-        if retries.count:
-            waiting = (
-                f"{retries.count:,} messages await" if retries.count > 1 else "1 message awaits"
-            )
-            limit = ", which is the limit: new messages stay queued" if retries.is_full else ""
-            sentences = [*sentences, f"{waiting} a retry{limit}."]
-        if retries.exhausted:
-            sentences = [*sentences, f"Dead letters since the start: {retries.exhausted:,}."]
-        if retries.last_failed_id:
-            command = f"outbox show {retries.last_failed_id}"
-            sentences = [*sentences, f"`{command}` prints the text of the exception."]
-        self._note(ProblemKind.HANDLER_FAILS, client_id, " ".join(sentences), is_new=is_new)
-        if retries.is_full and self._may_log(client_id, "full"):
+    def ended_the_process(self, client_id: bytes, text: str) -> None:
+        """Log a message that is set aside, because its calls keep ending the process."""
+        log.error("handler %r: %s", _name(client_id), text)
+
+    def handler_fails(self, client_id: bytes, text: str, *, is_new: bool) -> None:
+        """List a handler whose calls have failed."""
+        self._note(ProblemKind.HANDLER_FAILS, client_id, text, is_new=is_new)
+
+    def retries_full(self, client_id: bytes, count: int) -> None:
+        """Log that a handler's retry queue is at its limit."""
+        if self._may_log(client_id, "full"):
             log.error(
                 "handler %r takes no new messages, because %d messages await a retry; "
                 "the new messages stay queued",
                 _name(client_id),
-                retries.count,
+                count,
             )
 
-    def handler_recovered(self, client_id: bytes) -> None:
-        """Stop listing a handler, because all its failed messages have succeeded."""
-        self._problems.clear(ProblemKind.HANDLER_FAILS, client_id)
+    def update(self, kind: ProblemKind, client_id: bytes, text: str | None) -> None:
+        """List and log a lasting problem of a handler. With None, the problem has ended."""
+        if text is None:
+            self._problems.clear(kind, client_id)
+            return
+        self._note(kind, client_id, text, is_new=False)
+        is_logged = kind is ProblemKind.HANDLER_WAITS  # with its exception
+        if not is_logged and self._may_log(client_id, kind):
+            log.warning("handler %r %s. %s", _name(client_id), kind.removeprefix("handler_"), text)
 
     def on_loss_failed(self, client_id: bytes, error: BaseException) -> None:
         """Report an exception of a handler's ``on_loss``."""
@@ -172,19 +181,6 @@ class Failures:
         if self._may_log(client_id, "unreadable"):
             log.error("handler %r cannot receive messages: %s", _name(client_id), error)
         self._note(ProblemKind.HANDLER_FAILS, client_id, f"The handler cannot receive: {error}.")
-
-    def hangs(self, client_id: bytes, running_s: float) -> None:
-        """Report for how long a handler's call has hung. With 0, the problem has ended."""
-        if not running_s:
-            self._problems.clear(ProblemKind.HANDLER_HANGS, client_id)
-            return
-        text = (
-            f"A call has not returned for {running_s // 60:,.0f} min. "
-            "Set a timeout for the function's database and network requests."
-        )
-        if self._may_log(client_id, "hangs"):
-            log.warning("handler %r hangs. %s", _name(client_id), text)
-        self._note(ProblemKind.HANDLER_HANGS, client_id, text, is_new=False)
 
     def interrupted(self, client_id: bytes, waited_s: float) -> None:
         """Report that a stop does not wait for a call any longer."""

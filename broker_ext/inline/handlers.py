@@ -18,6 +18,8 @@ HandlerFunction: TypeAlias = Callable[[InlineMessage], object]
 """An ``async def`` or a plain ``def`` that takes the message. The result is ignored."""
 LossFunction: TypeAlias = Callable[[MessagesLost], object]
 """An ``async def`` or a plain ``def`` that is told of a 409 or 410."""
+ExceptionTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
+"""An exception class or a tuple of such classes, as after ``except``."""
 
 CONCURRENCY_MAX: Final = 1000
 RETRIES_MAX: Final = 10_000
@@ -31,6 +33,7 @@ class Handler:
     ``DurableSessionPlugin.handler`` explains the fields. Raises TypeError or ValueError.
 
     retry_delays_ms: the value of ``retry``, or its default.
+    timeout_s: the value of ``timeout`` in seconds.
     """
 
     name: str
@@ -39,7 +42,12 @@ class Handler:
     retry: Sequence[float | str] | None = None
     concurrency: int = 1
     on_loss: LossFunction | None = None
+    reject_on: ExceptionTypes = ()
+    wait_on: ExceptionTypes = ()
+    timeout: float | str | None = None
+    by_topic: bool = False
     retry_delays_ms: tuple[int, ...] = field(init=False)
+    timeout_s: float | None = field(init=False)
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -51,6 +59,10 @@ class Handler:
             read_values({"concurrency": int}, {"concurrency": self.concurrency})
             check_number("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
             object.__setattr__(self, "retry_delays_ms", _delays_ms(self.retry))
+            _check_exceptions("reject_on", self.reject_on)
+            _check_exceptions("wait_on", self.wait_on)
+            object.__setattr__(self, "timeout_s", _timeout_s(self.timeout))
+            read_values({"by_topic": bool}, {"by_topic": self.by_topic})
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
             raise kind(f"handler {self.name!r}: {error}") from None
@@ -90,6 +102,23 @@ def _check_function(role: str, function: Callable[..., object]) -> None:
         signature.bind(None)
     except TypeError:
         raise TypeError(f"{role} must take exactly one argument") from None
+
+
+def _check_exceptions(argument: str, types: object) -> None:
+    for one in types if isinstance(types, tuple) else (types,):
+        if not (isinstance(one, type) and issubclass(one, BaseException)):
+            raise TypeError(
+                f"{argument} is {types!r}; it must be an exception class or a tuple of classes, "
+                "such as (ValueError, KeyError)"
+            )
+
+
+def _timeout_s(timeout: float | str | None) -> float | None:
+    if timeout is None:
+        return None
+    timeout_s: float = read_values({"timeout": Seconds}, {"timeout": timeout})["timeout"]
+    check_number("timeout", timeout_s, 0.001, DELAY_S_MAX, Seconds)
+    return timeout_s
 
 
 def _delays_ms(retry: Sequence[float | str] | None) -> tuple[int, ...]:

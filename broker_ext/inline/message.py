@@ -8,17 +8,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import cached_property
-from typing import Self, TypeAlias
+from typing import Final, Self, TypeAlias
 
-from broker_ext.history.arrival import arrival_date
+from broker_ext.delivery.ledger import InFlightMessage
+from broker_ext.history.arrival import arrival_date, arrived_ms
 from broker_ext.wire import Properties, Property, read_forwarded
 from storage.api import Entry
-from storage.api.outbox import Failure
+from storage.api.outbox import Failure, Message
 from storage.system.timeline import Timeline
 
 Settlement: TypeAlias = Callable[["InlineMessage", Entry, Failure, bytes], None]
 """Stores the result of a delivery. Gets the message, its entry, why the program has failed (or
 NONE), and the exception's text. Is called in the event loop, at most once for each message."""
+
+_SUCCESS: Final = Failure.NONE  # Python 3.11 is slow to look up a member of an enum
 
 
 class InlineMessage:
@@ -33,6 +36,10 @@ class InlineMessage:
     qos: 0 if the message was published with QoS 0. Otherwise 1, which means at least once.
     retain: whether this is a retained message, which is delivered because a filter is new.
     dup: whether the program may have received the message before.
+    publisher: the client id of the publisher, or "" for the program, the admin API and the broker.
+    sequence: a 64-bit integer that is larger for a message that arrived later, also across retries
+        and restarts. Compare the number before you overwrite a current value. The numbers have
+        gaps, and do not replace ``id``.
     """
 
     def __init__(
@@ -45,7 +52,8 @@ class InlineMessage:
         *,
         retain: bool,
         dup: bool,
-        is_retry: bool = False,
+        sequence: int = 0,
+        stored: InFlightMessage | Message | None = None,
     ) -> None:
         self.id = message_id
         self.topic = entry.topic.decode()
@@ -53,7 +61,10 @@ class InlineMessage:
         self.qos = 1 if entry.qos else 0
         self.retain = retain
         self.dup = dup
-        self._is_retry = is_retry
+        self.publisher = entry.origin.decode(errors="replace")
+        self.sequence = sequence
+        self._stored = stored
+        self._result: Failure | None = None
         self._entry = entry
         self._timeline = timeline
         self._loop = loop
@@ -66,7 +77,7 @@ class InlineMessage:
 
     def __getstate__(self) -> dict[str, object]:
         """Let ``pickle`` and ``deepcopy`` make a copy, which cannot acknowledge the message."""
-        return self.__dict__ | {"_loop": None, "_settlement": None}
+        return self.__dict__ | {"_loop": None, "_settlement": None, "_stored": None}
 
     def __copy__(self) -> Self:
         """Return a copy that can acknowledge the message."""
@@ -80,7 +91,7 @@ class InlineMessage:
         You may acknowledge in any order, and from any thread. The call does nothing for a message
         that is acknowledged or rejected already, or after the subscription was closed.
         """
-        self._settle(Failure.NONE, b"")
+        self._settle(_SUCCESS, b"")
 
     def reject(self) -> None:
         """Make the message a dead letter, for example because its payload is invalid.
@@ -94,6 +105,7 @@ class InlineMessage:
         settlement, self._settlement = self._settlement, None
         if settlement is None:
             return
+        self._result = failure
         if threading.get_ident() == self._thread:
             settlement(self, self._entry, failure, said)
             return
@@ -104,7 +116,8 @@ class InlineMessage:
     def time(self) -> datetime:
         """When the message arrived at the broker, in UTC, to about a second.
 
-        If ``retain`` is true, this is the time of delivery instead.
+        If ``retain`` is true, this is the time of delivery instead. Messages that arrive together
+        share a time, so use ``sequence`` to tell which message is newer.
         """
         return arrival_date(self._entry, self._timeline)
 
@@ -139,16 +152,29 @@ class InlineMessage:
         return read_forwarded(self._entry.properties) or Properties(())
 
 
+# The following functions are not methods, because they are not for users.
+
+
+def stored_as(message: InlineMessage) -> InFlightMessage | Message | None:
+    """Return the delivery of a redelivered message, or the outbox message of a retry."""
+    return message._stored  # noqa: SLF001
+
+
 def is_retry(message: InlineMessage) -> bool:
     """Return whether a message comes from the outbox, and not from the session."""
-    return message._is_retry  # noqa: SLF001 - not for users
+    return isinstance(stored_as(message), Message)
 
 
-def fail(message: InlineMessage, said: bytes) -> bool:
-    """Have a message retried. Returns False if the program has acknowledged or rejected it.
+def arrival_ms(message: InlineMessage) -> int:
+    """Return the time of arrival in broker time."""
+    return arrived_ms(message._entry)  # noqa: SLF001
 
-    said: the text to store with the message.
-    """
-    is_unsettled = message._settlement is not None  # noqa: SLF001 - not for users
-    message._settle(Failure.UNEXPECTED, said)  # noqa: SLF001
-    return is_unsettled
+
+def result_of(message: InlineMessage) -> Failure | None:
+    """Return how a message was settled, or None if the message is not settled."""
+    return message._result  # noqa: SLF001
+
+
+def fail(message: InlineMessage, failure: Failure, said: bytes) -> None:
+    """Move a message to the outbox, with the text of its exception."""
+    message._settle(failure, said)  # noqa: SLF001

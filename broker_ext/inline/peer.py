@@ -15,13 +15,16 @@ from itertools import count
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
+from broker_ext.delivery.ledger import InFlightMessage
 from broker_ext.history.arrival import arrived_ms, dated
 from broker_ext.history.record import Record
 from broker_ext.inline.filters import FilterChange
 from broker_ext.inline.message import InlineMessage
 from broker_ext.inline.retries import Retries
+from broker_ext.inline.sequence import Sequencer
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.connect import Registry
+from broker_ext.sessions.dated import DatedSubscriber
 from broker_ext.sessions.local_peer import LocalPeer
 from broker_ext.sessions.peer import STORE, CloseReason
 from broker_ext.sessions.session import Session
@@ -56,20 +59,30 @@ class InlinePeer(LocalPeer):
     retries: takes the messages that the program fails on or rejects. None for a temporary
         subscription, whose session is transient and whose messages need no acknowledgement.
     max_inflight: how many messages may be unacknowledged.
+    is_handler: a handler reads the session, and not ``subscribe``.
+    is_held_up: see ``hold_up``.
     """
 
     version = 5
     awaiting: Final = False
 
     def __init__(
-        self, registry: Registry, changed: asyncio.Event, retries: Retries | None, max_inflight: int
+        self,
+        registry: Registry,
+        changed: asyncio.Event,
+        retries: Retries | None,
+        max_inflight: int,
+        *,
+        is_handler: bool,
     ) -> None:
         self.receive_maximum = max_inflight
         self.session: Session | None = None
         self.ended: CloseReason | None = None
         self.since_ms = 0
         self.is_open = False
+        self.is_held_up = False
         self.session_present = False
+        self._is_handler = is_handler
         self._registry = registry
         self._committer = registry.committer
         self._changed = changed
@@ -77,6 +90,7 @@ class InlinePeer(LocalPeer):
         self._loop = asyncio.get_running_loop()
         self._retries = retries
         self._filters: FilterChange
+        self._sequencer: Sequencer
         self._record: Record | None = None
         self._generation = ""
         self._numbers = count(1)
@@ -89,15 +103,12 @@ class InlinePeer(LocalPeer):
 
     # ------------------------------------------------------------------- for the subscription
 
-    async def open(self, client_id: bytes, filters: list[bytes], *, keeps_unwanted: bool) -> None:
-        """Resume or create the session, and store its filters. Raises StoreError.
-
-        keeps_unwanted: see ``FilterChange``.
-        """
+    async def open(self, client_id: bytes, filters: list[bytes]) -> None:
+        """Resume or create the session, and store its filters. Raises StoreError."""
         await self._registry.connect(self, Connect(self.version, client_id, self._retries is None))
         if self.session is None:
             raise StoreUnavailable(f"the session cannot be opened: {self._refusal}")
-        self._filters = FilterChange(self.session, filters, keeps_unwanted=keeps_unwanted)
+        self._filters = FilterChange(self.session, filters, keeps_unwanted=self._is_handler)
         await self._filters.begin()
         if self._retries is not None:
             await self._retries.load()
@@ -146,10 +157,25 @@ class InlinePeer(LocalPeer):
     @property
     def has_backlog(self) -> bool:
         """Whether messages wait for the program, apart from those that await their commit."""
-        assert self.session is not None
+        if self.session is None:
+            return False
         subscriber = self.session.subscriber
         ready = subscriber.window.ready
         return bool(self._received or not subscriber.cursor.live or (ready and ready[0].is_due))
+
+    @property
+    def next_arrival_ms(self) -> int:
+        """When the next message arrived, or 0 if that message is not in memory."""
+        ready = None if self.session is None else self.session.subscriber.window.ready
+        entry = ready[0].entry if ready else None
+        return 0 if entry is None else arrived_ms(entry)
+
+    def hold_up(self, is_held_up: bool) -> None:
+        """Say whether the program takes hardly any messages, so that QoS 0 has to wait on disk."""
+        if self.session is not None and is_held_up != self.is_held_up:
+            self.is_held_up = is_held_up
+            assert isinstance(self.session.subscriber, DatedSubscriber)
+            self.session.subscriber.hold_up(is_held_up)
 
     @property
     def is_window_full(self) -> bool:
@@ -158,58 +184,74 @@ class InlinePeer(LocalPeer):
         window = self.session.subscriber.window
         return window.sent >= window.size and not self._received
 
-    async def next_message(self) -> InlineMessage | None:
-        """Wait for a message. Returns None if the caller has to check the session and ask again.
+    async def wait(self) -> None:
+        """Wait until ``take`` may have a message, or the caller has to check the session.
 
         A cancellation loses no message. Raises StoreError, and RuntimeError for a forgotten ack.
         """
+        assert self.session is not None
+        if self._received:
+            if not arrived_ms(self._received[0].entry):
+                await self._date_first()
+            return
+        self._waiting_tasks += 1
+        try:
+            self.session.subscriber.send_more()
+            if not self._received:
+                await self._wait(self.session)
+        finally:
+            self._waiting_tasks -= 1
+
+    def take(self) -> InlineMessage | None:
+        """Return the next message. After None, call ``wait``."""
         session = self.session
         assert session is not None
-        if not self._received:
+        if not self._received and session.subscriber.window.ready:
             self._waiting_tasks += 1
-            try:
-                session.subscriber.send_more()
-                if not self._received:
-                    await self._wait(session)
-                    return None
-            finally:
-                self._waiting_tasks -= 1
-        if self.is_notice_due():
+            session.subscriber.send_more()
+            self._waiting_tasks -= 1
+        if not self._received or self.is_notice_due():
             return None
-        if not arrived_ms(self._received[0].entry):
-            await self._date_first()
+        if not (time_ms := arrived_ms(self._received[0].entry)):
             return None
         entry, packet_id, dup, retain = self._received.popleft()
+        inflight = session.subscriber.window.inflights.get(packet_id)
         filters = self._filters
         is_unwanted = (dup or filters.has_removed) and not filters.wants(entry.topic)
         if is_unwanted and not filters.keeps_unwanted:
-            if inflight := session.subscriber.window.inflights.get(packet_id):
+            if inflight is not None:
                 session.subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
             return None
+        if retain:
+            sequence = self._sequencer.next_retained()
+        else:
+            stored_ms = self._committer.cached_ms(entry.offset)
+            sequence = self._sequencer.next(stored_ms or time_ms, entry.offset)
         message = InlineMessage(
-            self._message_id(session, packet_id),
+            self._message_id(session, inflight),
             entry,
             self._committer.timeline,
             self._loop,
             partial(self._settle, session, packet_id),
             retain=retain,
             dup=dup,
+            sequence=sequence,
+            stored=inflight if dup else None,
         )
         if is_unwanted:
             message.reject()
             return None
         if self._retries is None:
             message.ack()
-        elif packet_id:
+        elif packet_id and not self._is_handler:
             self._possible_acks.add(message)
         return message
 
-    def _message_id(self, session: Session, packet_id: int) -> str:
+    def _message_id(self, session: Session, inflight: InFlightMessage | None) -> str:
         """Return a text that no other message has, and that a redelivery has again.
 
         The id includes the generation, because a restored store gives its offsets to new messages.
         """
-        inflight = session.subscriber.window.inflights.get(packet_id)
         if inflight is None or not session.durable:  # the message is never delivered again
             return f"{session.incarnation.hex()}-{next(self._numbers)}"
         if inflight.state & RETAINED_COPY:  # each record numbers its own copies
@@ -225,7 +267,7 @@ class InlinePeer(LocalPeer):
         if window.sent < window.size and self._has_sent_everything() and not has_retries:
             await self._changed.wait()
             return
-        if window.sent >= window.size:
+        if window.sent >= window.size and not self._is_handler:
             self._ack_deadline = self._ack_deadline or self._loop.time() + ACK_TIMEOUT_S
             if self._loop.time() > self._ack_deadline:
                 self._report_full_window(session)
@@ -273,14 +315,15 @@ class InlinePeer(LocalPeer):
         if not packet_id or self.ended is not None:
             return
         window, outcomes = session.subscriber.window, session.client.outcomes
-        if failure is Failure.REJECTED:
+        if failure and failure is Failure.REJECTED:
             refusal = Puback(packet_id, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
             outcomes.acknowledged(session.client_id, window, refusal)
         elif outcomes.receipts is not None:
             outcomes.acknowledged(session.client_id, window, Puback(packet_id))
         window.puback(packet_id)
-        self._possible_acks.discard(message)
-        self._ack_deadline = None
+        if not self._is_handler:
+            self._possible_acks.discard(message)
+            self._ack_deadline = None
         self._changed.set()
 
     # ------------------------------------------------------------------------ for the session
@@ -301,6 +344,9 @@ class InlinePeer(LocalPeer):
         self._record = self.session.record
         self._generation = self._registry.parts.history.generation
         self.session.connack_watch = None  # ``take_notice`` clears the notice instead
+        self._sequencer = Sequencer(self._committer.last)
+        if self._is_handler:  # ``inline.crashes`` counts the attempts instead
+            self.session.subscriber.sender.attempts_max = 0
         self.session_present = session_present
         self.since_ms = self._committer.clock.now_ms()
 

@@ -2,10 +2,12 @@
 
 A message that a handler fails on leaves the session, so that newer messages can continue. The queue
 has the session's client id as its name. Its due messages, which include reissued dead letters, are
-claimed for as long as the subscription is open. After a crash, the next start ends those leases.
+claimed for as long as the subscription is open. After a crash, the next start ends those leases,
+without counting an attempt.
 
-The outbox keeps only the entry of a message across a reissue. So the message's time of arrival and
-its id are stored in ``Entry.origin``, for which an inline subscription has no other use.
+A full queue stops the handler until its retries are due, which can take an hour. If the program was
+restarted with ``reject_on``, the queue is therefore *swept* while it is full: each message is tried
+once ahead of its time. A failure of that call changes nothing.
 """
 
 from __future__ import annotations
@@ -13,10 +15,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from broker_ext.history.arrival import arrived_ms, dated
+from broker_ext.inline.envelope import RetryEnvelope
 from broker_ext.inline.message import InlineMessage
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import BrokerParts
@@ -47,7 +51,7 @@ one bad message each second stays below this limit with the default delays."""
 RETRYING_BYTES_MIN: Final = 16 << 20
 """Those messages are also limited to ``max_dead_bytes``, but not to less than this size."""
 CLAIM_MAX: Final = 32
-"""How many messages are claimed together. A crash counts as an attempt for each of them."""
+"""How many messages are claimed together."""
 
 
 def queue_of(client_id: bytes) -> bytes:
@@ -63,6 +67,9 @@ class Retries:
 
     delays_ms: the delays after the first, second and later failed attempts.
     changed: is set when ``take`` may have a message, or ``is_full`` may have become false.
+    sweeps: a full queue is swept.
+    rejected: how many messages were rejected since the opening.
+    last_rejected_id: the outbox id of the newest of those dead letters, or 0.
     exhausted: how many messages have failed their last attempt since the opening.
     last_failed_id: the outbox id of the message whose failure was stored last, or 0.
     """
@@ -73,11 +80,15 @@ class Retries:
         client_id: bytes,
         delays_ms: tuple[int, ...],
         changed: asyncio.Event,
+        *,
+        sweeps: bool,
     ) -> None:
         self.queue = queue_of(client_id)
         self.exhausted = self.last_failed_id = 0
+        self.rejected = self.last_rejected_id = 0
         self._committer = parts.router.committer
         self._metrics = parts.router.metrics
+        self._remember = partial(parts.outcomes.remember, client_id)
         self._bytes_max = max(parts.settings.max_dead_bytes, RETRYING_BYTES_MIN)
         self._attempts_max = len(delays_ms) + 1
         # A message that was enqueued under an earlier schedule may have more attempts.
@@ -90,6 +101,9 @@ class Retries:
         self._has_changed = False
         """Whether ``_live`` may be ahead of the counts that the next ``look`` gets."""
         self._is_due = self._is_claiming = self._is_closed = False
+        # A cluster node of release 0.7.0 would refuse ``ClaimNext.is_early``.
+        self._swept = (0, 0) if sweeps and not self._committer.is_replicated else None
+        """The due time and id of the last message that was swept, or None after the sweep."""
         self._untaken: deque[Message] = deque()
         self._leased: dict[int, Message] = {}
         """The claimed messages that are not settled, taken or not, by their ids."""
@@ -98,6 +112,8 @@ class Retries:
         """Count the messages that an earlier use of the name has left. Raises StoreError."""
         stored = await self._committer.store.outbox.waiting(self.queue)
         self._live = Amount(stored.new + stored.retries, stored.new_bytes + stored.retry_bytes)
+        if not self.is_full:
+            self._swept = None
 
     @property
     def count(self) -> int:
@@ -112,7 +128,11 @@ class Retries:
     @property
     def has_due(self) -> bool:
         """Whether messages are due that ``take`` has not returned."""
-        return self._is_due or self._is_claiming or bool(self._untaken)
+        return self._is_due or self._is_claiming or bool(self._untaken) or self._is_sweeping
+
+    @property
+    def _is_sweeping(self) -> bool:
+        return self._swept is not None and self.is_full
 
     def look(self, queue: Backlog) -> None:
         """Compare with the stored queue, in which messages become due, expire or are reissued."""
@@ -135,10 +155,10 @@ class Retries:
             self._metrics.drop(DropReason.SLOW_CLIENT)
             return
         now_ms = committer.clock.now_ms()
-        body = entry._replace(
-            flags=RETAINED if message.retain else 0,
-            origin=b"%d %s" % (arrived_ms(entry), message.id.encode()),
-        )
+        envelope = RetryEnvelope(message.id, arrived_ms(entry), message.sequence, message.publisher)
+        body = entry._replace(flags=0, origin=envelope.encode())
+        if message.retain:  # the offset of a retained copy is no offset of the history
+            body = body._replace(offset=0, flags=RETAINED)
         op = Enqueue(
             self.queue,
             body,
@@ -151,18 +171,27 @@ class Retries:
         committer.reserve(body.size)
         self._submit(op, partial(self._added, failure, body.size), Wait.INTERVAL)
         if failure is Failure.REJECTED:
-            return
-        if self._attempts_max == 1:
-            self._count_exhausted()
+            self.rejected += 1
+            if not entry.qos:  # the session counts the other messages
+                self._metrics.drop(DropReason.REJECTED)
+        elif self._attempts_max == 1:
+            self._count_exhausted(body.offset)
         else:
             self._live.add(body.size)
 
     def _added(self, failure: Failure, size: int, outcome: Outcome) -> None:
         self._committer.release(size)
-        if isinstance(outcome, Enqueued) and failure is not Failure.REJECTED:
-            self.last_failed_id = outcome.id
+        if isinstance(outcome, Enqueued):
+            self._note_id(failure, outcome.id)
 
-    def _count_exhausted(self) -> None:
+    def _note_id(self, failure: Failure, message_id: int) -> None:
+        if failure is Failure.REJECTED:
+            self.last_rejected_id = message_id
+        elif failure:
+            self.last_failed_id = message_id
+
+    def _count_exhausted(self, offset: int) -> None:
+        self._remember(offset, "sink_failed")
         self.exhausted += 1
         self._metrics.drop(DropReason.SINK_FAILED)
 
@@ -186,31 +215,40 @@ class Retries:
         claimed = self._untaken.popleft()
         body = claimed.message
         assert body is not None, "a claimed message has its body"
-        time_ms, _, message_id = body.origin.partition(b" ")
+        envelope = RetryEnvelope.of(claimed)
         return InlineMessage(
-            message_id.decode(errors="replace"),
-            dated(body, int(time_ms) if time_ms.isdigit() else claimed.created_ms),
+            envelope.id,
+            dated(body._replace(origin=envelope.publisher.encode()), envelope.arrived_ms),
             self._committer.timeline,
             self._loop,
             partial(self._settle, claimed),
             retain=body.flags & RETAINED != 0,
             dup=True,
-            is_retry=True,
+            sequence=envelope.sequence,
+            stored=claimed,
         )
 
     def _claim(self) -> None:
-        if self._is_due and not self._is_claiming:
-            self._is_due, self._is_claiming = False, True
-            op = ClaimNext(self.queue, self._committer.clock.now_ms(), FOREVER_MS, CLAIM_MAX)
-            self._committer.submit(op, self._claimed, retry=False)
+        if self._is_claiming or not self.has_due:
+            return
+        op = ClaimNext(self.queue, self._committer.clock.now_ms(), FOREVER_MS, CLAIM_MAX)
+        if not self._is_due and self._swept is not None:
+            op = replace(op, after=self._swept, is_early=True)
+        self._is_due, self._is_claiming = False, True
+        self._committer.submit(op, partial(self._claimed, op), retry=False)
 
-    def _claimed(self, outcome: Outcome) -> None:
+    def _claimed(self, op: ClaimNext, outcome: Outcome) -> None:
         self._is_claiming = False
         if not isinstance(outcome, Claimed):
             return  # the committer has logged the error, and the next ``look`` tries again
         self._metrics.drop(DropReason.EXPIRED, len(outcome.expired))
         self._metrics.drop(DropReason.DAMAGED, len(outcome.unreadable))
-        self._is_due |= outcome.more
+        if not op.is_early:
+            self._is_due |= outcome.more
+        elif not outcome.more:
+            self._swept = None
+        elif outcome.messages:
+            self._swept = outcome.messages[-1].due_ms, outcome.messages[-1].id
         self._untaken += outcome.messages
         self._leased |= {one.id: one for one in outcome.messages}
         if self._is_closed:
@@ -220,28 +258,39 @@ class Retries:
     def _settle(
         self, claimed: Message, _message: InlineMessage, entry: Entry, failure: Failure, said: bytes
     ) -> None:
-        if self._leased.pop(claimed.id, None) is None:
-            return  # the subscription is closed
-        if failure is Failure.UNEXPECTED:
-            self.last_failed_id = claimed.id
+        if self._leased.get(claimed.id) is not claimed:
+            return  # the message was released
+        self._note_id(failure, claimed.id)
         now_ms = self._committer.clock.now_ms()
+        if failure is Failure.UNEXPECTED and claimed.due_ms > now_ms:  # the message was swept
+            self.release(claimed)
+            return
+        del self._leased[claimed.id]
         due_ms = self._schedule.due_ms(claimed.attempts, now_ms)
         op = Settle(claimed.credential, now_ms, failure, due_ms, said)
-        self._submit(op, partial(self._settled, failure, entry.size), Wait.SETTLEMENT)
+        self._submit(
+            op, partial(self._settled, failure, claimed.offset, entry.size), Wait.SETTLEMENT
+        )
 
-    def _settled(self, failure: Failure, size: int, outcome: Outcome) -> None:
+    def _settled(self, failure: Failure, offset: int, size: int, outcome: Outcome) -> None:
         if outcome is State.DEAD and failure is Failure.REJECTED:
+            self.rejected += 1
+            self._remember(offset, "rejected")
             self._metrics.drop(DropReason.REJECTED)
         elif outcome is State.DEAD:
-            self._count_exhausted()
+            self._count_exhausted(offset)
         if isinstance(outcome, State) and outcome not in LIVE:
             self._live.remove(size)
             self._changed.set()
 
-    def close(self) -> None:
-        """Return the claimed messages to the queue, without counting an attempt."""
-        self._is_closed = True
-        for claimed in self._leased.values():
+    def release(self, claimed: Message) -> None:
+        """Return a claimed message to its place in the queue, without counting an attempt."""
+        if self._leased.pop(claimed.id, None) is not None:
             self._committer.submit(Release(claimed.credential, self._committer.clock.now_ms()))
-        self._leased.clear()
+
+    def close(self) -> None:
+        """Release all claimed messages."""
+        self._is_closed = True
+        for claimed in list(self._leased.values()):
+            self.release(claimed)
         self._untaken.clear()

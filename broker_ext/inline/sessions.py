@@ -12,6 +12,7 @@ from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.inline.client import InlineClient
 from broker_ext.inline.failures import Failures
 from broker_ext.inline.handlers import Handler
+from broker_ext.inline.mistakes import Feedback, warn_of_idle_filters
 from broker_ext.inline.runner import HandlerRunner
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.inline.unopened import UnopenedSubscriptions
@@ -51,6 +52,7 @@ class InlineSessions:
     open: the clients of the open subscriptions, including those of handlers, by client id.
     handlers: the handlers, by client id.
     tasks: the tasks that keep the sessions open.
+    suspects: see ``CrashMarks``.
     """
 
     def __init__(self, registry: Registry) -> None:
@@ -59,6 +61,8 @@ class InlineSessions:
         self.handlers: dict[bytes, HandlerRunner] = {}
         self.tasks = Tasks()
         self.failures = Failures(registry.parts.problems, registry.committer.clock)
+        self.feedback = Feedback()
+        self.suspects = asyncio.Lock()
         self.unopened = UnopenedSubscriptions(registry)
         self._runs_handlers = False
 
@@ -87,6 +91,7 @@ class InlineSessions:
         filters = checked_filters(settings, handler.name, handler.filters)
         if not self.registry.is_home(INLINE):
             return
+        warn_of_idle_filters(handler, settings)
         max_inflight = max(settings.max_inflight, 2 * handler.concurrency)
         client = InlineClient(self, handler.name, filters, max_inflight, handler)
         client.begin(insists=self._runs_handlers)

@@ -62,6 +62,12 @@ class ProblemKind(StrEnum):
     """A handler has raised an exception, or an exception has ended an inline subscription."""
     HANDLER_HANGS = "handler_hangs"
     """A call of a handler does not return."""
+    HANDLER_WAITS = "handler_waits"
+    """A handler repeats a call that has raised an exception of ``wait_on``."""
+    HANDLER_REJECTS = "handler_rejects"
+    """A handler rejects most of its messages."""
+    HANDLER_LAGS = "handler_lags"
+    """Messages wait for a handler for more than a minute."""
     NOT_OPENED = "not_opened"
     """The session of a handler or inline subscription has a backlog that no code reads."""
     LOCKED_OUT = "locked_out"
@@ -99,6 +105,9 @@ INLINE_KINDS: Final = (
     ProblemKind.HANDLER_GAP,
     ProblemKind.HANDLER_FAILS,
     ProblemKind.HANDLER_HANGS,
+    ProblemKind.HANDLER_WAITS,
+    ProblemKind.HANDLER_REJECTS,
+    ProblemKind.HANDLER_LAGS,
     ProblemKind.NOT_OPENED,
 )
 """The problems of the program that embeds the broker. ``broker_ext.inline`` provides their text."""

@@ -37,7 +37,13 @@ from broker_ext.config.protections import remember_protections, review_options
 from broker_ext.config.settings import Settings, read_settings
 from broker_ext.config.yaml_file import read_config
 from broker_ext.history.subscription import History
-from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, check_name
+from broker_ext.inline.handlers import (
+    ExceptionTypes,
+    Handler,
+    HandlerFunction,
+    LossFunction,
+    check_name,
+)
 from broker_ext.inline.sessions import checked_filters
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.metrics.events import Events
@@ -174,6 +180,10 @@ class DurableSessionPlugin(BasePlugin[Any]):
         retry: Sequence[float | str] | None = None,
         concurrency: int = 1,
         on_loss: LossFunction | None = None,
+        reject_on: ExceptionTypes = (),
+        wait_on: ExceptionTypes = (),
+        timeout: float | str | None = None,
+        by_topic: bool = False,
     ) -> Callable[[Function], Function]:
         """Return a decorator that has a function called for each message of a durable subscription.
 
@@ -188,14 +198,21 @@ class DurableSessionPlugin(BasePlugin[Any]):
         filters: the topic filters. They replace the filters of the last use of this name.
         retry: the delay before each retry, as seconds or as a text such as "5m". After the last
             retry, the message becomes a dead letter. By default, the retries take about a day.
-        concurrency: how many calls may run at the same time. Only 1 keeps the order.
+        concurrency: how many calls may run at the same time. Only 1 keeps the whole order.
         on_loss: is called with ``MessagesLost`` after a 409 or 410. The handler then continues.
+        reject_on: the exceptions that mean a bad message, which becomes a dead letter at once.
+        wait_on: the exceptions that mean an outage. The call is repeated until it succeeds, and
+            newer messages wait. An exception that matches both arguments counts as an outage.
+        timeout: the time after which a call counts as having raised TimeoutError. An ``async def``
+            is cancelled. A plain ``def`` cannot be, so later calls get a new thread.
+        by_topic: the calls for one topic run one after the other, in order.
 
         Raises TypeError or ValueError for an invalid argument, or for a name that is in use.
         """
 
         def add(function: Function) -> Function:
-            self.add_handler(Handler(name, filters, function, retry, concurrency, on_loss))
+            options = retry, concurrency, on_loss, reject_on, wait_on, timeout, by_topic
+            self.add_handler(Handler(name, filters, function, *options))
             return function
 
         check_name(name)
@@ -251,6 +268,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
         response_topic: str | None = None,
         correlation_data: bytes | None = None,
         user_properties: Mapping[str, str] | Iterable[tuple[str, str]] = (),
+        wait: bool = True,
     ) -> None:
         """Publish a message, and return when it is stored for all persistent subscribers.
 
@@ -258,6 +276,9 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
         payload: a string is encoded as UTF-8.
         expiry: the seconds after which the message is no longer delivered.
+        wait: with False, return before the commit, unless the store is behind or this is a shard.
+            A crash can then lose the message. But a later acknowledgement is never stored without
+            the message, so a handler is called again, and publishes again.
 
         Raises:
             ValueError: the message is invalid, exceeds a limit, or its topic begins with ``$``.
@@ -276,6 +297,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
             response_topic=response_topic,
             correlation_data=correlation_data,
             user_properties=user_properties,
+            wait=wait,
         )
 
     def clients(self) -> dict[str, ConnectedClient]:

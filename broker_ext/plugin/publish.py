@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.publish import EXPIRY_S_MAX, encode_message_properties, publish_message
+from broker_ext.admin.publish import (
+    EXPIRY_S_MAX,
+    checked_message,
+    encode_message_properties,
+    has_capacity,
+    publish_message,
+    route_message,
+)
 from broker_ext.broker import Broker
 from storage.api.errors import StoreUnavailable
 
+TURN_MESSAGES: Final = 128
+"""A program that publishes without waiting gives the broker a turn after this many messages."""
 
-async def publish(
+
+async def publish(  # noqa: PLR0913 - most are fields of the message
     broker: Broker,
     topic: str,
     payload: bytes | str,
@@ -23,6 +34,7 @@ async def publish(
     response_topic: str | None,
     correlation_data: bytes | None,
     user_properties: Mapping[str, str] | Iterable[tuple[str, str]],
+    wait: bool,
 ) -> None:
     """Implement ``DurableSessionPlugin.publish``."""
     if not isinstance(topic, str):
@@ -31,26 +43,34 @@ async def publish(
         raise ValueError(f"qos must be 0, 1 or 2, not {qos!r}")
     if expiry is not None and not 0 < expiry <= EXPIRY_S_MAX:
         raise ValueError(f"expiry must be above 0 and at most {EXPIRY_S_MAX} seconds, or None")
-    if isinstance(user_properties, Mapping):
-        user_properties = user_properties.items()
-    pairs = tuple(user_properties)
-    if not all(isinstance(text, str) for pair in pairs for text in pair):
-        raise TypeError("the names and values of user_properties must be str")
-    content = _bytes(payload, "payload")
-    correlation = _bytes(correlation_data or b"", "correlation_data")
+    content, properties = _bytes(payload, "payload"), b""
     try:
-        properties = encode_message_properties(
-            content_type or "", response_topic or "", correlation, pairs
-        )
-        storing = publish_message(
-            broker, topic, content, qos, retain=retain, expiry_s=expiry or 0, properties=properties
-        )
-        await broker.waiting_calls.wait(storing)
+        if content_type or response_topic or correlation_data or user_properties:
+            correlation = _bytes(correlation_data or b"", "correlation_data")
+            properties = encode_message_properties(
+                content_type or "", response_topic or "", correlation, _pairs(user_properties)
+            )
+        message = checked_message(broker, topic, content, qos, retain, properties)
+        broker.inline.feedback.published(topic, content)
+        # A shard's store could commit a handler's acknowledgement before the log has the message.
+        if wait or broker.router.shared_log is not None or not has_capacity(broker):
+            await broker.waiting_calls.wait(publish_message(broker, message, expiry or 0))
+        else:
+            route_message(broker, message, expiry or 0)
+            if broker.metrics.published % TURN_MESSAGES:
+                return
     except OperationRefused as refusal:
         if refusal.code == StoreUnavailable.code:
             raise StoreUnavailable(str(refusal)) from None
         raise ValueError(str(refusal)) from None
     await asyncio.sleep(0)  # a loop of messages that need no commit must not stall the broker
+
+
+def _pairs(given: Mapping[str, str] | Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+    pairs = tuple(given.items() if isinstance(given, Mapping) else given)
+    if not all(isinstance(text, str) for pair in pairs for text in pair):
+        raise TypeError("the names and values of user_properties must be str")
+    return pairs
 
 
 def _bytes(value: object, argument: str) -> bytes:

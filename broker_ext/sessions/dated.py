@@ -5,8 +5,9 @@ from __future__ import annotations
 from broker_ext.history.arrival import dated
 from broker_ext.history.reader import Reader
 from broker_ext.routing.options import PLAIN, Options
+from broker_ext.sessions.client import Client
 from broker_ext.sessions.subscriber import Subscriber
-from storage.api import Entry
+from storage.api import Entry, Snapshot
 
 
 class DatedSubscriber(Subscriber):
@@ -15,16 +16,30 @@ class DatedSubscriber(Subscriber):
     This is a subclass so that deliveries to other sessions do no extra work.
     """
 
-    __slots__ = ()
+    __slots__ = ("_is_held_up",)
+
+    def __init__(self, client: Client, snapshot: Snapshot) -> None:
+        self._is_held_up = False
+        super().__init__(client, snapshot)
+
+    def hold_up(self, is_held_up: bool) -> None:
+        """Store QoS 0 messages as for an offline session, and afterwards until they are read."""
+        self._is_held_up = is_held_up
+        if not (is_held_up or self.cursor.live):
+            self.cursor.catches_up = True
+
+    @property
+    def catches_up(self) -> bool:
+        return self._is_held_up or self.cursor.catches_up
 
     def _window_size(self) -> int:
         """Return the subscription's own ``max_inflight``, which may exceed the broker's option."""
         return self.client.peer.receive_maximum
 
     def _is_link_busy(self) -> bool:
-        """Return False. A program is congested during every call, however short, and reading each
-        waiting entry from the history would take a commit. QOS0_AHEAD_MAX limits the queue."""
-        return False
+        """Ignore congestion. A program is congested during every call, however short, and reading
+        each waiting entry from the history would take a commit. QOS0_AHEAD_MAX limits the queue."""
+        return self._is_held_up and self.client.peer.congested
 
     def offer(self, entry: Entry, qos: int, options: Options = PLAIN) -> None:
         super().offer(dated(entry, self.client.committer.clock.now_ms()), qos, options)

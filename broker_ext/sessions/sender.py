@@ -84,6 +84,7 @@ class Sender:
 
     A queue that most sessions never need is None until it is needed.
 
+    attempts_max: the option ``max_delivery_attempts``, or 0 if the option does not apply.
     authorizer: checks each delivery against the ACL. None if there is no ACL.
     shared: the send queue for deliveries of groups.
     deferred: live QoS 0 deliveries, each with the offset that the cursor must pass first.
@@ -106,6 +107,7 @@ class Sender:
         "_stall_timer",
         "_watches_after_answer",
         "_window",
+        "attempts_max",
         "authorizer",
         "deferred",
         "has_follower",
@@ -120,6 +122,7 @@ class Sender:
         self._has_receipts = client.outcomes.receipts is not None
         self._window = window
         self.packet_bytes_max = client.peer.packet_bytes_max
+        self.attempts_max = client.parts.settings.max_delivery_attempts
         self.authorizer: Authorizer | None = None
         self.shared: deque[InFlightMessage] | None = None
         self.deferred: deque[tuple[int, InFlightMessage]] | None = None
@@ -135,9 +138,7 @@ class Sender:
         self._busy_checks = 0
         self._dead_bytes = 0
         self._checks_each = bool(
-            self.packet_bytes_max
-            or client.parts.settings.max_delivery_attempts
-            or client.router.rules.newest
+            self.packet_bytes_max or self.attempts_max or client.router.rules.newest
         )
 
     def send_at_once(self, entry: Entry, qos: int, options: Options) -> bool:
@@ -586,7 +587,7 @@ class Sender:
         completed [MQTT5-3.3.2-5, MQTT5-4.4.0-1].
         """
         client = self._client
-        if 0 < client.parts.settings.max_delivery_attempts <= inflight.attempts:
+        if 0 < self.attempts_max <= inflight.attempts:
             log.warning(
                 "session %r: %s %d was not acknowledged in %d attempts: it is given up",
                 client.id,

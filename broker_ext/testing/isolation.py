@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from broker_ext.hosting.broker import DurableBroker, checked_config
+from broker_ext.inline.failures import logging_texts
 
 
 @contextmanager
@@ -16,7 +17,8 @@ def isolated(broker: DurableBroker, **options: Any) -> Iterator[DurableBroker]:
     """Give your application's broker an empty store and a free port during a ``with`` block.
 
     Start and stop the broker inside the block. The broker keeps its handlers and resources, but
-    none of its configuration, so a test never reaches your real data, webhooks or bridges.
+    none of its configuration, so a test never reaches your real store, webhooks or bridges. Your
+    resources still open what they always open. The log shows the texts of handlers' exceptions.
 
     options: as for ``DurableBroker``. By default, ``durability`` is ``os``. Anonymous clients are
         allowed, unless you set ``access``.
@@ -25,7 +27,7 @@ def isolated(broker: DurableBroker, **options: Any) -> Iterator[DurableBroker]:
     """
     if broker._opened is not None:
         raise RuntimeError("the broker is already running: start it inside the `with` block")
-    with TemporaryDirectory(prefix="amqtt-durable-") as directory:
+    with TemporaryDirectory(prefix="amqtt-durable-") as directory, logging_texts():
         options = {"durability": "os", **options, "access": _access(options)}
         data, bind = options.pop("data", directory), options.pop("bind", "127.0.0.1:0")
         for_test = checked_config(data, bind, options.pop("config", None), options)

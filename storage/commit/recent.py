@@ -103,6 +103,8 @@ class Recent:
 
     def stored_ms(self, offset: int) -> int:
         """Return when the batch of a message was closed, or 0 if the message is not here."""
+        if not self._ranges or offset < self._ranges[0].first:
+            return 0
         for cached in reversed(self._ranges):
             if 0 <= offset - cached.first < len(cached.entries):
                 return cached.stored_ms[offset - cached.first]

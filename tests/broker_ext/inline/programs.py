@@ -3,9 +3,47 @@
 import asyncio
 
 from broker_ext.admin.problems import problems_of
+from broker_ext.inline.handlers import Handler
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 CLIENT_ID = b"$inline/app"
+HOUR_MS = 3_600_000
+
+
+class Readings:
+    """A function that stores numbers. It fails for other payloads, and during an outage."""
+
+    def __init__(self):
+        self.calls = []
+        self.stored = []
+        self.is_down = False
+
+    async def store(self, message):
+        self.calls.append(message)
+        if self.is_down:
+            raise ConnectionError
+        self.stored.append(int(message.payload))
+
+
+async def add(broker, function, name="app", **options):
+    inline = broker.core.inline
+    is_first = not inline.handlers
+    inline.add_handler(Handler(name, ["s/#"], function, **options))
+    await inline.handlers_subscribed()
+    if is_first:
+        inline.start_handlers()
+
+
+async def idle(broker, after_ms=0):
+    broker.clock.advance(ms=after_ms)
+    await asyncio.wait_for(broker.core.inline.handlers_idle(), REPLY_TIMEOUT_S)
+
+
+async def look(broker, after_ms=0):
+    """Return the handler's status after the broker's periodic check."""
+    broker.clock.advance(ms=after_ms)
+    await broker.core.inline.look()
+    return broker.core.inline.handlers[CLIENT_ID].status()
 
 
 def subscribe(broker, filters="s/#", **options):

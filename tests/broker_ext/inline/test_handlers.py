@@ -16,51 +16,24 @@ from broker_ext.sinks import sinks
 from storage.api.outbox import DAY_OF_RETRIES_MS
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
+    HOUR_MS,
+    Readings,
+    add,
     crash_and_restart,
     create,
     dead_letters,
+    idle,
     problems,
     publish,
     queue,
 )
 from tests.support.mqtt import running
-from tests.support.waiting import REPLY_TIMEOUT_S, until
-
-HOUR_MS = 3_600_000
-
-
-class Readings:
-    """A function that stores numbers. It fails for other payloads, and during an outage."""
-
-    def __init__(self):
-        self.calls = []
-        self.stored = []
-        self.is_down = False
-
-    async def store(self, message):
-        self.calls.append(message)
-        if self.is_down:
-            raise ConnectionError
-        self.stored.append(int(message.payload))
+from tests.support.waiting import until
 
 
 @pytest.fixture
 def readings():
     return Readings()
-
-
-async def add(broker, function, name="app", **options):
-    inline = broker.core.inline
-    is_first = not inline.handlers
-    inline.add_handler(Handler(name, ["s/#"], function, **options))
-    await inline.handlers_subscribed()
-    if is_first:
-        inline.start_handlers()
-
-
-async def idle(broker, after_ms=0):
-    broker.clock.advance(ms=after_ms)
-    await asyncio.wait_for(broker.core.inline.handlers_idle(), REPLY_TIMEOUT_S)
 
 
 async def test_returning_acknowledges_and_writes_nothing_to_the_outbox(broker, readings):
@@ -204,8 +177,8 @@ async def test_an_outage_leaves_the_backlog_in_the_history(broker, readings, mon
     readings.is_down = False
     await add(broker, readings.store)
     await idle(broker, after_ms=HOUR_MS)
-    assert readings.stored[:190] == list(range(10, 200))
-    assert sorted(readings.stored[190:]) == list(range(10))
+    assert [n for n in readings.stored if n >= 10] == list(range(10, 200))
+    assert sorted(readings.stored) == list(range(200))
 
 
 async def test_retries_of_bad_messages_do_not_pause_the_handler(broker, readings, monkeypatch):
@@ -467,6 +440,13 @@ def generator(message):
         ({"retry": "5m"}, "must be a list"),
         ({"retry": [0]}, "retry"),
         ({"retry": ["soon"]}, "retry"),
+        ({"reject_on": [ValueError]}, "tuple of classes"),
+        ({"reject_on": ValueError()}, "exception class"),
+        ({"wait_on": "OSError"}, "wait_on"),
+        ({"wait_on": (OSError, int)}, "wait_on"),
+        ({"timeout": 0}, "timeout"),
+        ({"timeout": "soon"}, "timeout"),
+        ({"by_topic": "topic"}, "by_topic"),
         ({"concurrency": 0}, "concurrency"),
         ({"concurrency": None}, "concurrency"),
     ],

@@ -1,0 +1,44 @@
+"""Keeps the order of each topic among concurrent calls (``by_topic``)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from broker_ext.inline.message import InlineMessage
+
+
+class TopicOrder:
+    """Sets a message aside while its topic is busy, so that the worker is free for other topics.
+
+    limit: how many messages may be set aside. No window limits QoS 0 messages and retries.
+    aside: how many messages are set aside now.
+    has_room: is set while another message may be set aside.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.aside = 0
+        self.has_room = asyncio.Event()
+        self.has_room.set()
+        self._limit = limit
+        self._busy: dict[str, deque[InlineMessage]] = {}
+
+    def admit(self, message: InlineMessage) -> InlineMessage | None:
+        """Return the message if its topic is free. Then call ``after`` until it returns None."""
+        if (waiting := self._busy.get(message.topic)) is None:
+            self._busy[message.topic] = deque()
+            return message
+        waiting.append(message)
+        self.aside += 1
+        if self.aside >= self._limit:
+            self.has_room.clear()
+        return None
+
+    def after(self, topic: str) -> InlineMessage | None:
+        """Return the next message of a busy topic. If there is none, the topic becomes free."""
+        if not (waiting := self._busy[topic]):
+            del self._busy[topic]
+            return None
+        self.aside -= 1
+        self.has_room.set()
+        return waiting.popleft()
