@@ -33,9 +33,9 @@ class FunctionCaller:
     abandoned: the threads whose calls have timed out. The callers of a handler share this set.
     """
 
-    def __init__(self, name: str, abandoned: set[Thread]) -> None:
+    def __init__(self, name: str, abandoned: set[Thread] | None = None) -> None:
         self.chain = Chain()
-        self._abandoned = abandoned
+        self._abandoned = set() if abandoned is None else abandoned
         self._thread: Thread | None = None
         self._name = name
         self._calls: SimpleQueue[Callable[[], None] | None] | None = None
