@@ -8,7 +8,7 @@ shown only if it is asked for.
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -16,10 +16,13 @@ from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.bridges import bridge_queues
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.handlers import stored_subscriptions
 from broker_ext.admin.losses import DELETED_GROUP
 from broker_ext.broker import Broker
+from broker_ext.inline.retries import queue_of
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private_copies import plain_topic
+from broker_ext.wire.home import INLINE
 from storage.api import GROUP, SINK_PREFIX, Store
 from storage.api.errors import MessageDamaged, RecordDamaged, ReissueRefused
 from storage.api.outbox import (
@@ -55,11 +58,12 @@ class OutboxSource(Protocol):
 
 
 async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
-    """Get the backlog of each sink, outbox queue and bridge."""
+    """Get the backlog of each sink, handler, outbox queue and bridge."""
     now_ms = source.committer.clock.now_ms()
     destinations = source.destinations()
     queues = {text_of(one.queue): one for one in await source.store.outbox.backlog()}
-    unused = {name: Backlog(b"") for name in destinations.keys() - queues.keys()}
+    handlers = await _handlers(source)
+    unused = {name: Backlog(b"") for name in {*destinations, *handlers} - queues.keys()}
     sinks = source.sinks.sinks if isinstance(source, Broker) else []
     failing = {sink.name: sink for sink in sinks if sink.trouble}
     rows: list[responses.QueueRow] = [
@@ -67,7 +71,7 @@ async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
             "queue": name,
             "kind": "outbox",
             "destination": destinations.get(name, ""),
-            "backlog": one.waiting + one.claimed + await _in_history(source.store, name),
+            "backlog": one.waiting + one.claimed + await _in_history(source, name, handlers),
             "trouble": failing[name].trouble if name in failing else "",
             "trouble_since_ms": failing[name].trouble_since_ms if name in failing else 0,
             "waiting": one.waiting,
@@ -85,12 +89,28 @@ async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
     return rows + await bridge_queues(source) if isinstance(source, Broker) else rows
 
 
-async def _in_history(store: Store, sink: str) -> int:
-    """Count the messages that a sink has not yet moved from the history to the outbox.
+async def _handlers(source: OutboxSource) -> dict[str, bytes]:
+    """Return the client id of each handler, by the name of its queue.
 
-    The sink's option ``outstanding`` limits how many messages are in the outbox.
+    A stopped store cannot tell a handler from a named ``subscribe``, so both are returned.
     """
-    return (await store.backlog(SINK_PREFIX + sink.encode())).messages
+    if isinstance(source, Broker):
+        client_ids = list(source.inline.handlers)
+    else:
+        client_ids = await stored_subscriptions(source.store)
+    return {text_of(queue_of(client_id)): client_id for client_id in client_ids}
+
+
+async def _in_history(source: OutboxSource, queue: str, handlers: Mapping[str, bytes]) -> int:
+    """Count the part of a sink's or handler's backlog that is not in the outbox.
+
+    A sink's option ``outstanding`` limits how many messages are in the outbox. A handler moves only
+    its failed messages there.
+    """
+    name = handlers.get(queue, queue.encode())
+    if name.startswith(INLINE):
+        return (await source.store.backlog(name, source.committer.clock.now_ms())).messages
+    return (await source.store.backlog(SINK_PREFIX + name)).messages
 
 
 async def outbox_dead_letters(
@@ -158,6 +178,9 @@ async def outbox_reissue(
     except ReissueRefused as error:
         raise OperationRefused(404 if error.found == "gone" else 409, str(error)) from None
     source.outbox_changed()
+    if isinstance(source, Broker) and message.queue.startswith(INLINE):
+        # or `trace` would report the old drop once the record of the success is purged
+        source.event_service.outcomes.drops.pop((message.queue, message.offset), None)
     result = responses.Reissued(
         message_id=message_id, new_id=reissued.id, queue=text_of(reissued.queue)
     )

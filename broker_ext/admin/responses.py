@@ -389,8 +389,10 @@ class SessionRow(RecordKeys):
     address: The address of the client. For an offline client it is "" once its events are gone.
     topics: The topics of the oldest 10,000 or so queued messages.
     problems: Why the client does not work, if the broker knows a reason.
-    waits: The number of queued and in-flight messages.
-    holds: The bytes that those messages take in the history, which max_held_bytes limits.
+    waits: The number of queued and in-flight messages, including a handler's retries.
+    retrying: How many of those messages are retries, if there are any. Retries are in the outbox,
+        and are not part of oldest_ms, holds and the lists.
+    holds: The bytes that the messages take in the history, which max_held_bytes limits.
     loses_ms: When the session will lose messages, if that is soon.
     near_limit: The option whose limit the session is about to exceed.
     shard: The shard that has the session, if there are shards.
@@ -405,6 +407,7 @@ class SessionRow(RecordKeys):
     address: str
     problems: list[ProblemRow]
     waits: NotRequired[int]
+    retrying: NotRequired[int]
     oldest_ms: NotRequired[int]
     holds: NotRequired[int]
     expires_ms: NotRequired[int]
@@ -598,6 +601,8 @@ class TracedSubscriber(TypedDict):
 
     why: The evidence for the outcome.
     by_ms: The message was delivered no later than this.
+    outbox_id: If a handler has failed on the message, its id in the outbox. The outcomes "waits"
+        and "under way" then refer to a retry.
     shard: The subscriber's shard, if there are shards. The outcome refers to the message that this
         shard traced.
     """
@@ -606,6 +611,7 @@ class TracedSubscriber(TypedDict):
     outcome: Outcome
     why: str
     by_ms: int
+    outbox_id: NotRequired[int]
     shard: NotRequired[int]
 
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, Protocol
 from broker_ext.admin import responses
 from broker_ext.admin.arguments import Unsigned, name_of
 from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.handlers import retrying
 from broker_ext.broker import Broker
 from broker_ext.history.resume import is_blank
 from broker_ext.metrics.events import text_of
@@ -137,7 +138,7 @@ async def _change(
             "client_id": text_of(name),
             "user": "" if user == UNCLAIMED else text_of(user),
             "connected": _online(source, name) is not None,
-            "waits": backlogs.get(name, 0),
+            "waits": backlogs.get(name, 0) + await retrying(source.store, name),
         }
         for name, user in users.items()
     ]

@@ -14,6 +14,7 @@ from broker_ext.admin import compat, responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
+from broker_ext.admin.handlers import retrying
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today, session_usage
 from broker_ext.admin.problems import problems_of, troubled_clients
 from broker_ext.admin.session_backlog import queued_topics
@@ -212,6 +213,8 @@ async def _stored(
         "near_limit": "" if near is None else near.limit,
         "now": await _forecast(broker, snapshot),
     }
+    if retries := await retrying(broker.store, consumer.client_id):
+        row |= {"waits": owed.messages + retries, "retrying": retries}
     position = consumer.cursor if owner is None else owner.subscriber.cursor.at
     compat.add_record_keys(row, consumer, broker.committer.head - position)
     if has_details:

@@ -210,6 +210,8 @@ def _print_events(events: Sequence[dict[str, Any]]) -> None:
 def _print_details(session: dict[str, Any]) -> None:
     if session["expires_ms"]:
         typer.echo(f"expires        {date(session['expires_ms'])}")
+    if session.get("retrying"):
+        typer.echo(f"retrying       {session['retrying']:,} of the backlog")
     if session["losses"]:
         typer.echo("\nlosses")
         for one in session["losses"]:
