@@ -25,6 +25,15 @@ function shown(node, kept) {
 
 export const html = (...parts) => shown(template(...parts));
 
+// Backticks within a word, such as a topic, are not markup.
+const COMMAND = /(^|[ (])`([a-z][\w .=-]*)`(?=$|[ .,;:)])/g;
+
+/** A sentence of the broker, which puts commands and options in backticks. */
+export const Sentence = ({ text }) => text.split(COMMAND).map((part, i) => i % 3 === 2 ? html`<code>${part}</code>` : escaped(part));
+
+/** Return such a sentence for a tooltip, which cannot have markup. */
+export const plain = (text) => text.replace(COMMAND, '$1"$2"');
+
 /** A client id, user or topic in a table. A long name is truncated, and its tooltip shows the full name. */
 export const Name = ({ text, href }) => href
   ? html`<a class="name" href=${href} title=${text}>${text}</a>`

@@ -1,7 +1,7 @@
 // The nodes of a cluster. A single broker has none.
 
 import { plural } from "./format.js";
-import { html } from "./markup.js";
+import { html, Sentence } from "./markup.js";
 
 const KEEPING_UP = new Set(["leader", "current"]);
 
@@ -23,7 +23,7 @@ export function Nodes({ node: own, nodes, servers }) {
             ${hasShards && html`<td data-label="shard">${one.shard}</td>`}
             <td class=${{ owner: "here", away: "loss" }[one.role] ?? ""}>${one.role === "away" ? "offline" : one.role}</td>
             <td>${one.behind > 0 && plural(one.behind, "record")}</td>
-            <td class=${problems(one) ? "loss" : "soft"}>${problems(one) || (one.role === "standby" && "can take over")}</td>
+            <td class=${problems(one) ? "loss" : "soft"}><${Sentence} text=${problems(one) || (one.role === "standby" ? "can take over" : "")} /></td>
           </tr>`)}</tbody>
       </table>
       <p class="soft">${servers.length === 0 ? html`<span class="loss">The NATS servers do not answer.</span>` : html`

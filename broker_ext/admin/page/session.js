@@ -6,7 +6,7 @@ import { ask } from "./api.js";
 import { EventLine } from "./events.js";
 import { count, size, plural, duration, time } from "./format.js";
 import { cause, Culprits } from "./losses.js";
-import { html, Name } from "./markup.js";
+import { html, Name, Sentence } from "./markup.js";
 import { StoredPayload } from "./payload.js";
 import { problemNames } from "./problems.js";
 
@@ -27,6 +27,7 @@ function Facts({ session, now }) {
     session.kind === "transient" && ["Kind", "Clean session: it ends with its connection."],
     session.now && ["On reconnect", html`<span class=${session.now.session_present ? "" : "loss"}>${isLockedOut && "Once it can log in, the session "}${session.now.text}</span>`],
     session.waits > 0 && ["Backlog", count(session.waits) + (session.oldest_ms ? `, the oldest for ${duration(now - session.oldest_ms)}` : "")],
+    session.retrying > 0 && ["Retrying", `${count(session.retrying)} of the backlog`],
     session.holds > 0 && ["Size", size(session.holds)],
     session.loses_ms > 0 && ["Loses messages", html`<span class="loss">in ${duration(session.loses_ms - now)}</span>`],
     session.near_limit && ["At risk", html`<span class="loss">near ${session.near_limit}</span>`],
@@ -90,7 +91,7 @@ export function Session({ id, below, now }) {
         <form method="dialog" class="head"><h2 class="brief" tabindex="-1" ref=${title}>${id}</h2><button class="plain" aria-label="Close">×</button></form>
         ${failure && html`<p>${failure}</p>`}
         ${session && html`
-          ${session.problems.map((one) => html`<p class="problem"><strong class="warning">${problemNames(one.kind).label}</strong> ${one.text}</p>`)}
+          ${session.problems.map((one) => html`<p class="problem"><strong class="warning">${problemNames(one.kind).label}</strong> <${Sentence} text=${one.text} /></p>`)}
           ${session.kind ? html`<${Facts} session=${session} now=${now} />` : html`<p class="soft">This client has no session.</p>`}
           <${List} title="Losses" items=${session.losses?.map((one) => html`<time>${time(one.at_ms)}</time> ${cause(one)}${one.messages > 0 && `, ${plural(one.messages, "message")}`}<${Culprits} ...${one} />`)} />
           <${List} title="Events" items=${session.events.toReversed().map((one) => html`<${EventLine} ...${one} />`)} />

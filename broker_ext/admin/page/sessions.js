@@ -3,7 +3,7 @@
 import { useEffect, useState } from "./vendor/preact.js";
 import { Age } from "./age.js";
 import { count, duration, size } from "./format.js";
-import { html } from "./markup.js";
+import { html, plain } from "./markup.js";
 import { useSortedPages } from "./paging.js";
 import { ClientName, problemNames } from "./problems.js";
 import { useSorting } from "./table.js";
@@ -26,7 +26,7 @@ const isAtRisk = (one) => Boolean(one.near_limit || one.loses_ms > 0 || one.now?
 
 /** Show a client's problems. The resume forecast is added if there are no problems, or if the session is at risk. */
 function SessionStatus({ one, now }) {
-  const problems = one.problems.map((problem, i) => html`${i > 0 && ", "}<span class="warning" title=${problem.text}>${problemNames(problem.kind).label}</span>`);
+  const problems = one.problems.map((problem, i) => html`${i > 0 && ", "}<span class="warning" title=${plain(problem.text)}>${problemNames(problem.kind).label}</span>`);
   if (problems.length > 0 && !isAtRisk(one)) return problems;
   return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
 }

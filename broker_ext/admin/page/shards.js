@@ -1,7 +1,7 @@
 // The shards of a broker. Most brokers have none.
 
 import { count, duration, plural, size } from "./format.js";
-import { html } from "./markup.js";
+import { html, Sentence } from "./markup.js";
 
 const BUSY = 0.8; // of one core
 const STATES = { "given-up": "given up" };
@@ -12,7 +12,7 @@ const ShardLink = ({ number }) => html`<a href="#shards">Shard ${number}</a>`;
 /** Yield a sentence for the shared log if it accepts no messages, and for each unhealthy shard. */
 export function* shardTroubles({ shards, log }) {
   if (!shards.some((one) => !one.trouble)) return yield html`<a href="#shards">No shard</a> answers.`;
-  if (log.trouble) yield `Nothing is being acknowledged: ${log.trouble}.`;
+  if (log.trouble) yield html`Nothing is being acknowledged: <${Sentence} text=${log.trouble} />.`;
   for (const { number, state, trouble, pins_log } of shards) {
     const facts = [
       state !== "up" ? `is ${STATES[state] ?? state}` : trouble && "does not answer",
@@ -45,7 +45,7 @@ export function Shards({ shards, log }) {
             <td class="number" data-unit="connections">${isRunning(one) && count(one.connections)}</td>
             <td class="number ${one.load >= BUSY ? "warning" : ""}" data-unit="load">${isRunning(one) && `${Math.round(one.load * 100)} %`}</td>
             <td class="number" data-unit="behind">${plural(one.lag, "record")}${one.lag_s >= 1 && `, ${duration(one.lag_s * 1000)}`}</td>
-            <td class="loss">${[one.pins_log && "pins the log", one.trouble].filter(Boolean).join("; ")}</td>
+            <td class="loss"><${Sentence} text=${[one.pins_log && "pins the log", one.trouble].filter(Boolean).join("; ")} /></td>
           </tr>`)}</tbody>
       </table>
       ${log.bytes_max > 0 && html`<p class="soft">The shared log uses ${size(log.bytes)} of ${size(log.bytes_max)}.</p>`}

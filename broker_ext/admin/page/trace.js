@@ -3,13 +3,15 @@
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { ask } from "./api.js";
 import { count, size, time } from "./format.js";
-import { html, Name } from "./markup.js";
+import { html, Name, Sentence } from "./markup.js";
 import { StoredPayload } from "./payload.js";
 import { ClientName } from "./problems.js";
 import { Missing } from "./shards.js";
 
 const LOSSES = new Set(["lost", "dead letter"]);
-const label = (outcome) => ({ waits: "queued", "under way": "in flight" })[outcome] ?? outcome;
+const PENDING = { waits: "queued", "under way": "in flight" };
+const label = (outcome) => PENDING[outcome] ?? outcome;
+const isRetry = ({ outcome, outbox_id }) => outbox_id > 0 && outcome in PENDING;
 const ofShard = ({ shard }) => shard >= 0 ? `shard ${shard}: ` : "";
 
 function Message({ message }) {
@@ -36,8 +38,8 @@ function Trail({ message, messages = [message], counts, subscribers, more, missi
       <tbody>${subscribers.map((one) => html`
         <tr key="${one.client_id}/${one.shard}">
           <th scope="row"><${ClientName} id=${one.client_id} /></th>
-          <td class="short ${LOSSES.has(one.outcome) ? "loss" : ""}">${label(one.outcome)}</td>
-          <td class="soft">${ofShard(one)}${one.why}</td>
+          <td class="short ${LOSSES.has(one.outcome) ? "loss" : ""}">${isRetry(one) && "retry "}${label(one.outcome)}</td>
+          <td class="soft">${ofShard(one)}<${Sentence} text=${one.why} /></td>
         </tr>`)}</tbody>
     </table>
     ${more && html`<p class="soft">There are more.</p>`}`;
@@ -83,7 +85,7 @@ export function Trace({ asked, offset, shards }) {
         <label>before <input name="at" type="datetime-local" step="1" /></label>
         <button>Trace</button>
       </form>
-      ${failure && html`<p role="status">${failure}</p>`}
+      ${failure && html`<p role="status"><${Sentence} text=${failure} /></p>`}
       ${trail && html`<${Trail} ...${trail} />`}
     </section>`;
 }

@@ -4,7 +4,7 @@ import { useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
 import { ask } from "./api.js";
 import { count } from "./format.js";
-import { html, Name } from "./markup.js";
+import { html, Name, Sentence } from "./markup.js";
 import { usePages } from "./paging.js";
 import { Missing } from "./shards.js";
 
@@ -23,7 +23,7 @@ export function Users() {
       const result = await ask(operation, { user, file: page.file });
       setOutcome(result.password ? html`<${Credentials} ...${result} />` : html`<${Missing} shards=${result.missing_shards ?? []} />`);
     } catch (error) {
-      setOutcome(html`<p class="loss">${error.message}</p>`);
+      setOutcome(html`<p class="loss"><${Sentence} text=${error.message} /></p>`);
     }
     await reload();
   };
@@ -42,7 +42,7 @@ export function Users() {
           <input name="search" type="search" placeholder="Part of a name" aria-label="Part of a name" />
         </form>
       </div>
-      ${failure && html`<p role="status">${failure} <button class="plain" onClick=${reload}>Try again</button></p>`}
+      ${failure && html`<p role="status"><${Sentence} text=${failure} /> <button class="plain" onClick=${reload}>Try again</button></p>`}
       ${page && html`
         <form class="ask" onSubmit=${add}>
           <input name="name" class="wide" placeholder="Name of a new user" aria-label="Name of a new user" autocomplete="off" required />
