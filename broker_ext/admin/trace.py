@@ -8,6 +8,7 @@ The broker keeps no log of deliveries, so the outcome is inferred from other evi
 - The broker remembers the subscriber only for the newest drops (``events.outcomes``), and merely
   counts other drops. If something suggests that this message was dropped, the outcome is "delivered
   or given up". Otherwise the explanation lists the drop reasons that were counted.
+- If a handler has failed on the message, its outbox queue decides instead (``trace_outbox``).
 
 Clean sessions and QoS 0 subscriptions leave no evidence. Only current subscriptions are known, so a
 delivered message is reported as "not subscribed then" if its client has since unsubscribed and
@@ -26,6 +27,7 @@ from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import display_name, group_names
+from broker_ext.admin.trace_outbox import TracedOutcome, dead_letter_owners, handler_outcome
 from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
 from broker_ext.metrics.counters import DropReason
@@ -41,7 +43,6 @@ from storage.api import (
     Store,
 )
 from storage.api.errors import EntryDamaged, EntryGone
-from storage.api.outbox import SESSIONS
 from storage.engine.owed import addressed, at_cursor, is_owed
 from storage.topics.filters import matches
 
@@ -50,19 +51,12 @@ SEARCH_OFFSETS: Final = 1000
 """How many offsets the search for a topic goes back at first. Each step goes eight times as far."""
 
 
-class _TracedOutcome(NamedTuple):
-    """What became of a message for one consumer, and what proves it."""
-
-    outcome: responses.Outcome
-    why: str
-
-
-DEAD_LETTER: Final = _TracedOutcome("dead letter", "see `outbox dead-letters`")
+DEAD_LETTER: Final = TracedOutcome("dead letter", "see `outbox dead-letters`")
 _STALE: Final[dict[str, responses.Outcome]] = {"expired": "expired", "superseded": "superseded"}
 
 
-def _dropped_as(reason: str, position: str) -> _TracedOutcome:
-    return _TracedOutcome(_STALE.get(reason, "lost"), f"{position}, and it was dropped: {reason}")
+def _dropped_as(reason: str, position: str) -> TracedOutcome:
+    return TracedOutcome(_STALE.get(reason, "lost"), f"{position}, and it was dropped: {reason}")
 
 
 class _TracedEntry(NamedTuple):
@@ -97,26 +91,26 @@ class _TracedEntry(NamedTuple):
     dropped: dict[bytes, str]
     is_unreported: bool
 
-    def ahead(self, client_id: bytes, position: str) -> _TracedOutcome:
+    def ahead(self, client_id: bytes, position: str) -> TracedOutcome:
         """Return the outcome for a consumer that has not reached the message."""
         if reason := self.dropped.get(client_id) or self.dropped.get(b""):
             return _dropped_as(reason, position)
         if self.message is None:
-            return _TracedOutcome("lost", f"{position}, and the message was deleted")
+            return TracedOutcome("lost", f"{position}, and the message was deleted")
         if self.given_up:
-            return _TracedOutcome(self.given_up, f"{position}, and it is not delivered any more")
-        return _TracedOutcome("waits", position)
+            return TracedOutcome(self.given_up, f"{position}, and it is not delivered any more")
+        return TracedOutcome("waits", position)
 
-    def passed(self, client_id: bytes, position: str) -> _TracedOutcome:
+    def passed(self, client_id: bytes, position: str) -> TracedOutcome:
         """Return the outcome for a consumer that is past the message."""
         if (reason := self.dropped.get(client_id)) is not None:
             return _dropped_as(reason, position)
         if doubt := self._doubt(client_id):
-            return _TracedOutcome("delivered or given up", f"{position}, but {doubt}")
+            return TracedOutcome("delivered or given up", f"{position}, but {doubt}")
         why = f"{position}, and no drop is recorded for it"
         if self.counted:
             why += f" (counted without a client: {', '.join(self.counted)})"
-        return _TracedOutcome("delivered", why)
+        return TracedOutcome("delivered", why)
 
     def _doubt(self, client_id: bytes) -> str:
         """Return why a consumer that is past the message may have missed the message, or ""."""
@@ -219,7 +213,7 @@ async def _trace(broker: Broker, name: bytes, offset: int, limit: int) -> respon
         counted,
         tuple(one for one in counted if offset <= forgotten.get(one, 0)),
         offset > broker.opened.log.head,
-        await _letters(broker, offset),
+        await dead_letter_owners(store, offset),
         _gaps(broker, offset) if message is None else {},
         await _denied(broker, name),
         _dropped(broker, offset),
@@ -377,23 +371,6 @@ def _dropped(broker: Broker, offset: int) -> dict[bytes, str]:
     return {groups.get(name, name): reason for (name, at), reason in drops if at == offset}
 
 
-async def _letters(broker: Broker, offset: int) -> frozenset[bytes]:
-    """Return the ids of the sessions and sinks for which a message became a dead letter."""
-    found: set[bytes] = set()
-    outbox = broker.store.outbox
-    for backlog in await outbox.backlog():
-        after = (0, 0)
-        while page := await outbox.dead_letters(backlog.queue, after, PAGE):
-            after = page[-1].ended_ms, page[-1].id
-            sink = SINK_PREFIX + backlog.queue
-            found.update(
-                letter.destination if backlog.queue == SESSIONS else sink
-                for letter in page
-                if letter.offset == offset
-            )
-    return frozenset(found)
-
-
 # --------------------------------------------------------------------------- the subscribers
 
 
@@ -406,9 +383,10 @@ async def _subscribers(
         outcome: [] for outcome in get_args(responses.Outcome)
     }
     settled: set[bytes] = set()
-    async for loss, result in _recorded(broker, traced):
+    async for loss, recorded in _recorded(broker, traced):
         if loss.client_id not in settled:
             settled.add(loss.client_id)
+            result = await handler_outcome(broker, loss.client_id, traced.offset, recorded)
             counts[result.outcome] += 1
             listed[result.outcome].append(_row(broker, loss.client_id, result))
     after = (0, -1)
@@ -425,6 +403,7 @@ async def _subscribers(
             result = await _outcome_for(
                 broker.store, traced, _current(broker, traced, backlog_owner), max(since)
             )
+            result = await handler_outcome(broker, backlog_owner.client_id, traced.offset, result)
             counts[result.outcome] += 1
             if len(listed[result.outcome]) < limit:
                 by_ms = (
@@ -438,7 +417,7 @@ async def _subscribers(
 
 async def _recorded(
     broker: Broker, traced: _TracedEntry
-) -> AsyncIterator[tuple[LostBacklog, _TracedOutcome]]:
+) -> AsyncIterator[tuple[LostBacklog, TracedOutcome]]:
     """Yield the outcomes that recorded losses prove.
 
     The subscriber's position cannot prove them, because it is gone or has moved past the loss.
@@ -464,10 +443,15 @@ async def _recorded(
 
 
 def _row(
-    broker: Broker, client_id: bytes, result: _TracedOutcome, by_ms: int = 0
+    broker: Broker, client_id: bytes, result: TracedOutcome, by_ms: int = 0
 ) -> responses.TracedSubscriber:
     name = display_name(broker, client_id)
-    return {"client_id": name, "outcome": result.outcome, "why": result.why, "by_ms": by_ms}
+    row = responses.TracedSubscriber(
+        client_id=name, outcome=result.outcome, why=result.why, by_ms=by_ms
+    )
+    if result.outbox_id:
+        row["outbox_id"] = result.outbox_id
+    return row
 
 
 def _current(broker: Broker, traced: _TracedEntry, backlog_owner: BacklogOwner) -> BacklogOwner:
@@ -487,7 +471,7 @@ async def _left_ms(store: Store, backlog_owner: BacklogOwner) -> int:
 
 async def _outcome_for(
     store: Store, traced: _TracedEntry, backlog_owner: BacklogOwner, since: int
-) -> _TracedOutcome:
+) -> TracedOutcome:
     """Decide what became of the message for one consumer.
 
     since: The highest offset after which a matching filter of the consumer needs messages.
@@ -496,7 +480,7 @@ async def _outcome_for(
     if client_id in traced.letters:
         return DEAD_LETTER
     if offset in backlog_owner.in_flight:
-        return _TracedOutcome("under way", "not acknowledged yet")
+        return TracedOutcome("under way", "not acknowledged yet")
     position = backlog_owner.after
     if reason := traced.dropped.get(client_id):
         return _dropped_as(reason, f"its position is {position}")
@@ -509,24 +493,24 @@ async def _outcome_for(
             why = (
                 "its subscription is newer than the message; removed subscriptions are not recorded"
             )
-            return _TracedOutcome("not subscribed then", why)
+            return TracedOutcome("not subscribed then", why)
         positions = [one.from_offset for one in addressed(matching, offset, is_own=is_own)]
         if not positions:
-            return _TracedOutcome("its own", "it published the message, and asked for No Local")
+            return TracedOutcome("its own", "it published the message, and asked for No Local")
         position = min(positions) if is_owed(matching, offset, is_own=is_own) else max(positions)
     return _by_position(traced, client_id, position)
 
 
-def _by_position(traced: _TracedEntry, client_id: bytes, position: int) -> _TracedOutcome:
+def _by_position(traced: _TracedEntry, client_id: bytes, position: int) -> TracedOutcome:
     if traced.offset > position:
         return traced.ahead(client_id, f"its position is {position}")
     if client_id in traced.gaps:
         return _lost(traced.gaps[client_id])
     if client_id.startswith(SINK_PREFIX):
-        return _TracedOutcome("handed over", "the outbox has it, or had it: see `outbox backlog`")
+        return TracedOutcome("handed over", "the outbox has it, or had it: see `outbox backlog`")
     return traced.passed(client_id, f"its position is {position}")
 
 
-def _lost(loss: LostBacklog) -> _TracedOutcome:
+def _lost(loss: LostBacklog) -> TracedOutcome:
     cause = f"{loss.code} {loss.reason}" if loss.code else loss.reason
-    return _TracedOutcome("lost", f"{loss.kind} at position {loss.after}: {cause}")
+    return TracedOutcome("lost", f"{loss.kind} at position {loss.after}: {cause}")

@@ -72,7 +72,7 @@ def trace(
         [
             (
                 readable(r["client_id"]),
-                LABELS.get(r["outcome"], r["outcome"]),
+                _label(r),
                 _shard_of(r) + r["why"],
             )
             for r in found["subscribers"]
@@ -80,6 +80,12 @@ def trace(
     )
     if found["more"]:
         typer.echo(f"and more; `--limit` is {limit}")
+
+
+def _label(row: dict[str, Any]) -> str:
+    outcome: str = row["outcome"]
+    label = LABELS.get(outcome, outcome)
+    return f"retry {label}" if "outbox_id" in row and outcome in LABELS else label
 
 
 def _shard_of(row: dict[str, Any]) -> str:
