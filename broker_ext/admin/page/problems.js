@@ -2,7 +2,7 @@
 
 import { useState } from "./vendor/preact.js";
 import { count, duration, plural } from "./format.js";
-import { html, Name } from "./markup.js";
+import { html, Name, Sentence } from "./markup.js";
 import { useSorting } from "./table.js";
 
 const SHOWN = 6;
@@ -75,7 +75,7 @@ export function Problems({ counts, problems, now }) {
             <th scope="row"><${ClientName} id=${one.client_id} /></th>
             <td class="${problemNames(one.kind).tone ?? "warning"} short">${problemNames(one.kind).label}</td>
             <td class="short">${duration(now - one.last_ms)} ago</td>
-            <td class="soft"><p class="brief">${one.text}</p></td>
+            <td class="soft"><p class="brief"><${Sentence} text=${one.text} /></p></td>
           </tr>`)}</tbody>
       </table>
       ${shown.length < problems.length
