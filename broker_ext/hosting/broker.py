@@ -25,7 +25,13 @@ from broker_ext.hosting.program import run_program
 from broker_ext.hosting.second_import import duplicates_of
 from broker_ext.hosting.start import open_broker
 from broker_ext.hosting.thread import BrokerThread
-from broker_ext.inline.handlers import Handler, HandlerFunction, LossFunction, check_name
+from broker_ext.inline.handlers import (
+    ExceptionTypes,
+    Handler,
+    HandlerFunction,
+    LossFunction,
+    check_name,
+)
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.plugin.login_function import LoginFunction
@@ -51,6 +57,7 @@ class PublishOptions(TypedDict, total=False):
     response_topic: str | None
     correlation_data: bytes | None
     user_properties: Mapping[str, str] | Iterable[tuple[str, str]]
+    wait: bool
 
 
 class _Instance(NamedTuple):
@@ -109,6 +116,10 @@ class DurableBroker:
         retry: Sequence[float | str] | None = None,
         concurrency: int = 1,
         on_loss: LossFunction | None = None,
+        reject_on: ExceptionTypes = (),
+        wait_on: ExceptionTypes = (),
+        timeout: float | str | None = None,
+        by_topic: bool = False,
     ) -> Callable[[Function], Function]:
         """Return a decorator that has a function called for each message of a durable subscription.
 
@@ -117,7 +128,8 @@ class DurableBroker:
         """
 
         def add(function: Function) -> Function:
-            handler = Handler(name, filters, function, retry, concurrency, on_loss)
+            options = retry, concurrency, on_loss, reject_on, wait_on, timeout, by_topic
+            handler = Handler(name, filters, function, *options)
             if name in self._handlers:
                 raise ValueError(f"there is already a handler named {name!r}")
             if self._instance is not None:
