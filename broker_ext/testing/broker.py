@@ -13,7 +13,7 @@ from amqtt.errors import PluginError
 
 from broker_ext.hosting.broker import DurableBroker, Function, PublishOptions
 from broker_ext.hosting.configuration import PLUGIN
-from broker_ext.inline.handlers import LossFunction
+from broker_ext.inline.handlers import ExceptionTypes, LossFunction
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.queries import ConnectedClient
 from broker_ext.testing.isolation import isolated
@@ -102,10 +102,22 @@ class BackgroundBroker:
         retry: Sequence[float | str] | None = None,
         concurrency: int = 1,
         on_loss: LossFunction | None = None,
+        reject_on: ExceptionTypes = (),
+        wait_on: ExceptionTypes = (),
+        timeout: float | str | None = None,
+        by_topic: bool = False,
     ) -> Callable[[Function], Function]:
         """Add a handler, as ``DurableBroker.handler`` does. The handler stays across restarts."""
         add = self._broker.handler(
-            name, *filters, retry=retry, concurrency=concurrency, on_loss=on_loss
+            name,
+            *filters,
+            retry=retry,
+            concurrency=concurrency,
+            on_loss=on_loss,
+            reject_on=reject_on,
+            wait_on=wait_on,
+            timeout=timeout,
+            by_topic=by_topic,
         )
 
         async def subscribe(function: Function) -> Function:
