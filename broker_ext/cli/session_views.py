@@ -58,6 +58,7 @@ PROBLEMS: Final = {
     "qos0_backlog": ProblemNames("QoS 0 backlog", "waiting behind stored QoS 0 messages"),
     "acl_drops": ProblemNames("ACL drops", "losing messages to the ACL"),
     "name_ignored": ProblemNames("name ignored", "sending an unverified user name"),
+    "login_queue": ProblemNames("login queue", "waiting for a slow login check"),
     "throttled": ProblemNames("throttled", "publishing faster than the rate limit"),
     "upload_waits": ProblemNames("upload waits", "waiting to upload a large message"),
     "no_expiry": ProblemNames("no expiry", "MQTT 5 with Clean Start 0, but no session expiry"),
