@@ -21,13 +21,15 @@ def isolated(broker: DurableBroker, **options: Any) -> Iterator[DurableBroker]:
     resources still open what they always open. The log shows the texts of handlers' exceptions.
 
     options: as for ``DurableBroker``. By default, ``durability`` is ``os``. Anonymous clients are
-        allowed, unless you set ``access``.
+        allowed, unless you set ``access`` or there is a login function. The broker keeps its login
+        function, unless you pass another ``login`` or None.
 
     Raises ValueError for an invalid option, and RuntimeError if the broker is running.
     """
     if broker._opened is not None:
         raise RuntimeError("the broker is already running: start it inside the `with` block")
     with TemporaryDirectory(prefix="amqtt-durable-") as directory, logging_texts():
+        options.setdefault("login", broker._login)
         options = {"durability": "os", **options, "access": _access(options)}
         data, bind = options.pop("data", directory), options.pop("bind", "127.0.0.1:0")
         for_test = checked_config(data, bind, options.pop("config", None), options)
@@ -42,4 +44,5 @@ def _access(options: dict[str, Any]) -> object:
     given = options.get("access") or {}
     if not isinstance(given, dict):
         return given  # it is refused with the other invalid options
-    return {"allow_anonymous": "access" not in options, **given}
+    is_open = "access" not in options and options["login"] is None
+    return {"allow_anonymous": is_open, **given}
