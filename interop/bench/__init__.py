@@ -12,7 +12,7 @@
     python -m interop.bench resume       what a resume costs, and pruning beside traffic
     python -m interop.bench store        the store alone: commits, entries, CPU
     python -m interop.bench page         the same load with and without an open page
-    python -m interop.bench.handlers     a handler beside a loop over `subscribe`
+    python -m interop.bench.handlers     a handler beside Mosquitto with paho, and `subscribe`
 
 Figures of different days or machines say nothing about each other: brokers and repetitions take
 turns within one run, and the second table has ratios.

@@ -1,24 +1,30 @@
-"""Compares a handler with a loop over ``subscribe``: ``python -m interop.bench.handlers``.
+"""Measures handlers: ``python -m interop.bench.handlers``.
 
-Each run starts a program with an embedded broker, whose code only counts the messages. The figures
-are the CPU time and the written bytes of that process, from the first message to the last commit.
+``applications`` compares a whole application with Mosquitto and paho.
+
+``subscribe`` compares a handler with a loop over ``subscribe``. Each run starts a program with an
+embedded broker, whose code only counts the messages. The figures are the CPU time and the written
+bytes of that process, from the first message to the last commit.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import re
 import tempfile
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from broker_ext import DurableBroker, InlineMessage
 from broker_ext.wire import publish_head
-from interop.bench.brokers import free_port
+from interop.bench import applications
+from interop.bench.brokers import Kind, free_port, installed, of_checkout
 from interop.bench.client import Link, publish
 from interop.bench.packets import Shape
 from interop.bench.processes import Process
@@ -119,10 +125,7 @@ def measure(form: str, traffic: Traffic) -> tuple[float, float]:
     return cpu_s * 1e6 / traffic.messages, written / traffic.messages
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m interop.bench.handlers", description=__doc__)
-    parser.add_argument("--repeat", type=int, default=3, help="medians of so many  [3]")
-    repeat = parser.parse_args().repeat
+def _beside_subscribe(repeat: int) -> str:
     rows = []
     for name, traffic in TRAFFIC.items():
         turns = [[measure(form, traffic) for form in FORMS] for _ in range(repeat)]
@@ -132,7 +135,40 @@ def main() -> None:
             )
             ratio = handler / loop if loop and handler is not None else None
             rows.append([f"{name}: {figure}", number(loop), number(handler), number(ratio)])
-    print(table(["for each message", *FORMS, "ratio"], rows))
+    return table(["for each message", *FORMS, "ratio"], rows)
+
+
+def _application_kinds(arguments: argparse.Namespace) -> list[Kind]:
+    waiting = applications.handler_programs(waits=True)
+    kinds = applications.handler_programs(waits=False) + waiting
+    if arguments.checkout:
+        kinds += [of_checkout(kind, arguments.checkout.resolve()) for kind in waiting]
+    peer = "mosquitto sqlite" if arguments.mosquitto_sqlite else "mosquitto"
+    for kind in installed((), arguments.mosquitto_sqlite, mosquitto=arguments.mosquitto):
+        if kind.name == peer:
+            settings = kind.settings + "max_inflight_messages 100\n"  # as in this broker
+            kinds.append(replace(kind, name=f"{peer} with paho", settings=settings))
+    return kinds
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m interop.bench.handlers", description=__doc__)
+    add = parser.add_argument
+    add("--only", choices=("applications", "subscribe"), help="run one of the comparisons")
+    add("--repeat", type=int, default=3, help="medians of so many  [3]")
+    add("--devices", type=int, default=500, help="of an application  [500]")
+    add("--seconds", type=float, default=3, help="of each run of an application  [3]")
+    add("--mosquitto", type=os.path.abspath, metavar="PROGRAM", help="instead of the installed one")
+    add(
+        "--mosquitto-sqlite", type=os.path.abspath, metavar="PLUGIN", help="makes Mosquitto durable"
+    )
+    add("--checkout", type=Path, metavar="FOLDER", help="also run another version of this broker")
+    arguments = parser.parse_args()
+    if arguments.only != "subscribe":
+        sizes = {name: getattr(arguments, name) for name in ("devices", "seconds", "repeat")}
+        print(applications.compare(_application_kinds(arguments), **sizes), end="\n\n")
+    if arguments.only != "applications":
+        print(_beside_subscribe(arguments.repeat))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,128 @@
+"""A whole application: a handler in this broker, against Mosquitto with paho beside it.
+
+All devices report at once. The next round begins when the application has handled every reading.
+
+    ingest    the application parses each reading, and answers only the last of a round
+    reply     the application answers each reading with a QoS 1 command
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from interop.bench.brokers import Kind, fresh, rss_bytes
+from interop.bench.client import Lost
+from interop.bench.fleet.load import Fleet, raise_file_limit
+from interop.bench.table import median, number, table
+
+JOBS: Final = ("ingest", "reply")
+
+_PARSER: Final = """\
+import itertools, sys
+port, answers_every, counter = int(sys.argv[1]), int(sys.argv[2]), itertools.count(1)
+
+def reply_topic(payload):
+    device = int.from_bytes(payload[:4])
+    return None if next(counter) % answers_every else f"f/{device}/cmd"
+"""
+_HANDLER: Final = """
+from broker_ext import DurableBroker
+broker = DurableBroker(sys.argv[3], bind=f"127.0.0.1:{{port}}")
+
+@broker.handler("app", "f/+/up")
+{define} handle(message):
+    if topic := reply_topic(message.payload):
+        {publish}(topic, message.payload{options})
+
+broker.run()
+"""
+_PAHO: Final = """
+import socket
+from paho.mqtt.client import CallbackAPIVersion, Client
+
+def handle(client, _, message):
+    if topic := reply_topic(message.payload):
+        client.publish(topic, message.payload, qos=1)
+
+client = Client(CallbackAPIVersion.VERSION2, "app", clean_session=False)
+client.on_message = handle
+client.on_subscribe = lambda *_: print("subscribed", flush=True)
+client.connect("127.0.0.1", port)
+client.socket().setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+client.subscribe("f/+/up", qos=1)
+client.loop_forever()
+"""
+
+
+@dataclass(frozen=True)
+class HandlerProgram(Kind):
+    """A program with an embedded broker. ``program`` is the source of its handler."""
+
+    def command(self, directory: Path, port: int, options: dict[str, Any]) -> Sequence[str]:
+        arguments = str(port), str(options["answers_every"]), str(directory / "data")
+        return (sys.executable, "-c", _PARSER + self.program, *arguments)
+
+
+def handler_programs(*, waits: bool) -> list[Kind]:
+    """Return the programs with an ``async def`` and with a plain ``def``."""
+    options = "" if waits else ", wait=False"
+    forms = {"async def": "await broker.publish", "def": "broker.publish_blocking"}
+    return [
+        HandlerProgram(
+            define + options, "", _HANDLER.format(define=define, publish=publish, options=options)
+        )
+        for define, publish in forms.items()
+    ]
+
+
+class Figures(NamedTuple):
+    """The result of one run. The memory is that of the broker and the application together."""
+
+    readings_per_s: float
+    resident_mb: float
+
+
+def measure(kind: Kind, job: str, devices: int, seconds: float) -> Figures:
+    """Run one application. Raises Lost."""
+    answers_every = devices if job == "ingest" else 1
+    with ExitStack() as stack:
+        broker = stack.enter_context(fresh(kind, {"answers_every": answers_every}))
+        pids = [broker.pid]
+        if not isinstance(kind, HandlerProgram):
+            command = sys.executable, "-c", _PARSER + _PAHO, str(broker.port), str(answers_every)
+            paho = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+            stack.callback(paho.kill)
+            if paho.stdout is None or not paho.stdout.readline():
+                raise Lost("the paho application has not subscribed")
+            pids.append(paho.pid)
+        fleet = stack.enter_context(closing(Fleet(broker.port)))
+        clients = fleet.connect("device", devices, "f/{n}/cmd")
+        began_s = time.monotonic()
+        while time.monotonic() < began_s + seconds:
+            for device, client in enumerate(clients):
+                client.publish(b"f/%d/up" % device, device)
+            fleet.until(
+                lambda: fleet.delivered * answers_every == fleet.published and not fleet.answers_due
+            )
+        rate = fleet.published / (time.monotonic() - began_s)
+        return Figures(rate, sum(rss_bytes(pid)[0] for pid in pids) / 1e6)
+
+
+def compare(kinds: Sequence[Kind], *, devices: int, seconds: float, repeat: int) -> str:
+    """Run the applications in turn, and return a table of the medians."""
+    raise_file_limit()
+    rows = [[kind.name] for kind in kinds]
+    heads = ["application"]
+    for job in JOBS:
+        turns = [[measure(kind, job, devices, seconds) for kind in kinds] for _ in range(repeat)]
+        heads += [f"{job} per second", "MB"]
+        for row, runs in zip(rows, zip(*turns, strict=True), strict=True):
+            row.extend(number(median(figure)) for figure in zip(*runs, strict=True))
+    return table(heads, rows)
