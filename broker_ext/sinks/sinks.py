@@ -141,9 +141,11 @@ class Sinks:
 
     async def _reap(self, *, all_leases: bool = False) -> None:
         """Return messages whose lease has ended to their queues."""
+        # A handler counts crashes itself. A cluster node of release 0.7.0 would refuse ``spares``.
+        spares = INLINE if all_leases and not self.committer.is_replicated else None
         more = True
         while more:
-            op = Reap(self.committer.clock.now_ms(), STEP_MAX, all_leases)
+            op = Reap(self.committer.clock.now_ms(), STEP_MAX, all_leases, spares)
             reaped = await self.committer.apply(op)
             for message_id in reaped.waiting + reaped.dead:
                 log.warning("outbox: the lease of message %d has ended", message_id)
