@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import runpy
 import shutil
 import sqlite3
 import subprocess
@@ -85,8 +86,23 @@ async def test_the_handler_stores_a_reading_and_the_commands_show_a_failure():
     async with program(printed("receiving", "store.py")) as port:
         await send(port, "n/a", "21.5")
         await until(lambda: rows("store.db", "SELECT value FROM readings") == [(21.5,)])
-        for command in blocks("receiving", "sh")[0].splitlines():
-            await asyncio.to_thread(sh, f"{command} | grep -F '$inline/readings'")
+        listing, show = blocks("receiving", "sh")[0].splitlines()
+        await asyncio.to_thread(sh, f"{listing} | grep -F '$inline/readings'")
+        await asyncio.to_thread(sh, f"{show} | grep 'could not convert'")
+
+
+async def test_the_upsert_keeps_the_newest_value_when_an_older_message_comes_late():
+    broker = DurableBroker("data", bind="127.0.0.1:0")
+    async with broker, broker.subscribe("readings", "sensors/#") as messages:
+        for value in "123":
+            await broker.publish("sensors/1", value, wait=False)
+        first, second, third = [await anext(messages) for _ in range(3)]
+    write("latest.py", printed("receiving", "the newest value of each topic"))
+    with closing(sqlite3.connect(":memory:")) as db:
+        defined = runpy.run_path("latest.py", {"db": db})
+        for message in (first, third, second):
+            defined["store_latest"](message)
+        assert db.execute("SELECT topic, value FROM latest").fetchall() == [("sensors/1", 3)]
 
 
 @pytest.mark.campaign

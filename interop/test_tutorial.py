@@ -46,14 +46,15 @@ class Terminals:
         self._options = {"env": {**os.environ, "PATH": path}, "stdout": subprocess.PIPE}
 
     def type(self, commands):
-        """Run commands and return their output. A final `serve` replaces the running broker."""
-        if not commands.strip().endswith("amqtt-durable serve"):
+        """Run commands and return their output. A final broker replaces the running broker."""
+        *earlier, last = commands.splitlines()
+        if last not in {"amqtt-durable serve", "python thermostat.py"}:
             arguments = ["sh", "-ec", commands]
             return subprocess.run(arguments, check=True, text=True, **self._options).stdout
         self.stop(signal.SIGINT)
-        arguments = ["sh", "-ec", commands.replace("amqtt-durable s", "exec amqtt-durable s")]
+        arguments = ["sh", "-ec", "\n".join((*earlier, f"exec {last} 2>&1"))]
         self.broker = subprocess.Popen(arguments, text=True, **self._options)
-        return next(line for line in self.broker.stdout if line.startswith("listening on"))
+        return next(line for line in self.broker.stdout if re.search("listening on .*; data", line))
 
     def stop(self, number):
         if self.broker is not None:
@@ -108,14 +109,16 @@ def test_the_tutorial_prints_the_documented_output(terminals):
     printed, compared = "", 0
     for language, text in re.findall(r"```(\w+)\n(.*?)```", page, re.DOTALL):
         if language == "python":
-            Path("device.py").write_text(text.replace("1883", str(terminals.port)))
+            program = text.replace("1883", str(terminals.port))
+            name = text.splitlines()[0].removeprefix("# ")
+            Path(name).write_text(program.replace('admin="on"', 'admin={"bind": "127.0.0.1:0"}'))
         elif language == "sh":
             printed = terminals.type(text)
         else:
-            expected = re.escape(text).replace(re.escape("...\n"), ".*")
+            expected = ".*".join(map(re.escape, re.split(r" ?\.\.\.\s", text)))
             assert re.fullmatch(expected, printed, re.DOTALL), printed
             compared += 1
-    assert compared == 4
+    assert compared == 5
 
 
 def test_docker_compose_accepts_the_compose_file():

@@ -44,6 +44,15 @@ RUN_BY = {
     ),
     "embedding": (3, [ACCESS, INLINE]),
     "encryption": (2, [CLI]),
+    "followers": (
+        4,
+        [
+            CLI,
+            "interop/test_fleet.py",
+            f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
+            f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
+        ],
+    ),
     "logins": (3, [ACCESS]),
     "metrics": (1, [CLI]),
     "mosquitto": (
@@ -55,22 +64,12 @@ RUN_BY = {
     ),
     "mqtt": (1, [CLI]),
     "production": (3, ["interop/test_production.py"]),
-    "receiving": (
-        8,
-        [
-            INLINE,
-            "interop/test_web_readings.py",
-            CLI,
-            "interop/test_fleet.py",
-            f"{RESUME}::test_the_backend_survives_a_kill_before_its_first_row_and_ends_at_a_409",
-            f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
-        ],
-    ),
+    "receiving": (5, [INLINE, "interop/test_web_readings.py"]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
     "testing": (3, [ACCESS, INLINE]),
     "tls": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
-    "tutorial": (11, [TUTORIAL]),
+    "tutorial": (14, [TUTORIAL]),
     "webhooks": (2, [CLI]),
 }
 """For each page: how many blocks of sh, Python and JavaScript it has, and the tests that run them.

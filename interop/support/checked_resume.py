@@ -60,7 +60,7 @@ def publish(broker, *payloads, topic="sensors/1", qos=1, pairs=()):
 def program(broker, name):
     """Run an example or a program of the manual, until it is killed at the end of the block."""
     example = Path(__file__).parents[1] / "examples" / name
-    text = example.read_text() if example.exists() else printed("receiving", name)
+    text = example.read_text() if example.exists() else printed("followers", name)
     arguments = [sys.executable, "-c", text.replace("1883", str(broker.port))]
     with background(
         arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

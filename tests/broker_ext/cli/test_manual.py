@@ -99,9 +99,9 @@ async def test_the_authentication_method_example_accepts_only_its_token() -> Non
 
 def test_programs_that_follow_the_history(folder: Path) -> None:
     for module, program in (("dashboard", "Dashboard"), ("mail", "Mail")):
-        text = next(text for text in blocks("receiving", "python") if f"class {program}(" in text)
+        text = next(text for text in blocks("followers", "python") if f"class {program}(" in text)
         (folder / f"{module}.py").write_text(text)
-    plugins = yaml.safe_load(blocks("receiving", "yaml")[0])["plugins"]
+    plugins = yaml.safe_load(blocks("followers", "yaml")[0])["plugins"]
     plugins["broker_ext.DurableSessionPlugin"]["data"] = "data"
     plugins |= {"dashboard.Dashboard": {}, "mail.Mail": {}}
     plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
