@@ -170,6 +170,8 @@ def _warn_of_surprises(
 
 def _trusting(listener: ListenerConfig) -> ssl.SSLContext:
     """Create a TLS context that trusts the listener's CAs, but not the system's CAs."""
+    if listener.cafile == Path():  # amqtt has converted ""
+        raise ValueError("a listener's cafile is empty: name a file, or remove the line")
     where = listener.cafile or listener.capath or "cadata"
     try:
         context = ssl.create_default_context(

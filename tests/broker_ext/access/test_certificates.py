@@ -167,6 +167,12 @@ async def test_an_encrypted_key_and_files_saved_on_windows(ca):
         assert await broker.admits(None, tls=ca.issue("device"))
 
 
+@pytest.mark.usefixtures("ca")
+async def test_an_empty_cafile_is_named():
+    with pytest.raises(BrokerError, match="cafile is empty"):
+        await with_tls(TLS | {"cafile": ""}).__aenter__()
+
+
 def own_context(listener):
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=listener.cafile)
     context.load_cert_chain(listener.certfile, listener.keyfile, password=read("phrase"))
