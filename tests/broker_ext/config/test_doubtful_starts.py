@@ -1,0 +1,88 @@
+"""Empty values and forgotten units, in each way of starting a broker."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+import yaml
+from amqtt.errors import BrokerError
+
+from broker_ext import DurableBroker
+from tests.support.amqtt_broker import DURABLE, running
+from tests.support.processes import run, serving
+
+REFUSAL = "acl_file is empty, but the store in"
+
+
+@pytest.fixture(autouse=True)
+def _acl(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("acl").write_text("pattern read cmd/%c\n")
+
+
+def embedded(acl_file, **options):
+    return running(Path("data"), options={"access": {"acl_file": acl_file}, **options})
+
+
+def arguments(acl_file, **options):
+    ours = {"data": "data", "access": {"acl_file": acl_file}, **options}
+    Path("broker.yaml").write_text(yaml.safe_dump({"plugins": {DURABLE: ours}}))
+    return "--config", "broker.yaml", "--bind", "127.0.0.1:0"
+
+
+async def test_a_program_does_not_start_with_an_emptied_option(caplog):
+    async with embedded(""):
+        assert "access.acl_file is empty, so it protects nothing" in caplog.text
+    async with embedded("acl"):
+        # a second broker fails at the lock, and must leave the record alone
+        with pytest.raises(BrokerError, match="in use"):
+            await running(Path("data")).__aenter__()
+    with pytest.raises(BrokerError, match=REFUSAL):
+        await embedded("").__aenter__()
+    with pytest.raises(Exception, match=REFUSAL):
+        await DurableBroker("data", bind="127.0.0.1:0", access={"acl_file": ""}).__aenter__()
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.linux("shards"))])
+def test_serve_and_its_check_refuse_an_emptied_option(shards):
+    checked = run("serve", *arguments("", shards=shards, max_age=7), "--check-config")
+    assert checked.code == 0
+    assert checked.err.count("acl_file is empty") == checked.err.count("read as 7 seconds") == 1
+    with serving(*arguments("acl", shards=shards)):
+        checked = run("serve", *arguments("", shards=shards), "--check-config")
+    for ended in (checked, run("serve", *arguments("", shards=shards))):
+        assert ended.code == 1
+        assert REFUSAL in ended.err
+
+
+@pytest.mark.campaign
+@pytest.mark.linux("shards")
+def test_a_restored_and_a_split_store_keep_the_record():
+    with serving(*arguments("acl")):
+        assert run("backup", "--data", "data", "backup").code == 0
+    assert run("restore", "--data", "restored", "backup").code == 0
+    assert run("split", "--data", "restored", "--shards", "2", "split").code == 0
+    assert REFUSAL in run("serve", *arguments("", data="split", shards=2), "--check-config").err
+
+
+@pytest.mark.campaign
+async def test_an_encrypted_store_refuses_an_emptied_key_file():
+    await asyncio.to_thread(run, "keygen", "keys")
+    async with embedded("acl", seal_key_file="keys"):
+        pass
+    with pytest.raises(BrokerError, match="seal_key_file"):
+        await embedded("acl", seal_key_file="").__aenter__()
+
+
+@pytest.mark.campaign
+async def test_health_and_the_log_name_a_blank_bind(caplog):
+    async with running(Path("data"), listeners={"default": {"bind": None}}):
+        health = await asyncio.to_thread(run, "health", "--data", "data")
+    assert "no port is open: the bind of 'default' is blank" in health.out
+    assert "listener 'default' has a blank bind" in caplog.text
+
+
+async def test_a_start_warns_of_a_short_session_expiry(caplog):
+    async with running(Path("data"), session_expiry_interval=30):
+        assert "session_expiry_interval is read as 30 second" in caplog.text
