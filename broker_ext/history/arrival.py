@@ -26,6 +26,17 @@ def dated(entry: Entry, time_ms: int) -> DatedEntry:
     return copy
 
 
+class StoreDatedEntry(DatedEntry):
+    """An entry with the time of its block, which a redelivery has again."""
+
+
+def store_dated(entry: Entry, stored_ms: int) -> StoreDatedEntry:
+    """Return a copy of an entry, with the time that was read from the store."""
+    copy = tuple.__new__(StoreDatedEntry, entry)
+    copy.arrived_ms = stored_ms
+    return copy
+
+
 def arrived_ms(entry: Entry) -> int:
     """Return the time of arrival of an entry, or 0 if the entry is not dated."""
     return entry.arrived_ms if isinstance(entry, DatedEntry) else 0

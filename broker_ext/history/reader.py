@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from broker_ext.history.arrival import dated
+from broker_ext.history.arrival import dated, store_dated
 from broker_ext.history.stale import StaleMessages
 from broker_ext.routing.options import PLAIN, Options, joined, options_of
 from broker_ext.routing.router import Router
@@ -206,7 +206,7 @@ class Reader:
         self._committer.reads += 1
         entries = [entry for entry, _ in history_range.entries]
         if self.is_dated:
-            entries = list(map(dated, entries, history_range.stored_ms))
+            entries = list(map(store_dated, entries, history_range.stored_ms))
         if (router := self._router) is not None:
             await router.rules.look_up(store, entries, self._filters)
             if ended := history_range.ended:  # stale entries, even if their rule was removed

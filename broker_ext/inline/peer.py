@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from broker_ext.delivery.ledger import InFlightMessage
-from broker_ext.history.arrival import arrived_ms, dated
+from broker_ext.history.arrival import StoreDatedEntry, arrived_ms, store_dated
 from broker_ext.history.record import Record
 from broker_ext.inline.filters import FilterChange
 from broker_ext.inline.message import InlineMessage
@@ -191,7 +191,7 @@ class InlinePeer(LocalPeer):
         """
         assert self.session is not None
         if self._received:
-            if not arrived_ms(self._received[0].entry):
+            if not self._stored_ms(self._received[0]):
                 await self._date_first()
             return
         self._waiting_tasks += 1
@@ -212,7 +212,7 @@ class InlinePeer(LocalPeer):
             self._waiting_tasks -= 1
         if not self._received or self.is_notice_due():
             return None
-        if not (time_ms := arrived_ms(self._received[0].entry)):
+        if not (stored_ms := self._stored_ms(self._received[0])):
             return None
         entry, packet_id, dup, retain = self._received.popleft()
         inflight = session.subscriber.window.inflights.get(packet_id)
@@ -225,8 +225,7 @@ class InlinePeer(LocalPeer):
         if retain:
             sequence = self._sequencer.next_retained()
         else:
-            stored_ms = self._committer.cached_ms(entry.offset)
-            sequence = self._sequencer.next(stored_ms or time_ms, entry.offset)
+            sequence = self._sequencer.next(stored_ms, entry.offset)
         message = InlineMessage(
             self._message_id(session, inflight),
             entry,
@@ -292,13 +291,22 @@ class InlinePeer(LocalPeer):
             raise RuntimeError(f"{problem}: call ack() for every message")
         log.warning("%s: delivery is paused until the program calls ack()", problem)
 
+    def _stored_ms(self, publication: _Publication) -> int:
+        """Return the time for a message's ``sequence``, or 0 if ``_date_first`` has to read it."""
+        entry, committer = publication.entry, self._committer
+        time_ms = arrived_ms(entry)
+        is_stored = 0 < entry.offset <= committer.head and not publication.retain
+        if time_ms and is_stored and type(entry) is not StoreDatedEntry:
+            return committer.cached_ms(entry.offset)
+        return time_ms
+
     async def _date_first(self) -> None:
-        """Add the arrival time to the next message. Redelivered and retained messages lack it."""
+        """Date the next message, which is redelivered or retained, or has left the cache."""
         first = self._received[0]
         stored_ms = 0 if first.retain else await self._committer.store.stored_ms(first.entry.offset)
         if self._received and self._received[0] is first:  # else another task was faster
-            entry = dated(first.entry, stored_ms or self._committer.clock.now_ms())
-            self._received[0] = first._replace(entry=entry)
+            time_ms = stored_ms or arrived_ms(first.entry) or self._committer.clock.now_ms()
+            self._received[0] = first._replace(entry=store_dated(first.entry, time_ms))
 
     def _settle(
         self,

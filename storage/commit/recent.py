@@ -101,6 +101,10 @@ class Recent:
             self._ranges.append(_CachedRange(entries, size))
         self._ranges[-1].stored_ms += [stored_ms] * len(entries)
 
+    def redate(self, count: int, stored_ms: int) -> None:
+        """Change the time of the newest batch's messages, because its commit is repeated."""
+        self._ranges[-1].stored_ms[-count:] = [stored_ms] * count
+
     def stored_ms(self, offset: int) -> int:
         """Return when the batch of a message was closed, or 0 if the message is not here."""
         if not self._ranges or offset < self._ranges[0].first:

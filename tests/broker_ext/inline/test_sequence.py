@@ -34,7 +34,9 @@ async def test_messages_of_one_millisecond_keep_their_order_in_retries(broker, l
     assert (seen[0][1][1], seen[21][0][1]) == ("door 1", "")
 
 
-async def test_a_redelivery_keeps_its_sequence(durable_broker):
+@pytest.mark.parametrize("cache_bytes", [1, 1 << 20])
+async def test_a_redelivery_keeps_its_sequence(durable_broker, monkeypatch, cache_bytes):
+    monkeypatch.setattr("storage.commit.committer.RECENT_BYTES_MAX", cache_bytes)
     broker = durable_broker
     async with subscribe(broker) as messages:
         for n in range(3):
