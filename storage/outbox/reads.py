@@ -108,7 +108,7 @@ class InTransaction(Protocol):
     async def __call__(self, work: Callable[[ReadTxn], T], /) -> T: ...
 
 
-class _QueueSearch:
+class _OffsetSearch:
     """Looks in one queue for the copy of a message of the history. No index has the offsets.
 
     The message may change its state between two transactions. The search therefore reads the
@@ -193,7 +193,7 @@ class Reads:
 
     async def find(self, queue: bytes, offset: int) -> Message | None:
         packed = await self._read(lambda txn: txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue))
-        row = None if packed is None else await _QueueSearch(self._read, packed, offset).run()
+        row = None if packed is None else await _OffsetSearch(self._read, packed, offset).run()
         return None if row is None else row.message(queue, None)
 
     async def show(self, message_id: int) -> Message | None:
