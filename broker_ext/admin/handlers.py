@@ -8,12 +8,53 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker_ext.admin import responses
+from broker_ext.broker import Broker
 from broker_ext.inline.retries import queue_of
+from broker_ext.metrics.events import text_of
 from broker_ext.wire.home import INLINE
 from storage.api import Store
 
 STORED_MAX: Final = 1000
 """How many subscriptions ``stored_subscriptions`` returns."""
+
+
+def running_handlers(broker: Broker) -> dict[str, responses.HandlerRow]:
+    """Describe each running handler, by the name of its queue."""
+    rows: dict[str, responses.HandlerRow] = {}
+    for client_id, runner in broker.inline.handlers.items():
+        status = runner.status()
+        rows[text_of(queue_of(client_id))] = {
+            "name": status.name,
+            "state": status.state,
+            "handled": status.handled,
+            "dead_letters": status.dead_letters,
+            "behind_s": round(status.behind_s, 1),
+        }
+    return rows
+
+
+def qos0_in_memory(broker: Broker, client_id: bytes) -> list[int]:
+    """Return the offset of each QoS 0 message in a handler's send queue; 0 if it is not stored."""
+    session = broker.registry.owners.get(client_id)
+    if session is None or not client_id.startswith(INLINE):
+        return []
+    return [one.offset for one in session.subscriber.window.ready if not one.qos]
+
+
+async def queued_qos0(broker: Broker, client_id: bytes) -> int:
+    """Count the QoS 0 messages that wait for a running handler, in memory and in the history.
+
+    The store leaves QoS 0 out of an online session's backlog, unless it is asked about filters.
+    """
+    session = broker.registry.owners.get(client_id)
+    if session is None or not client_id.startswith(INLINE):
+        return 0
+    queued, filters = len(qos0_in_memory(broker, client_id)), list(session.subscriber.subscriptions)
+    if not session.subscriber.cursor.live:
+        stored = await broker.store.backlog(client_id, broker.clock.now_ms(), only=filters)
+        queued += stored.qos0_messages
+    return queued
 
 
 async def retrying(store: Store, client_id: bytes) -> int:

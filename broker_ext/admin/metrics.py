@@ -25,6 +25,7 @@ from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.admin.problems import followers, problem_counts
 from broker_ext.admin.responses import BridgeRow, QueueRow
 from broker_ext.broker import Broker
+from broker_ext.inline.status import HandlerState
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.nodes import Cluster, ServerState, owner_of
@@ -171,7 +172,8 @@ async def exposition(
     families = [*_counters(broker), *_tls(validities, broker.clock.wall_ms())]
     if broker.is_loaded:
         families += [*_gauges(broker, await broker.store.log()), *_backlog_owners(urgent)]
-        families += [*_risk(broker, urgent), *_sinks(await outbox_backlog(broker))]
+        queues = await outbox_backlog(broker)
+        families += [*_risk(broker, urgent), *_sinks(queues), *_handlers(queues)]
         families += [_problems(broker), _follower_lag(broker), *_bridges(await bridges(broker))]
     if broker.cluster is not None:
         families += _nodes(broker.cluster, await servers_of(broker.cluster))
@@ -318,6 +320,41 @@ def _sinks(queues: Iterable[QueueRow]) -> list[Metric]:
         if queue["destination"]:
             up.add_metric(labels, not queue["trouble"])
     return [backlog, up]
+
+
+def _handlers(queues: Iterable[QueueRow]) -> list[Metric]:
+    handled, dead = (
+        CounterMetricFamily(_named(name), meaning, labels=["handler"])
+        for name, meaning in (
+            ("handler_handled", "Messages that a handler acknowledged."),
+            ("handler_dead", "Messages of a handler that became dead letters."),
+        )
+    )
+    backlog, retrying, behind = (
+        GaugeMetricFamily(_named(name), meaning, labels=["handler"])
+        for name, meaning in (
+            ("handler_backlog_messages", "Messages that a handler has yet to handle or retry."),
+            ("handler_retrying_messages", "Messages of a handler that await a retry."),
+            ("handler_lag_seconds", "How long the oldest new message has waited for a handler."),
+        )
+    )
+    states = GaugeMetricFamily(
+        _named("handler_state"),
+        "1 for the state of a handler, else 0.",
+        labels=["handler", "state"],
+    )
+    for queue in queues:
+        if (handler := queue.get("handler")) is None:
+            continue
+        labels = [_label(handler["name"])]
+        handled.add_metric(labels, handler["handled"])
+        dead.add_metric(labels, handler["dead_letters"])
+        backlog.add_metric(labels, queue["backlog"])
+        retrying.add_metric(labels, queue["waiting"] + queue["claimed"])
+        behind.add_metric(labels, handler["behind_s"])
+        for state in HandlerState:
+            states.add_metric([*labels, state.value], state is handler["state"])
+    return [handled, dead, backlog, retrying, behind, states]
 
 
 def _gauges(broker: Broker, log: LogState) -> Iterator[Metric]:

@@ -16,9 +16,10 @@ from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of, number_of
 from broker_ext.admin.bridges import bridge_queues
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.handlers import stored_subscriptions
+from broker_ext.admin.handlers import queued_qos0, running_handlers, stored_subscriptions
 from broker_ext.admin.losses import DELETED_GROUP
 from broker_ext.broker import Broker
+from broker_ext.inline.envelope import RetryEnvelope
 from broker_ext.inline.retries import queue_of
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private_copies import plain_topic
@@ -71,7 +72,7 @@ async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
             "queue": name,
             "kind": "outbox",
             "destination": destinations.get(name, ""),
-            "backlog": one.waiting + one.claimed + await _in_history(source, name, handlers),
+            "backlog": one.waiting + one.claimed + await _outside_outbox(source, name, handlers),
             "trouble": failing[name].trouble if name in failing else "",
             "trouble_since_ms": failing[name].trouble_since_ms if name in failing else 0,
             "waiting": one.waiting,
@@ -86,7 +87,13 @@ async def outbox_backlog(source: OutboxSource) -> list[responses.QueueRow]:
         }
         for name, one in sorted((queues | unused).items())
     ]
-    return rows + await bridge_queues(source) if isinstance(source, Broker) else rows
+    if not isinstance(source, Broker):
+        return rows
+    running = running_handlers(source)
+    for row in rows:
+        if row["queue"] in running:
+            row["handler"] = running[row["queue"]]
+    return rows + await bridge_queues(source)
 
 
 async def _handlers(source: OutboxSource) -> dict[str, bytes]:
@@ -101,16 +108,20 @@ async def _handlers(source: OutboxSource) -> dict[str, bytes]:
     return {text_of(queue_of(client_id)): client_id for client_id in client_ids}
 
 
-async def _in_history(source: OutboxSource, queue: str, handlers: Mapping[str, bytes]) -> int:
+async def _outside_outbox(source: OutboxSource, queue: str, handlers: Mapping[str, bytes]) -> int:
     """Count the part of a sink's or handler's backlog that is not in the outbox.
 
     A sink's option ``outstanding`` limits how many messages are in the outbox. A handler moves only
     its failed messages there.
     """
     name = handlers.get(queue, queue.encode())
-    if name.startswith(INLINE):
-        return (await source.store.backlog(name, source.committer.clock.now_ms())).messages
-    return (await source.store.backlog(SINK_PREFIX + name)).messages
+    if not name.startswith(INLINE):
+        return (await source.store.backlog(SINK_PREFIX + name)).messages
+    try:
+        stored = (await source.store.backlog(name, source.committer.clock.now_ms())).messages
+        return stored + await queued_qos0(source, name) if isinstance(source, Broker) else stored
+    except RecordDamaged:
+        return 0  # `check` reports the damage, and the dead letters must stay accessible
 
 
 async def outbox_dead_letters(
@@ -279,6 +290,7 @@ def _message_row(message: Message, now_ms: int) -> responses.OutboxMessage:
         "attempts_max": message.attempts_max,
         "destination": text_of(message.destination),
         "offset": message.offset,
+        "arrival_order": f"{_sequence(message):020}",  # JavaScript and jq would round a number
         "created_ms": message.created_ms,
         "due_ms": message.due_ms,
         "until_ms": message.until_ms if message.until_ms < FOREVER_MS else 0,
@@ -301,6 +313,18 @@ def _message_row(message: Message, now_ms: int) -> responses.OutboxMessage:
             "expires_ms": body.expires_ms,
         }
     return row
+
+
+def _sequence(message: Message) -> int:
+    """Return a number that sorts the messages for one receiver by their arrival.
+
+    Sinks and plugins enqueue messages as they arrive. Handlers and sessions do so after a failure.
+    """
+    if message.queue.startswith(INLINE):
+        return RetryEnvelope.of(message).sequence
+    if message.queue == SESSIONS:
+        return message.offset
+    return message.first_id or message.id
 
 
 def _after(text: str) -> tuple[int, int]:

@@ -11,6 +11,7 @@ A result that is merged from several shards inherits from ``Partial``.
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
 
 from broker_ext.admin.compat import Counts, RecordKeys
+from broker_ext.inline.status import HandlerState
 from broker_ext.metrics.problems import ProblemKind
 
 
@@ -666,14 +667,33 @@ class BridgeRow(TypedDict):
     ack_timeouts: int
 
 
+class HandlerRow(TypedDict):
+    """A running handler. The counters begin at 0 when the broker starts.
+
+    handled: The number of messages that the handler has acknowledged, including retries.
+    dead_letters: The number of messages that became dead letters.
+    behind_s: About how long the oldest unhandled message has waited, not counting retries.
+    """
+
+    name: str
+    state: HandlerState
+    handled: int
+    dead_letters: int
+    behind_s: float
+
+
 class QueueRow(Partial):
-    """A sink, an outbox queue, or the outbound side of a bridge.
+    """A sink, a handler, an outbox queue, or the outbound side of a bridge.
+
+    The queue of a handler is named $inline/NAME, and has only the messages that have failed. Of its
+    counts, only backlog includes the handler's other messages.
 
     kind: Whether the row describes an outbox queue or a two-way bridge.
     backlog: The number of undelivered messages: waiting, claimed, or still in the history.
     trouble: Why the sink cannot deliver.
     oldest_ms: For how long the first message has been due.
     next_due_ms: When the first message will be due.
+    handler: The handler that reads the queue, while the handler runs.
     """
 
     queue: str
@@ -691,6 +711,7 @@ class QueueRow(Partial):
     reissued: int
     oldest_ms: int
     next_due_ms: int
+    handler: NotRequired[HandlerRow]
 
 
 class FailedAttemptRow(TypedDict):
@@ -703,6 +724,8 @@ class FailedAttemptRow(TypedDict):
 class OutboxMessage(TypedDict):
     """A message of the outbox. The optional keys are present only if has_body is true.
 
+    arrival_order: A text that sorts the messages for one receiver by their arrival at the broker.
+        Reissue dead letters in this order, because they may have failed in another order.
     until_ms: When the lease of the message ends.
     said: The last response of the receiver.
     failed_attempts: The last 10 failed attempts, oldest first.
@@ -718,6 +741,7 @@ class OutboxMessage(TypedDict):
     attempts_max: int
     destination: str
     offset: int
+    arrival_order: str
     created_ms: int
     due_ms: int
     until_ms: int
@@ -736,7 +760,7 @@ class OutboxMessage(TypedDict):
 
 
 class DeadLetterPage(Partial):
-    """Dead letters, oldest first."""
+    """Dead letters, in the order in which they failed."""
 
     dead_letters: list[OutboxMessage]
     next: str

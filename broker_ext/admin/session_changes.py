@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Protocol
 from broker_ext.admin import responses
 from broker_ext.admin.arguments import Unsigned, name_of
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.handlers import retrying
+from broker_ext.admin.handlers import queued_qos0, retrying
 from broker_ext.broker import Broker
 from broker_ext.history.resume import is_blank
 from broker_ext.metrics.events import text_of
@@ -138,7 +138,7 @@ async def _change(
             "client_id": text_of(name),
             "user": "" if user == UNCLAIMED else text_of(user),
             "connected": _online(source, name) is not None,
-            "waits": backlogs.get(name, 0) + await retrying(source.store, name),
+            "waits": backlogs.get(name, 0) + await _uncounted(source, name),
         }
         for name, user in users.items()
     ]
@@ -168,6 +168,12 @@ async def _select(source: SessionSource, choice: _Choice) -> tuple[list[Consumer
         before_ms = source.clock.now_ms() - choice.offline_ms
         records = [one for one in records if 0 < one.detached_ms <= before_ms]
     return [one for one in records if is_client(one.client_id)], more
+
+
+async def _uncounted(source: SessionSource, client_id: bytes) -> int:
+    """Count the part of a handler's backlog that ``Store.backlogs`` leaves out."""
+    qos0 = await queued_qos0(source, client_id) if isinstance(source, Broker) else 0
+    return qos0 + await retrying(source.store, client_id)
 
 
 def _online(source: SessionSource, client_id: bytes) -> Session | None:

@@ -14,7 +14,7 @@ from broker_ext.admin import compat, responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
-from broker_ext.admin.handlers import retrying
+from broker_ext.admin.handlers import queued_qos0, retrying
 from broker_ext.admin.losses import Forecast, forecast, loss_rows, lost_today, session_usage
 from broker_ext.admin.problems import problems_of, troubled_clients
 from broker_ext.admin.session_backlog import queued_topics
@@ -205,7 +205,7 @@ async def _stored(
         "version": consumer.version,
         "address": _address(broker, consumer.client_id),
         "problems": problems_of(broker, consumer.client_id),
-        "waits": owed.messages,
+        "waits": owed.messages + await queued_qos0(broker, consumer.client_id),
         "oldest_ms": await broker.store.stored_ms(owed.oldest) if owed.oldest else 0,
         "holds": owed.bytes,
         "expires_ms": (consumer.deadline_ms or 0) if owner is None else 0,
@@ -214,7 +214,7 @@ async def _stored(
         "now": await _forecast(broker, snapshot),
     }
     if retries := await retrying(broker.store, consumer.client_id):
-        row |= {"waits": owed.messages + retries, "retrying": retries}
+        row |= {"waits": row["waits"] + retries, "retrying": retries}
     position = consumer.cursor if owner is None else owner.subscriber.cursor.at
     compat.add_record_keys(row, consumer, broker.committer.head - position)
     if has_details:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from broker_ext.admin import responses
+from broker_ext.admin.handlers import qos0_in_memory
 from broker_ext.broker import Broker
 from broker_ext.inline.retries import queue_of
 from broker_ext.wire.home import INLINE
@@ -72,6 +73,8 @@ async def handler_outcome(
     """
     if not client_id.startswith(INLINE):
         return of_session
+    if offset in qos0_in_memory(broker, client_id):
+        return TracedOutcome("waits", "the message is queued in memory, with QoS 0")
     queue = queue_of(client_id)
     if (copy := await broker.store.outbox.find(queue, offset)) is not None:
         outcome, why = _BY_STATE[copy.state]

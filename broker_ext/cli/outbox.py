@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
 from itertools import islice
+from operator import itemgetter
 from typing import Annotated, Any, Final, TypeAlias
 
 import typer
@@ -38,7 +39,7 @@ QUEUES: Final[Columns] = {
     "backlog": lambda one: str(one["backlog"]),
     "in flight": lambda one: str(one["claimed"]),
     "dead": lambda one: "in $sessions" if one.get("kind") == "bridge" else str(one["dead"]),
-    "done": lambda one: str(one["done"]),
+    "done": lambda one: str(one["handler"]["handled"] if "handler" in one else one["done"]),
     "expired": lambda one: str(one["expired"]),
     "oldest due": lambda one: f"{one['oldest_ms'] / 1000:.0f} s ago" if one["oldest_ms"] else "-",
     "destination": lambda one: readable(one["destination"]),
@@ -66,7 +67,7 @@ AUDIT: Final[Columns] = {
 
 @app.callback()
 def _outbox() -> None:
-    """Inspect webhook and bridge queues, and dead letters.
+    """Inspect delivery queues and dead letters.
 
     These commands also work while the broker is stopped. In that case, they need the keys of an
     encrypted store.
@@ -81,7 +82,7 @@ QueueOption = Annotated[str | None, typer.Option("--queue", help="Use only this 
 def backlog(
     target: BrokerOrStore, as_json: JsonOption = False, _unmask: UnmaskOption = False
 ) -> None:
-    """Show the backlog of each webhook, bridge and queue."""
+    """Show the backlog of each handler, webhook, bridge and queue."""
     _print(target.ask("outbox_backlog"), QUEUES, as_json=as_json)
 
 
@@ -136,20 +137,25 @@ def reissue(
     ] = None,
     all_of: Annotated[
         str | None,
-        typer.Option("--all", metavar="SINK", help="Reissue all dead letters of this sink."),
+        typer.Option(
+            "--all",
+            metavar="QUEUE",
+            help="Reissue all dead letters of a sink, or of $inline/HANDLER.",
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Send dead letters again, each as a new message.
 
-    --all skips and lists expired and superseded messages. Name such a message to send it anyway.
-    The action is recorded in `outbox audit`. Exits with 1 if a message cannot be reissued.
+    --all keeps the order in which the messages first arrived, and skips and lists expired and
+    superseded messages. Name such a message to send it anyway. The action is recorded in
+    `outbox audit`. Exits with 1 if a message cannot be reissued.
     """
     if bool(ids) == (all_of is not None):
         raise typer.BadParameter("give the ids of the messages, or --all with the name of a sink")
     requests = [{"message_id": one} for one in ids or ()]
     if all_of is not None:  # list the dead letters first, because a reissue may fail again
-        requests = [_unless_outdated(one) for one in _letters(target, all_of)]
+        requests = _in_order_of_arrival(_letters(target, all_of))
     actor = _actor()
     done: list[dict[str, Any]] = []
     refused: list[dict[str, Any]] = []
@@ -175,6 +181,12 @@ def reissue(
             typer.echo("there is nothing to reissue")
     if refused:
         raise typer.Exit(1)
+
+
+def _in_order_of_arrival(letters: Iterator[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the requests that reissue dead letters. A broker before 0.8.0 reports no order."""
+    requests = [(one.get("arrival_order", ""), _unless_outdated(one)) for one in letters]
+    return [request for _, request in sorted(requests, key=itemgetter(0))]
 
 
 def _unless_outdated(letter: dict[str, Any]) -> dict[str, Any]:

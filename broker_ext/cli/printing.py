@@ -92,13 +92,17 @@ def publishers_text(publishers: Sequence[dict[str, Any]]) -> str:
 
 
 def queue_line(queue: dict[str, Any]) -> str:
-    """Describe the backlog and the state of a sink or a bridge."""
-    kind = "bridge" if queue.get("kind") == "bridge" else "sink"
-    return f"{kind} {readable(queue['queue'])} has {queue['backlog']:,} queued: {sink_state(queue)}"
+    """Describe the backlog and the state of a sink, a handler or a bridge."""
+    kind, name = "bridge" if queue.get("kind") == "bridge" else "sink", queue["queue"]
+    if "handler" in queue:
+        kind, name = "handler", queue["handler"]["name"]
+    return f"{kind} {readable(name)} has {queue['backlog']:,} queued: {sink_state(queue)}"
 
 
 def sink_state(queue: dict[str, Any]) -> str:
-    """Describe whether a sink is delivering. Returns "-" for a queue without a running sink."""
+    """Describe whether a sink or handler works. Returns "-" if neither runs for the queue."""
+    if "handler" in queue:
+        return str(queue["handler"]["state"])
     if queue["trouble"]:
         return f"failing for {ago(queue['trouble_since_ms'])}, {readable(queue['trouble'])}"
     return "ok" if queue["destination"] else "-"

@@ -135,8 +135,9 @@ def _summary(
     flow = [f"{now.connections:,} connections"]
     flow += [now.flow(name, before) for name in ("published", "delivered")]
     queues, losses = call(data, "outbox_backlog"), call(data, "losses")
-    bridges = [queue for queue in queues if queue.get("kind") == "bridge"]
-    if backlog := sum(queue["backlog"] for queue in queues if queue not in bridges):
+    listed = [queue for queue in queues if queue.get("kind") == "bridge" or "handler" in queue]
+    sinks = [one for one in queues if one not in listed and not one["queue"].startswith("$inline/")]
+    if backlog := sum(queue["backlog"] for queue in sinks):
         flow.append(f"{backlog:,} queued for sinks")
     dead = sum(queue["dead"] for queue in queues)
     if dead:
@@ -146,9 +147,9 @@ def _summary(
     yield history_line(call(data, "history"), losses), ""
     yield ", ".join(flow), ""
     yield views.counts_line(call(data, "session_counts")), ""
-    for bridge in bridges:
-        if not bridge["trouble"]:  # `loss_lines` reports failing bridges
-            yield queue_line(bridge), ""
+    for queue in listed:
+        if not queue["trouble"]:  # `loss_lines` reports failing bridges
+            yield queue_line(queue), ""
     for line in loss_lines(losses, queues):
         yield line, ""
     for line in views.problem_lines(call(data, "problems", limit=len(views.PROBLEMS))):

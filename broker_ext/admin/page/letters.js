@@ -19,7 +19,7 @@ function Queue({ queue, destination, dead, now }) {
     <h3>${isClients ? "For clients" : queue} <span class="soft">${destination} · ${count(dead)}</span></h3>
     <table>
       <thead><tr><th scope="col">Topic</th>${isClients && html`<th scope="col">Client</th>`}<th scope="col">Reason</th><th scope="col">Age</th><td></td></tr></thead>
-      <tbody>${letters.map((one) => html`
+      <tbody>${letters.toSorted((a, b) => (a.arrival_order ?? "").localeCompare(b.arrival_order ?? "")).map((one) => html`
         <tr key=${one.id}>
           <th scope="row"><${Name} text=${one.topic ?? ""} /></th>
           ${isClients && html`<td><${Name} text=${one.destination} /></td>`}

@@ -6,6 +6,7 @@ import { Events } from "./events.js";
 import { Followers } from "./followers.js";
 import { duration } from "./format.js";
 import { Groups } from "./groups.js";
+import { Handlers } from "./handlers.js";
 import { Hour } from "./hour.js";
 import { DeadLetters } from "./letters.js";
 import { Losses } from "./losses.js";
@@ -28,11 +29,14 @@ import { Users } from "./users.js";
 const SessionList = ({ state, isLong }) => state.sessions && html`
   <${Sessions} first=${state.sessions} counts=${state.session_counts} at_ms=${state.looked_ms.sessions} now=${state.at_ms} isLong=${isLong} />`;
 
+const HandlerList = ({ state }) => state.queues && html`<${Handlers} queues=${state.queues} at_ms=${state.looked_ms.queues} now=${state.at_ms} />`;
+
 /** The sections of each view of navigation.js. A part of the state is missing until the broker has answered. */
 const SECTIONS = {
   overview: ({ state }) => html`
     ${state.hour && state.history && html`<${Hour} ...${state.hour} size=${state.history.bytes} />`}
     ${state.shards && html`<${Shards} ...${state.shards} />`}
+    <${HandlerList} state=${state} />
     ${state.problems && html`<${Problems} ...${state.problems} now=${state.at_ms} />`}
     ${state.problems && html`<${Followers} ...${state.problems} now=${state.at_ms} />`}
     <${SessionList} state=${state} />
@@ -45,6 +49,7 @@ const SECTIONS = {
     <${Publish} />
     <${Trace} asked=${place.kind === "message" ? place.name : ""} offset=${place.offset} shards=${state.shards?.shards.length ?? 0} />`,
   delivery: ({ state }) => html`
+    <${HandlerList} state=${state} />
     ${state.queues && html`<${Sinks} queues=${state.queues} at_ms=${state.looked_ms.queues} now=${state.at_ms} />`}
     ${state.losses && html`<${Losses} ...${state.losses} />`}
     ${state.queues && html`<${DeadLetters} queues=${state.queues} now=${state.at_ms} />`}`,

@@ -2,6 +2,7 @@
 
 import { Age } from "./age.js";
 import { count, duration } from "./format.js";
+import { isInline } from "./handlers.js";
 import { html } from "./markup.js";
 import { useSorting } from "./table.js";
 
@@ -12,7 +13,7 @@ export function Sinks({ queues, at_ms, now }) {
     { title: "Backlog", by: (one) => one.backlog, isNumber: true },
     { title: "State" },
   ]);
-  const shown = sorted(queues.filter((one) => one.destination || one.backlog));
+  const shown = sorted(queues.filter((one) => one.destination || (one.backlog && !isInline(one.queue))));
   return shown.length > 0 && html`
     <section aria-labelledby="sinks">
       <h2 id="sinks">Webhooks and bridges</h2>

@@ -2,12 +2,13 @@
 
 import { Age } from "./age.js";
 import { count, duration, plural, size } from "./format.js";
+import { isInline } from "./handlers.js";
 import { html } from "./markup.js";
 import { headlines } from "./problems.js";
 import { Missing, shardTroubles } from "./shards.js";
 
 function link(id, queues) {
-  if (queues.some((one) => one.queue === id)) return "#sinks";
+  if (!isInline(id) && queues.some((one) => one.queue === id)) return "#sinks";
   return id.startsWith("$share/") ? "#losses" : `#session/${encodeURIComponent(id)}`;
 }
 

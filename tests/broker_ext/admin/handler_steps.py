@@ -32,10 +32,10 @@ class Application:
         else:
             raise ValueError
 
-    async def start(self, name="app"):
+    async def start(self, name="app", **options):
         """Add the handler, with one retry after five seconds."""
         inline = self.broker.core.inline
-        inline.add_handler(Handler(name, ["s/#"], self.store, retry=[5]))
+        inline.add_handler(Handler(name, ["s/#"], self.store, retry=[5], **options))
         await inline.handlers_subscribed()
         inline.start_handlers()
         return self

@@ -1,14 +1,23 @@
 """The backlog, the state and the dead letters of a handler, as operators see them."""
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
 
+from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.admin.session_changes import forget
 from broker_ext.admin.sessions import session
-from tests.broker_ext.admin.handler_steps import Application
+from storage.api import Entry
+from storage.api.outbox import Failure
+from storage.commit.queues import Producer, Worker
+from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.handler_steps import APP, Application
+from tests.broker_ext.admin.steps import outcomes, samples, traced
 from tests.broker_ext.inline.programs import publish
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(
@@ -31,3 +40,129 @@ async def test_each_report_has_the_whole_backlog(broker, name, failed):
     assert [(one["backlog"], one["waiting"]) for one in queues] == [(5 + failed, failed)] * 2
     assert described["waits"] == deleted["waits"] == 5 + failed
     assert described.get("retrying", 0) == failed
+
+
+@pytest.mark.parametrize("is_outage", [False, True], ids=["slow", "outage"])
+async def test_queued_qos0_messages_are_part_of_the_backlog(durable_broker, is_outage):
+    broker = durable_broker
+    program = await Application(broker).start(wait_on=ValueError)
+    if not is_outage:
+        program.may_return.clear()
+    await publish(broker, "n/a")
+    await until(lambda: program.calls)
+    await publish(broker, *range(300), qos=0)
+    (queue,) = await outbox_backlog(broker.core)
+    described = await session(broker.core, client_id=APP)
+    assert queue["backlog"] == described["waits"] == 301
+    if is_outage:  # only then are the messages stored
+        for offset in (2, 301):
+            assert outcomes(await traced(broker, offset=offset)) == {APP: "waits"}
+    program.is_corrected = True
+    program.may_return.set()
+    await program.idle()
+    (queue,) = await outbox_backlog(broker.core)
+    assert (queue["backlog"], len(program.stored)) == (0, 301)
+
+
+async def reported(broker, folder):
+    """The state of the check ``handlers``, and the handler's state in the metrics."""
+    await broker.core.inline.look()
+    _, health = await Health(broker.core, folder, lambda: True).ready()
+    (check,) = (one["state"] for one in health["checks"] if one["name"] == "handlers")
+    measured = await samples(broker)
+    (state,) = (key[2] for key in measured if key[0] == "handler_state" and measured[key])
+    return check, state
+
+
+async def test_many_rejects_are_reported_and_one_reject_is_only_counted(broker, tmp_path):
+    program = await Application(broker).start()
+    assert (await samples(broker))["handler_dead_total", "app"] == 0
+    await publish(broker, 1, "bad", 2)
+    await program.idle()
+    assert await reported(broker, tmp_path) == ("ok", "working")
+    await publish(broker, *["bad"] * 30)
+    await program.idle()
+    assert await reported(broker, tmp_path) == ("warning", "rejecting")
+    await publish(broker, "n/a")
+    await program.idle()
+    assert (await samples(broker))["handler_retrying_messages", "app"] == 1
+    await program.idle(after_ms=10_000)
+    measured = await samples(broker)
+    assert measured["handler_handled_total", "app"] == 2
+    assert measured["handler_dead_total", "app"] == 32
+
+
+async def test_a_handler_is_reported_while_it_is_minutes_behind(broker, tmp_path):
+    program = await Application(broker).start(timeout=3600)
+    program.may_return.clear()
+    await publish(broker, *range(5))
+    assert await reported(broker, tmp_path) == ("ok", "working")
+    broker.clock.advance(ms=180_000)
+    assert await reported(broker, tmp_path) == ("warning", "behind")
+    measured = await samples(broker)
+    assert measured["handler_lag_seconds", "app"] == 180
+    assert measured["handler_backlog_messages", "app"] == 5
+    async with controlled(broker, tmp_path):
+        top = (await command(tmp_path, "top", "--once")).output
+        assert "behind" in (await command(tmp_path, "outbox", "backlog")).output
+    assert "handler app has 5 queued: behind" in top
+    assert "for sinks" not in top
+    program.may_return.set()
+    await program.idle()
+    assert await reported(broker, tmp_path) == ("ok", "working")
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_all_dead_letters_of_a_handler_are_reissued_as_they_arrived(broker, tmp_path, qos):
+    payloads = ["n/a 1", "bad 2", "n/a 3", "bad 4"]  # the rejected messages fail first
+    program = await Application(broker).start()
+    await publish(broker, *payloads, qos=qos)
+    await program.idle()
+    await program.idle(after_ms=10_000)
+    program.is_corrected = True
+    async with controlled(broker, tmp_path):
+        await command(tmp_path, "outbox", "reissue", "--all", APP)
+    await program.idle()
+    assert program.stored == payloads
+
+
+async def test_other_queues_also_keep_the_order_through_several_reissues(broker, tmp_path):
+    producer, worker = (kind(broker.core.committer, b"erp") for kind in (Producer, Worker))
+    payloads = [b"%d" % number for number in range(12)]
+    for payload in payloads:
+        await producer.enqueue(Entry(0, b"a", payload, 1))
+
+    async def fail_newest_first():
+        for one in reversed((await worker.claim()).messages):
+            broker.clock.advance(ms=1)
+            await worker.failed(one, Failure.REJECTED)
+
+    async with controlled(broker, tmp_path):
+        await fail_newest_first()
+        await command(tmp_path, "outbox", "reissue", "1")
+        await fail_newest_first()
+        await command(tmp_path, "outbox", "reissue", "--all", "erp")
+    assert [one.message.payload for one in (await worker.claim()).messages] == payloads
+
+
+@pytest.mark.campaign
+async def test_the_dashboard_lists_handlers_and_shows_commands_as_code(broker, tmp_path, chromium):
+    program = await Application(broker).start(EVIL)
+    await publish(broker, 1, 2, 3, "bad", "bad", "n/a")
+    await program.idle()
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def look():
+            page.shows("outbox show 3", "section:has(#problems) code")
+            assert "`" not in page.text("body")
+            page.click("Delivery")
+            page.shows("Dead letters", "#letters")
+            rows = page.rows("section:has(#handlers)")
+            assert rows == [[EVIL, "working, with retries", "3", "1", "1", "2"]]
+            assert page.text("#sinks") == ""
+            page.click("Messages")
+            page.type("what", "s/1")
+            page.shows("retry queued", "section:has(#message)")
+            assert "`" not in page.text("body")
+
+        await asyncio.to_thread(look)

@@ -52,7 +52,7 @@ async def test_a_successful_reissue_outlasts_its_record(broker):
     assert await outcome(broker, 1) == ("delivered", None)
 
 
-@pytest.mark.parametrize("payload", ["bad"])
+@pytest.mark.parametrize("payload", ["bad", "n/a"])
 @pytest.mark.parametrize("cause", ["drop", "limit", "age"])
 async def test_a_deleted_dead_letter_is_not_called_delivered(cause, payload):
     async with running(**{"max_dead_letters": 1} if cause == "limit" else {}) as broker:

@@ -1,0 +1,62 @@
+// The handlers of the program that embeds the broker.
+
+import { Age } from "./age.js";
+import { count, duration } from "./format.js";
+import { html, Name } from "./markup.js";
+import { useSorting } from "./table.js";
+
+const INLINE = "$inline/";
+const LAG_SHOWN_S = 5;
+
+/** tone: The CSS class. */
+const STATES = {
+  full: { text: "retry queue full", tone: "loss" },
+  waiting: { text: "waiting for an outage to end", tone: "warning" },
+  hung: { text: "hung in a call", tone: "warning" },
+  paused: { text: "paused after many failures", tone: "warning" },
+  rejecting: { text: "rejecting most messages", tone: "loss" },
+  behind: { text: "behind", tone: "warning" },
+  retrying: { text: "working, with retries", tone: "here" },
+  working: { text: "working", tone: "here" },
+};
+
+/** Whether a name is the queue or the client id of a handler or an inline subscription. */
+export const isInline = (name) => name.startsWith(INLINE);
+
+const nameOf = ({ queue, handler }) => handler?.name ?? queue.slice(INLINE.length);
+const retrying = ({ waiting, claimed }) => waiting + claimed;
+
+function State({ handler }) {
+  if (!handler) return html`<td class="soft">no running handler</td>`;
+  const { text, tone } = STATES[handler.state] ?? { text: handler.state, tone: "warning" };
+  return html`<td class=${tone}>${text}${handler.behind_s >= LAG_SHOWN_S && `, lag ${duration(handler.behind_s * 1000)}`}</td>`;
+}
+
+export function Handlers({ queues, at_ms, now }) {
+  const { head, sorted } = useSorting([
+    { title: "Name", by: nameOf },
+    { title: "State" },
+    { title: "Handled", hint: "Since the broker started", by: (one) => one.handler?.handled ?? 0, isNumber: true },
+    { title: "Backlog", hint: "Including retries", by: (one) => one.backlog, isNumber: true },
+    { title: "Retrying", by: retrying, isNumber: true },
+    { title: "Dead letters", by: (one) => one.dead, isNumber: true },
+  ]);
+  const shown = sorted(queues.filter((one) => one.handler || (isInline(one.queue) && one.backlog)));
+  return shown.length > 0 && html`
+    <section aria-labelledby="handlers">
+      <h2 id="handlers">Handlers</h2>
+      <${Age} what="Backlogs" at_ms=${at_ms} now=${now} />
+      <table>
+        ${head}
+        <tbody>${shown.map((one) => html`
+          <tr key=${one.queue}>
+            <th scope="row"><${Name} text=${nameOf(one)} href="#session/${encodeURIComponent(INLINE + nameOf(one))}" /></th>
+            <${State} handler=${one.handler} />
+            <td class="number" data-unit="handled">${count(one.handler?.handled ?? 0)}</td>
+            <td class="number" data-unit="queued">${count(one.backlog)}</td>
+            <td class="number" data-unit="retrying">${count(retrying(one))}</td>
+            <td class="number" data-unit="dead">${one.dead ? html`<a href="#letters">${count(one.dead)}</a>` : "0"}</td>
+          </tr>`)}</tbody>
+      </table>
+    </section>`;
+}
