@@ -158,25 +158,56 @@ def test_each_alert_fires_on_unhealthy_series_and_not_on_healthy_series(tmp_path
         "amqtt_durable_shared_log_bytes": ("10x80", "0+1x80", "SharedLogHalfFull"),
         "amqtt_durable_shared_log_max_bytes": ("100x80", "100x80", ""),
     }
+    healthy, unhealthy = ({name: one[i] for name, one in figures.items()} for i in (0, 1))
+    alerts = [name for *_, name in figures.values() if name]
+    check_alerts(tmp_path, [(healthy, []), (unhealthy, alerts)])
+
+
+def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path: Path) -> None:
+    busy, quiet = {"handler_handled_total": "0+600x80"}, {"handler_handled_total": "0x80"}
+    cases = [
+        # one faulty sensor of a hundred
+        (busy | {"handler_dead_total": "0+6x80", "handler_retrying_messages": "0+6x80"}, []),
+        (quiet | {"handler_dead_total": "0x40 3x40", "handler_retrying_messages": "0x40 3x40"}, []),
+        ({'client_problems{kind="handler_fails"}': "1x80"}, []),
+        ({'handler_state{state="retrying"}': "1x80"}, []),
+        ({'handler_state{state="waiting"}': "0x77 1x3"}, []),
+        ({"handler_lag_seconds": "0x72 3600-400x8"}, []),
+        ({"handler_lag_seconds": "0+5x80"}, ["HandlerLags"]),
+        (quiet | {"handler_dead_total": "0x70 500x10"}, ["HandlerDeadLetters"]),
+        (busy | {"handler_dead_total": "0+200x80"}, ["HandlerDeadLetters"]),
+        ({'handler_state{state="rejecting"}': "1x80"}, ["HandlerDeadLetters"]),
+        (busy | {"handler_retrying_messages": "0+200x80"}, ["HandlerRetriesGrow"]),
+        (
+            {
+                'handler_state{state="paused"}': "0x72 1x4 0x4",
+                'handler_state{state="full"}': "0x77 1x3",
+            },
+            ["HandlerStalled"],
+        ),
+        ({'client_problems{kind="not_opened"}': "0x70 1x10"}, ["HandlerMissesMessages"]),
+    ]
+    named = [({f"amqtt_durable_{name}": one[name] for name in one}, due) for one, due in cases]
+    check_alerts(tmp_path, named)
+
+
+def check_alerts(tmp_path: Path, cases: list[tuple[dict[str, str], list[str]]]) -> None:
+    """Each case has the samples of some series, and the alerts that fire after 80 minutes."""
     tests = [
         {
             "interval": "1m",
-            "input_series": [
-                {"series": series, "values": values[is_bad]} for series, values in figures.items()
-            ],
+            "input_series": [{"series": name, "values": values} for name, values in series.items()],
             "promql_expr_test": [
                 {
                     "expr": "count by (alertname) (ALERTS{alertstate='firing'})",
                     "eval_time": "80m",
                     "exp_samples": [
-                        {"labels": f'{{alertname="{name}"}}', "value": 1}
-                        for *_, name in figures.values()
-                        if is_bad and name
+                        {"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts
                     ],
                 }
             ],
         }
-        for is_bad in (False, True)
+        for series, alerts in cases
     ]
     file = tmp_path / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": tests}))

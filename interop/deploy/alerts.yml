@@ -64,6 +64,38 @@ groups:
         annotations:
           summary: "The {{ $labels.kind }} of listener {{ $labels.listener }} on {{ $labels.instance }} has expired, so clients cannot connect."
 
+      # Handlers. An occasional bad message or a short catch-up raises no alert.
+      - alert: HandlerStalled
+        expr: sum without (state) (amqtt_durable_handler_state{state=~"full|waiting|hung|paused"}) > 0
+        for: 5m
+        annotations:
+          summary: "The handler {{ $labels.handler }} on {{ $labels.instance }} makes no progress. `amqtt-durable problems` says why."
+      - alert: HandlerLags
+        expr: amqtt_durable_handler_lag_seconds > 60
+        for: 10m
+        annotations:
+          summary: "The handler {{ $labels.handler }} on {{ $labels.instance }} is {{ $value | humanizeDuration }} behind."
+      - alert: HandlerRetriesGrow
+        expr: >
+          delta(amqtt_durable_handler_retrying_messages[1h])
+          > clamp_min(increase(amqtt_durable_handler_handled_total[1h]) / 10, 10)
+        for: 15m
+        annotations:
+          summary: "The handler {{ $labels.handler }} on {{ $labels.instance }} fails on many messages. `amqtt-durable problems` says why."
+      - alert: HandlerDeadLetters
+        expr: >
+          increase(amqtt_durable_handler_dead_total[1h])
+          > clamp_min(increase(amqtt_durable_handler_handled_total[1h]) / 10, 10)
+          or sum without (state) (amqtt_durable_handler_state{state="rejecting"}) > 0
+        for: 5m
+        annotations:
+          summary: "The handler {{ $labels.handler }} on {{ $labels.instance }} gives up many messages. See `amqtt-durable outbox dead-letters`."
+      - alert: HandlerMissesMessages
+        expr: sum without (shard) (amqtt_durable_client_problems{kind=~"handler_gap|not_opened"}) > 0
+        for: 5m
+        annotations:
+          summary: "A handler or subscription on {{ $labels.instance }} has the problem {{ $labels.kind }}. See `amqtt-durable problems`."
+
       # A cluster. Give each one a job of its own.
       - alert: ClusterHasNoOwner
         expr: max by (job, shard) (amqtt_durable_node_owns) == 0
