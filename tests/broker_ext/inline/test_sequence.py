@@ -39,6 +39,9 @@ async def test_a_redelivery_keeps_its_sequence(durable_broker, monkeypatch, cach
     monkeypatch.setattr("storage.commit.committer.RECENT_BYTES_MAX", cache_bytes)
     broker = durable_broker
     async with subscribe(broker) as messages:
+        broker.core.router.publish(b"s/1", b"makes the session live", 1)
+        await take(messages, 1)
+        await broker.settled()
         for n in range(3):
             broker.core.router.publish(b"s/1", b"%d" % n, 1)
             broker.clock.advance(ms=3)
