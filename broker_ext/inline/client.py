@@ -131,7 +131,8 @@ class InlineClient:
                 return None
             if not (self.peer.is_open or await self.opened()):
                 return None
-            self.report_loss()
+            if self.peer.is_notice_due():
+                self.report_loss()
             if retries is not None and (retries.count or retries.has_due):
                 is_full = retries.is_full
                 has_turn = is_full or self.retry_share.has_turn or not self.peer.has_backlog

@@ -134,6 +134,8 @@ class InlinePeer(LocalPeer):
         so an earlier report would be repeated at every opening.
         """
         notice = NO_NOTICE if self._record is None else self._record.notice
+        if notice == NO_NOTICE:  # asked for each message, and faster than the enum
+            return False
         if notice.pending is not Pending.GAP:
             return notice.pending is not Pending.NOTHING
         if self._received:
@@ -374,7 +376,8 @@ class InlinePeer(LocalPeer):
         identifiers: bytes = b"",
     ) -> None:
         del qos, identifiers
-        self._received.append(_Publication(entry, packet_id, dup, retain))
+        # A named tuple's own ``__new__`` is a Python function.
+        self._received.append(tuple.__new__(_Publication, (entry, packet_id, dup, retain)))
         self._changed.set()
 
     def write(self, data: bytes) -> None:

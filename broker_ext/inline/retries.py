@@ -128,11 +128,8 @@ class Retries:
     @property
     def has_due(self) -> bool:
         """Whether messages are due that ``take`` has not returned."""
-        return self._is_due or self._is_claiming or bool(self._untaken) or self._is_sweeping
-
-    @property
-    def _is_sweeping(self) -> bool:
-        return self._swept is not None and self.is_full
+        is_sweeping = self._swept is not None and self.is_full
+        return self._is_due or self._is_claiming or bool(self._untaken) or is_sweeping
 
     def look(self, queue: Backlog) -> None:
         """Compare with the stored queue, in which messages become due, expire or are reissued."""
