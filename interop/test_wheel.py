@@ -19,6 +19,7 @@ RESUME = "interop/test_checked_resume.py"
 FOLLOWERS = "interop/test_followers.py"
 DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
 INLINE = "interop/test_inline_manual.py"
+LOGIN = "tests/broker_ext/access/test_login_function.py"
 TUTORIAL = "interop/test_tutorial.py"
 
 RUN_BY = {
@@ -53,7 +54,10 @@ RUN_BY = {
             f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
         ],
     ),
-    "logins": (3, [ACCESS]),
+    "logins": (
+        4,
+        [ACCESS, f"{LOGIN}::test_the_program_of_the_manual_keeps_its_function_in_a_test"],
+    ),
     "metrics": (1, [CLI]),
     "mosquitto": (
         3,
