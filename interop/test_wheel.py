@@ -18,6 +18,7 @@ ACCESS = "tests/broker_ext/access/test_manual.py"
 RESUME = "interop/test_checked_resume.py"
 FOLLOWERS = "interop/test_followers.py"
 DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
+HOSTED = "interop/test_hosted_programs.py"
 INLINE = "interop/test_inline_manual.py"
 LOGIN = "tests/broker_ext/access/test_login_function.py"
 TUTORIAL = "interop/test_tutorial.py"
@@ -34,7 +35,7 @@ RUN_BY = {
         ],
     ),
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
-    "containers": (2, [TUTORIAL]),
+    "containers": (3, [TUTORIAL, HOSTED]),
     "devices": (
         2,
         [
@@ -43,7 +44,7 @@ RUN_BY = {
             f"{FOLLOWERS}::test_a_device_with_aiomqtt_learns_what_became_of_its_session",
         ],
     ),
-    "embedding": (3, [ACCESS, INLINE]),
+    "embedding": (6, [ACCESS, INLINE, HOSTED, "interop/test_django.py"]),
     "encryption": (2, [CLI]),
     "followers": (
         4,
@@ -67,7 +68,7 @@ RUN_BY = {
         ],
     ),
     "mqtt": (1, [CLI]),
-    "production": (3, ["interop/test_production.py"]),
+    "production": (4, ["interop/test_production.py", HOSTED]),
     "receiving": (5, [INLINE, "interop/test_web_readings.py"]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
     "testing": (3, [ACCESS, INLINE]),
