@@ -332,6 +332,10 @@ async def test_an_embedded_node_changes_roles_without_touching_its_host(trio, mo
     try:
         with pytest.raises(RuntimeError, match="standby"):
             DurableSessionPlugin.of(broker).subscribe("app", "#")
+        with pytest.raises(RuntimeError, match="standby"):
+            DurableSessionPlugin.of(broker).clients()
+        with pytest.raises(RuntimeError, match="standby"):
+            DurableSessionPlugin.of(broker).retained("#")
         await queue_messages(b)
         for host in (b, a, b):
             await host.ask("cluster_move", node=host.name)
