@@ -26,6 +26,7 @@ from hypothesis import HealthCheck, settings
 
 from storage.disk.store import DurableStore
 from tests import campaigns, workers
+from tests.support import seeds
 from tests.support.commands import commands_of
 from tests.support.platforms import IS_LINUX, SHARDS
 
@@ -61,8 +62,14 @@ SLOWED = {"reads": "_read_encrypted", "writes": "_commit"}
 """``--slow-store``: how long a thread of the store waits, and before which method."""
 
 # Keep temporary directories in memory, where fsync is free. No test needs a real disk's durability.
+# Some tests execute files there, which Docker forbids by default.
 IN_MEMORY = Path("/dev/shm")  # noqa: S108 - what is made there has a name of its own
-if IN_MEMORY.is_dir() and shutil.disk_usage(IN_MEMORY).free > 2 << 30:
+if (
+    IS_LINUX
+    and IN_MEMORY.is_dir()
+    and shutil.disk_usage(IN_MEMORY).free > 2 << 30
+    and not os.statvfs(IN_MEMORY).f_flag & os.ST_NOEXEC
+):
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(IN_MEMORY))
 
 
@@ -74,6 +81,7 @@ def pytest_configure(config):
     settings.register_profile(
         "project",
         max_examples=EXAMPLES_LONG if option.long else EXAMPLES,
+        derandomize=not seeds.is_random(long=option.long),
         # a busy machine is no fault of what is tested
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow],
@@ -143,6 +151,17 @@ def _commands_built_once() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _same_examples(long):
+    """Hypothesis also draws the literals of all imported modules. With a fixed seed, the examples
+    would then still depend on the other tests of the run. Parsing the modules takes seconds too."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        if not seeds.is_random(long=long):
+            is_searched = "hypothesis.internal.conjecture.providers.is_local_module_file"
+            monkeypatch.setattr(is_searched, lambda _: False, raising=False)
+        yield
+
+
 @pytest.fixture(scope="session")
 def long(request: pytest.FixtureRequest) -> bool:
     """Whether the random tests may take minutes."""
@@ -150,9 +169,17 @@ def long(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture
+def seed(long):
+    return seeds.choose_seed(long=long)
+
+
+@pytest.fixture
 def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """With the marker ``unix_socket``, a path that leaves room for a socket's name."""
-    if request.node.get_closest_marker("unix_socket") and len(bytes(tmp_path)) > SHORT_PATH_BYTES:
+    """Apply the markers ``on_disk`` and ``unix_socket``."""
+    if request.node.get_closest_marker("on_disk"):
+        with TemporaryDirectory(dir="/var/tmp") as on_disk:  # /tmp may be in memory too
+            yield Path(on_disk).resolve()
+    elif request.node.get_closest_marker("unix_socket") and len(bytes(tmp_path)) > SHORT_PATH_BYTES:
         with TemporaryDirectory(dir="/tmp") as short:
             yield Path(short).resolve()
     else:

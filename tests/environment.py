@@ -32,13 +32,7 @@ SETTINGS = (
 )
 """Environment variables that begin with one of these names are removed."""
 
-FOR_TESTS = {
-    "AMQTT_DURABLE_CRASH_SEED",
-    "AMQTT_DURABLE_LONG",
-    "AMQTT_DURABLE_REPLAY",
-    "AMQTT_DURABLE_RESUME_SEED",
-    "AMQTT_DURABLE_SEED",
-}
+FOR_TESTS = {"AMQTT_DURABLE_LONG", "AMQTT_DURABLE_REPLAY", "AMQTT_DURABLE_SEED"}
 """These variables configure the tests themselves, and stay."""
 
 

@@ -19,7 +19,8 @@ jobs:
     timeout-minutes: 20
     container:
       image: python:3.11-bookworm # the oldest Python that pyproject.toml declares
-      options: --init --shm-size 4g # the tests keep their stores in /dev/shm
+      # The tests keep their files in /dev/shm, and execute some. --shm-size would forbid that.
+      options: --init --tmpfs /dev/shm:rw,exec,size=4g,mode=1777
     steps:
       - uses: actions/checkout@v4
       - name: Lint and types

@@ -14,6 +14,8 @@ jobs:
   tests:
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    env: # a release is checked with the fixed seeds
+      AMQTT_DURABLE_SEED: ${{ github.event_name == 'schedule' && 'random' || '' }}
     strategy:
       fail-fast: false
       matrix:
@@ -25,7 +27,8 @@ jobs:
           - { python: "3.15", campaigns: false }
     container:
       image: python:${{ matrix.python }}-bookworm
-      options: --init --shm-size 4g # the tests keep their stores in /dev/shm
+      # The tests keep their files in /dev/shm, and execute some. --shm-size would forbid that.
+      options: --init --tmpfs /dev/shm:rw,exec,size=4g,mode=1777
     steps:
       - uses: actions/checkout@v4
         with:

@@ -1,14 +1,12 @@
 """The promises hold while broker processes are killed at random times and at named steps.
 
 ``--long`` raises the number of kills to 200. To repeat a run's decisions, set
-AMQTT_DURABLE_CRASH_SEED, or run ``python -m tests.crash --seed N --store S --kills K``, which also
+AMQTT_DURABLE_SEED, or run ``python -m tests.crash --seed N --store S --kills K``, which also
 prints each crash.
 """
 
 from __future__ import annotations
 
-import os
-import random
 from pathlib import Path
 
 import pytest
@@ -31,32 +29,37 @@ KILLS_LONG = 200
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 @pytest.mark.promise("P1", "P5", "P6", "P9")
 async def test_no_promise_is_broken_however_often_the_broker_is_killed(
-    store: Kind, tmp_path: Path, *, long: bool
+    store: Kind, tmp_path: Path, seed: int, *, long: bool
 ) -> None:
-    await campaign(store, tmp_path, KILLS_LONG if long else KILLS)
+    await campaign(store, tmp_path, seed, KILLS_LONG if long else KILLS)
 
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 async def test_no_promise_is_broken_though_keys_are_rotated_meanwhile(
-    store: Kind, tmp_path: Path, *, long: bool
+    store: Kind, tmp_path: Path, seed: int, *, long: bool
 ) -> None:
-    await campaign(store, tmp_path, KILLS_LONG if long else KILLS_FEW, is_encrypted=True)
+    await campaign(store, tmp_path, seed, KILLS_LONG if long else KILLS_FEW, is_encrypted=True)
 
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 @pytest.mark.promise("P11")
 async def test_no_promise_is_broken_though_the_disk_is_full_now_and_then(
-    store: Kind, tmp_path: Path, *, long: bool
+    store: Kind, tmp_path: Path, seed: int, *, long: bool
 ) -> None:
-    await campaign(store, tmp_path, KILLS_LONG if long else KILLS_FEW, is_short=True)
+    await campaign(store, tmp_path, seed, KILLS_LONG if long else KILLS_FEW, is_short=True)
 
 
 async def campaign(
-    store: Kind, folder: Path, kills: int, *, is_encrypted: bool = False, is_short: bool = False
+    store: Kind,
+    folder: Path,
+    seed: int,
+    kills: int,
+    *,
+    is_encrypted: bool = False,
+    is_short: bool = False,
 ) -> None:
-    seed = int(os.environ.get("AMQTT_DURABLE_CRASH_SEED") or random.SystemRandom().randrange(2**32))
     options = " --sealed" * is_encrypted + " --full" * is_short
     replay = f"python -m tests.crash --store {store} --seed {seed} --kills {kills}{options}"
     print(replay)  # noqa: T201 - pytest shows it when the test fails

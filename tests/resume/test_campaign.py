@@ -1,13 +1,12 @@
 """Every session receives all matching messages, or gets Session Present 0.
 
 The campaign runs a few broker processes, or ten times as many with ``--long`` or
-AMQTT_DURABLE_LONG=1. Set AMQTT_DURABLE_RESUME_SEED to repeat a run's decisions.
+AMQTT_DURABLE_LONG=1. Set AMQTT_DURABLE_SEED to repeat a run's decisions.
 """
 
 from __future__ import annotations
 
 import os
-import random
 
 import pytest
 
@@ -26,13 +25,11 @@ pytestmark = pytest.mark.campaign
 @pytest.mark.parametrize("mode", ["reset", "resume"])
 @pytest.mark.parametrize("kind", ["lmdb", "sqlite"])
 async def test_no_session_has_a_silent_gap_after_kills_restores_and_pruning(
-    kind: Kind, mode: Mode, *, long: bool
+    kind: Kind, mode: Mode, seed: int, *, long: bool
 ) -> None:
-    given = os.environ.get("AMQTT_DURABLE_RESUME_SEED")
-    seed = int(given) if given else random.SystemRandom().randrange(1 << 32)
     with scratch() as folder:
         campaign = Campaign(folder, kind, mode, seed)
         wrong = await campaign.run(50 if long or os.environ.get("AMQTT_DURABLE_LONG") else 5)
-    assert not wrong, "\n".join([f"AMQTT_DURABLE_RESUME_SEED={seed}", *wrong[:20]])
+    assert not wrong, "\n".join([f"AMQTT_DURABLE_SEED={seed}", *wrong[:20]])
     received = [one for one in campaign.facts if type(one) is Got and type(one.packet) is Publish]
     assert len(received) > 20, "too little happened to judge by"

@@ -7,7 +7,6 @@ each failover, run ``python -m tests.broker_ext.cluster.campaign SEED KILLS``.
 from __future__ import annotations
 
 from pathlib import Path
-from random import SystemRandom
 
 import pytest
 
@@ -21,8 +20,10 @@ KILLS_LONG = 200
 
 @pytest.mark.timeout(7200)
 @pytest.mark.promise("P19")
-async def test_after_a_failover_the_replicas_are_equal(tmp_path: Path, *, long: bool) -> None:
-    seed, kills = SystemRandom().randrange(1 << 32), KILLS_LONG if long else KILLS
+async def test_after_a_failover_the_replicas_are_equal(
+    tmp_path: Path, seed: int, *, long: bool
+) -> None:
+    kills = KILLS_LONG if long else KILLS
     replay = f"python -m tests.broker_ext.cluster.campaign {seed} {kills}"
     print(replay)  # noqa: T201 - pytest shows it when the test fails
     verdict = await run(tmp_path, seed, kills)

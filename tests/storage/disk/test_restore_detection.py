@@ -47,6 +47,7 @@ def markers(files):
     return list(files.directory.glob("*.marker-*"))
 
 
+@pytest.mark.on_disk
 @pytest.mark.parametrize("is_deleted", [False, True])
 @pytest.mark.parametrize("restore", ['cp -a "$0/." "$1"', 'tar cf - -C "$0" . | tar xf - -C "$1"'])
 async def test_each_restore_of_a_copy_is_noticed_once(db, files, saved, restore, is_deleted):
