@@ -7,6 +7,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from hatchling.metadata.core import ProjectMetadata
+from hatchling.plugin.manager import PluginManager
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
@@ -44,3 +46,35 @@ def test_the_image_is_built_from_every_file_that_the_wheel_includes():
     containerfile = (ROOT / "interop" / "deploy" / "Containerfile").read_text("utf-8")
     copied = " ".join(re.findall(r"^COPY (.*) \S+$", containerfile, re.MULTILINE)).split()
     assert {*wheel["packages"], *wheel["force-include"]} <= set(copied)
+    assert project["tool"]["hatch"]["metadata"]["hooks"]["custom"]["path"] in copied
+
+
+def description_of(folder):
+    return ProjectMetadata(str(folder), PluginManager()).core.readme
+
+
+@pytest.mark.parametrize(
+    ("repository", "expected"),
+    [
+        ("", "`TLS`, top, "),
+        (
+            "https://example.org/a/b",
+            (
+                "[`TLS`](https://example.org/a/b/blob/1f/docs/tls.md#keys), "
+                "[top](https://example.org/a/b/blob/1f/README.md#top), "
+                "![page](https://example.org/a/b/raw/1f/page.png)"
+            ),
+        ),
+    ],
+    ids=["no address", "address"],
+)
+def test_the_description_for_pypi_has_no_relative_link(tmp_path, monkeypatch, repository, expected):
+    monkeypatch.setenv("REPOSITORY_URL", repository)
+    monkeypatch.setenv("REPOSITORY_COMMIT", "1f")
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    kept = "[site](https://example.org/) `calls[0](x)`\n```python\ncalls[0](x)\n```\n"
+    relative = "[`TLS`](docs/tls.md#keys), [top](#top), ![page](page.png)"
+    (tmp_path / "README.md").write_text(kept + relative)
+    assert description_of(tmp_path) == kept + expected
+    assert re.findall(r"\]\((?!https?://).*", description_of(ROOT)) == []

@@ -22,6 +22,9 @@ jobs:
       - run: .ci/release "$TAG"
         env:
           TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
+          # for the README's links on PyPI
+          REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
+          REPOSITORY_COMMIT: ${{ github.sha }}
       - uses: actions/upload-artifact@v4
         with:
           name: package
