@@ -1,5 +1,6 @@
 """The site's search and layout, in a browser that opens the site from disk."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +18,8 @@ pytestmark = pytest.mark.campaign
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
+    if built := os.environ.get("TESTS_SITE"):
+        return Path(built).resolve().as_uri()
     pytest.importorskip("furo", reason="the extra `docs` is not installed")
     folder = tmp_path_factory.mktemp("site")
     build = [sys.executable, "-m", "interop.website", folder]

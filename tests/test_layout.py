@@ -71,11 +71,22 @@ def statements(name: str) -> list[ast.stmt]:
 
 
 @cache
+def nodes_of(statement: ast.stmt) -> list[ast.AST]:
+    """Return the nodes that the rules look at. Cached, because walking the source takes seconds."""
+    kinds = (ast.Import, ast.ImportFrom, ast.Call, ast.Assign)
+    return [node for node in ast.walk(statement) if isinstance(node, kinds)]
+
+
+def walk(body: list[ast.stmt]) -> list[ast.AST]:
+    return [node for statement in body for node in nodes_of(statement)]
+
+
+@cache
 def imports(name: str, *, with_types: bool = True) -> set[str]:
     """Return the full names of the modules that a module imports."""
     body = [node for node in statements(name) if with_types or not is_for_types(node)]
     names: set[str] = set()
-    for node in ast.walk(ast.Module(body, [])):
+    for node in walk(body):
         if isinstance(node, ast.Import):
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -183,7 +194,7 @@ def clocks_read(name: str) -> set[str]:
     source = MODULES[name]
     if source.name == "clock.py" or "cli" in source.relative_to(ROOT).parts:
         return set()
-    nodes = ast.walk(ast.Module(statements(name), []))
+    nodes = walk(statements(name))
     return {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)} & CLOCKS
 
 
@@ -194,7 +205,7 @@ def test_only_the_clock_module_and_the_cli_read_the_system_time() -> None:
 def tasks_kept(name: str) -> set[str]:
     return {
         ast.unparse(target)
-        for node in ast.walk(ast.Module(statements(name), []))
+        for node in walk(statements(name))
         if isinstance(node, ast.Assign) and isinstance(node.value, ast.Call)
         if ast.unparse(node.value.func).endswith((".ensure_future", ".create_task"))
         for target in node.targets

@@ -37,7 +37,8 @@ def test_the_table_has_every_code_that_is_sent_and_no_other() -> None:
     used = {
         Reason[node.attr]
         for source in (ROOT / "broker_ext").rglob("*.py")
-        for node in ast.walk(ast.parse(source.read_text()))
+        if re.search(r"\bReason\.", text := source.read_text())
+        for node in ast.walk(ast.parse(text))
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "Reason"
     }
     assert {code for code, _ in ROWS} == used - NOT_SENT

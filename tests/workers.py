@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes import start_fork_server
+
 TESTS = Path(__file__).parent
 
 WORKERS_MAX = 4
@@ -28,8 +30,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
         return  # -n was given, or this process is a worker
     if not option.usepdb and not names_files(config):
-        more = 1 if option.markexpr or option.long else 2  # a campaign starts several processes
-        option.numprocesses = min((os.cpu_count() or 1) + more, WORKERS_MAX)
+        option.numprocesses = min((os.cpu_count() or 1) + 2, WORKERS_MAX)
         option.dist = "worksteal"
 
 
@@ -66,3 +67,8 @@ def pytest_collection_modifyitems(config, items):
     for worker in range(workers):
         short[worker * share : worker * share] = long[worker::workers]
     items[:] = short
+
+
+def pytest_collection_finish(session):
+    if hasattr(session.config, "workerinput"):
+        start_fork_server()

@@ -17,8 +17,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from functools import partial
+from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -34,26 +35,33 @@ AMQTT: Final = partial(
 """`python -m amqtt.scripts.broker_script`"""
 
 forking: Final = multiprocessing.get_context("forkserver")
-forking.set_forkserver_preload(
-    [  # omit `tests`, which could resolve to another package after a test changes directory
-        "pytest",  # multiprocessing imports the main module of the process that asks for another
-        "amqtt.broker",
-        "aiosqlite",
-        "broker_ext.admin.client",
-        "broker_ext.cli.commands",
-        "broker_ext.cli.maintenance",
-        "broker_ext.cli.running",
-        "broker_ext.plugin.plugin",
-        "storage.disk.lmdb",
-        "storage.disk.sqlite",
-        "typer._adapters",
-        "uvloop",
-    ]
-)
+PRELOADED: Final = [
+    "pytest",  # multiprocessing imports the main module of the process that asks for another
+    "amqtt.broker",
+    "aiosqlite",
+    "broker_ext.admin.client",
+    "broker_ext.cli.commands",
+    "broker_ext.cli.maintenance",
+    "broker_ext.cli.running",
+    "broker_ext.plugin.plugin",
+    "storage.disk.lmdb",
+    "storage.disk.sqlite",
+    "typer._adapters",
+    "uvloop",
+]
+"""Omits `tests`, which could resolve to another package after a test changes directory."""
+forking.set_forkserver_preload(PRELOADED)
 START_S: Final = 30
 COMMAND: Final = (sys.executable, "-c", "from broker_ext.cli import main; main()")
 IN_MOUNT_NAMESPACE = ["env", "unshare", "--mount", "--user", "--map-root-user", "--", "sh", "-c"]
 """Runs a shell command in a private mount namespace. Without unshare, env exits with an error."""
+
+
+def start_fork_server() -> None:
+    """Start the fork server before the first test, when it can also import from `tests`."""
+    forking.set_forkserver_preload([*PRELOADED, __name__, "tests.support.preloaded"])
+    with chdir(Path(__file__).parents[2]):
+        forkserver.ensure_running()
 
 
 class Program:
