@@ -22,6 +22,8 @@ from tests.gateway.uplink import HOST
 from tests.support.npm import NotInstalled
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 QUOTA = 100
 
 

@@ -12,7 +12,7 @@ from tests.support.mqtt import running
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
-pytestmark = [needs_mosquitto, pytest.mark.promise("P17")]
+pytestmark = [pytest.mark.thorough, needs_mosquitto, pytest.mark.promise("P17")]
 
 PAYLOADS = [b"%d" % n for n in range(300)]
 

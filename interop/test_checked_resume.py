@@ -29,7 +29,7 @@ from interop.support.checked_resume import (
 )
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(autouse=True)

@@ -39,6 +39,8 @@ from broker_ext.wire.properties import Property
 from tests.support.mqtt import running
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.thorough
+
 PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "devices.md").read_text()
 HOST: Final = "127.0.0.1"
 AGAIN_S: Final = 0.05

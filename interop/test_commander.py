@@ -37,7 +37,7 @@ from tests.support.manual import blocks
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(autouse=True)
@@ -352,6 +352,7 @@ def test_a_command_that_could_never_be_published_is_not_stored(port, wrong):
         assert commander.commands() == []
 
 
+@pytest.mark.main_path
 async def test_the_async_commander_awaits_many_outcomes_and_survives_a_timeout(port):
     with broker(port):
         device = subscribe_and_leave(port, 1)
@@ -372,6 +373,7 @@ async def test_the_async_commander_awaits_many_outcomes_and_survives_a_timeout(p
                 await commander.outcome(sent[0])
 
 
+@pytest.mark.main_path
 def test_the_programs_of_the_manual_are_as_printed(port):
     excerpt, retry, with_asyncio = blocks("commands", "python")
     assert excerpt in (Path(__file__).parent / "examples" / "commands.py").read_text()

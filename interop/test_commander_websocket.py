@@ -14,6 +14,8 @@ from broker_ext import DurableSessionPlugin
 from broker_ext.client import AsyncCommander
 from tests.support.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.thorough
+
 
 class SmallBufferClient(mqtt.Client):
     """A client whose send buffer is as small as on a real network."""

@@ -24,6 +24,8 @@ from tests.support.ports import free_port
 from tests.support.processes import COMMAND, ProcessGroup
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.campaign
+
 DATA = Path("data")
 DEVICES, ROUNDS = 100, 6
 ISSUER = "https://login.example.com"
@@ -122,7 +124,6 @@ def is_named(client_id):
     return (client_id, "throttled") in problems and found["publishers"][0]["client_id"] == client_id
 
 
-@pytest.mark.campaign
 @pytest.mark.parametrize("shards", [(), ("--shards", 2)], ids=["one", "shards"])
 def test_a_backend_knows_every_outcome_and_has_every_reading_once(tmp_path, monkeypatch, shards):
     monkeypatch.chdir(tmp_path)

@@ -34,7 +34,7 @@ from tests.support.npm import NotInstalled, install
 from tests.support.processes import background, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(90)]
 
 
 @pytest.fixture(autouse=True)
@@ -265,6 +265,7 @@ async def test_stop_ends_an_asyncio_follower_that_cannot_reach_its_broker(caplog
     await follower.aclose()
 
 
+@pytest.mark.main_path
 async def test_an_asyncio_follower_raises_409(broker):
     with pytest.raises(GenerationChanged, match="409 generation-changed"):
         await anext(AsyncFollower("sensors/#", port=broker.port, position=("another", 0)))

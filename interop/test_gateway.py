@@ -8,6 +8,8 @@ from interop.support.mosquitto import needs_mosquitto
 from tests.gateway import faults
 from tests.gateway.devices import Logger, Meter
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.campaign
 @pytest.mark.promise("P1", "P5", "P6", "P17")

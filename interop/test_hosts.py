@@ -19,7 +19,7 @@ from tests.support.ports import HOST, free_port
 from tests.support.processes import background
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.nightly, pytest.mark.campaign]
 
 HOSTS = Path(__file__).with_name("hosts")
 NEEDS_312 = pytest.mark.skipif(sys.version_info < (3, 12), reason="asyncio has no eager tasks")

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 __all__ = ["port"]
 
-pytestmark = needs_mosquitto
+pytestmark = [pytest.mark.thorough, needs_mosquitto]
 
 BRIDGE = """\
 allow_anonymous true

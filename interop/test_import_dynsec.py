@@ -14,7 +14,11 @@ from tests.support.remote import Remote
 __all__ = ["port"]
 
 PLUGIN = next(Path("/usr/lib").glob("*/mosquitto_dynamic_security.so"), None)
-pytestmark = [needs_mosquitto, pytest.mark.skipif(not PLUGIN, reason="the plugin is not installed")]
+pytestmark = [
+    pytest.mark.thorough,
+    needs_mosquitto,
+    pytest.mark.skipif(not PLUGIN, reason="the plugin is not installed"),
+]
 
 TOPICS = [b"up/a", b"up/secret", b"down/a", b"down/b", b"news"]
 ROLES = [

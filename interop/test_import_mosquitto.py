@@ -8,6 +8,7 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 import trustme
 from paho.mqtt import client as paho
 
@@ -19,7 +20,7 @@ from tests.support.remote import Remote
 
 __all__ = ["port"]
 
-pytestmark = needs_mosquitto
+pytestmark = [pytest.mark.thorough, needs_mosquitto]
 
 FLEET = """\
 password_file passwd

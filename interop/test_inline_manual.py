@@ -20,6 +20,8 @@ from tests.support.manual import blocks, made_by, sh
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 README = Path(__file__).parents[1] / "README.md"
 EXAMPLES = Path(__file__).parent / "examples"
 

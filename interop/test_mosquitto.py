@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 from tests.support.processes import serving
 from tests.support.waiting import TIMEOUT_S
 
-pytestmark = needs_mosquitto
+pytestmark = [pytest.mark.thorough, needs_mosquitto]
 
 
 def test_a_device_moves_and_misses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

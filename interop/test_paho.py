@@ -96,6 +96,7 @@ def test_a_device_resumes_after_disconnect(devices: Devices) -> None:
     assert len(device.received) == 30
 
 
+@pytest.mark.each_store
 def test_a_device_resumes_after_kill_9(broker: BrokerProcess, devices: Devices) -> None:
     device = devices("device").connect().subscribe(devices.topic("+"), qos=1)
     sensor = devices("sensor").connect()
@@ -131,6 +132,7 @@ def test_the_newer_connection_takes_over(devices: Devices) -> None:
     assert newer.payloads == [b"second"]
 
 
+@pytest.mark.each_store
 @pytest.mark.promise("P5")
 def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devices) -> None:
     device = devices("device").connect().subscribe(devices.topic("a"), qos=2)
@@ -217,6 +219,7 @@ def test_the_will_of_a_client_that_is_killed_is_published(
     assert watcher.payloads == [b"gone"]
 
 
+@pytest.mark.thorough
 def test_session_present_is_set_only_when_a_persistent_session_resumes(
     broker: BrokerProcess, devices: Devices
 ) -> None:

@@ -16,6 +16,8 @@ from tests.support.ports import free_port, is_listening
 from tests.support.processes import background
 from tests.support.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.campaign
+
 EXAMPLE = Path(__file__).parent / "examples" / "readings.py"
 
 
@@ -25,7 +27,6 @@ def example(port, database, *flags):
         yield process
 
 
-@pytest.mark.campaign
 def test_each_reading_is_stored_once_across_kills_of_backend_broker_and_database(tmp_path):
     sent = []
 
@@ -59,7 +60,6 @@ def test_each_reading_is_stored_once_across_kills_of_backend_broker_and_database
         assert len(database.rows("SELECT DISTINCT xmin::text FROM readings")) < len(sent) / 10
 
 
-@pytest.mark.campaign
 def test_after_a_gap_the_example_exits_or_continues_with_the_oldest_stored_reading(tmp_path):
     def stored():
         return sorted(int(payload) for (payload,) in database.rows("SELECT payload FROM readings"))
@@ -83,7 +83,6 @@ def test_after_a_gap_the_example_exits_or_continues_with_the_oldest_stored_readi
         assert stored() == list(range(stored()[0], 600))
 
 
-@pytest.mark.campaign
 def test_readings_received_just_before_a_gap_are_stored(tmp_path, capfd):
     def stored():
         return [int(payload) for (payload,) in database.rows("SELECT payload FROM readings")]

@@ -28,6 +28,8 @@ from tests.support.ports import free_port
 from tests.support.processes import Serving, serving
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.thorough
+
 EXAMPLE: Final = Path(__file__).parent / "examples" / "commands.py"
 TIMEOUT_S: Final = 40.0
 DEVICES: Final = 100

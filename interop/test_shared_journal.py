@@ -35,7 +35,7 @@ from tests.releases.record import unpack
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "interop" / "deploy"
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(180)]
 
 
 class Terminals:

@@ -9,6 +9,10 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
+from tests.campaigns import LEFT_OUT, runs_whole_project
+
 ROOT = Path(__file__).parent.parent
 
 
@@ -39,6 +43,14 @@ def test_promises_are_numbered() -> None:
 
 def test_every_promise_has_a_test_and_no_test_an_unknown_promise() -> None:
     assert marked() == set(promised())
+
+
+def test_plain_pytest_proves_every_promise(request) -> None:
+    option = request.config.option
+    if not runs_whole_project(request.config) or option.markexpr != LEFT_OUT or option.keyword:
+        pytest.skip("only in plain pytest")
+    markers = [marker for item in request.session.items for marker in item.iter_markers("promise")]
+    assert {name for marker in markers for name in marker.args} == set(promised())
 
 
 def test_every_file_that_design_names_is_there() -> None:

@@ -7,7 +7,6 @@ import pytest
 import yaml
 
 from tests import quick
-from tests.campaigns import MAIN_PATHS, SAMPLED
 from tests.quick import CONSISTENCY_CHECKS, DOCUMENT_CHECKS, ROOT, selection
 
 TREE = {
@@ -72,12 +71,6 @@ def test_each_source_folder_selects_tests_of_its_own():
     assert packages
     for package in packages:
         assert set(selection([package.relative_to(ROOT)])) - set(CONSISTENCY_CHECKS), package
-
-
-def test_the_selection_for_plain_pytest_names_existing_tests():
-    for prefix in MAIN_PATHS + SAMPLED:
-        file, _, name = prefix.partition("::")
-        assert f"def {name}" in (ROOT / file).read_text("utf-8"), prefix
 
 
 def test_the_workflow_covers_each_declared_python_version():

@@ -1,4 +1,4 @@
-# The check of a pull request. The long tests are in nightly.yml.
+# The checks of a pull request, in two parallel jobs. nightly.yml has the longest tests.
 name: CI
 
 on:
@@ -32,3 +32,19 @@ jobs:
       - run: .ci/programs
       - name: The README's test command
         run: python3 -m venv .venv && . .venv/bin/activate && pip install '.[test]' && pytest
+
+  campaigns:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    container:
+      image: python:3.11-bookworm
+      options: --init --tmpfs /dev/shm:rw,exec,size=4g,mode=1777
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # upgrade tests run a released commit
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/programs
+      - run: |
+          python3 -m venv .venv && . .venv/bin/activate && pip install '.[campaigns,docs,lint]'
+          pytest -m "campaign and not nightly"

@@ -13,6 +13,8 @@ from broker_ext.wire import Properties, Property, Suback
 from tests.support.costs import Steps
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 
 class Turns(Steps):
     """Finds the most steps in one turn of the loop."""

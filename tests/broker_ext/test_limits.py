@@ -24,6 +24,7 @@ YEAR_MS = 365 * 24 * 3600 * 1000
 # -------------------------------------------------------------------------- slow and fast
 
 
+@pytest.mark.thorough
 @pytest.mark.promise("P12")
 async def test_the_backlog_of_a_client_that_does_not_read_stays_in_the_store() -> None:
     async with running() as broker:

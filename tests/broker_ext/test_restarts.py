@@ -47,6 +47,7 @@ async def store_as_0_2_0(broker, name, qos):
         await committer.apply(Subscribe(group.snapshot.consumer.id, incarnation, rows))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "qos"), [*((name, 1) for name in NESTED), (NESTED[0], 0)])
 async def test_a_stored_nested_subscription_is_reported_by_check_and_loses_no_message(
     tmp_path, name, qos
@@ -166,6 +167,7 @@ async def publish_anything(broker, chance):
     return sent
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_client_data_survives_a_restart(disk, seed):
     chance = random.Random(seed)  # noqa: S311 - a seeded test
@@ -247,6 +249,7 @@ async def fill(files):
     return Files(files.kind, files.directory.with_name("full"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("space", RECORDS, ids=lambda space: space.name)
 async def test_one_bad_record_does_not_stop_the_start(tmp_path, kind, space):

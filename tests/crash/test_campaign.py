@@ -18,7 +18,7 @@ from tests.crash.points import POINTS, arm
 from tests.simulation.facts import Got, Stored
 from tests.simulation.oracle import find_violations
 
-pytestmark = pytest.mark.campaign
+pytestmark = pytest.mark.each_store
 
 KILLS = 7
 KILLS_FEW = 4
@@ -34,6 +34,7 @@ async def test_no_promise_is_broken_however_often_the_broker_is_killed(
     await campaign(store, tmp_path, seed, KILLS_LONG if long else KILLS)
 
 
+@pytest.mark.campaign
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 async def test_no_promise_is_broken_though_keys_are_rotated_meanwhile(
@@ -42,6 +43,7 @@ async def test_no_promise_is_broken_though_keys_are_rotated_meanwhile(
     await campaign(store, tmp_path, seed, KILLS_LONG if long else KILLS_FEW, is_encrypted=True)
 
 
+@pytest.mark.campaign
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 @pytest.mark.promise("P11")
@@ -70,6 +72,7 @@ async def campaign(
     assert verdict.counts["owed"] > 10 * kills, f"too little happened to judge by: {told}"
 
 
+@pytest.mark.campaign
 async def test_the_oracle_detects_faults_planted_in_the_recording_of_a_real_run(
     tmp_path: Path,
 ) -> None:

@@ -50,6 +50,7 @@ def arrive(link: Link) -> None:
     link._deliver_all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("clean", [False, True])
 def test_a_thousand_connects_together_end_with_one_owner(clean: bool) -> None:
     world = World(Usual())
@@ -102,6 +103,7 @@ def test_a_client_id_in_a_reconnect_loop_is_throttled_without_delaying_others() 
         assert world.loop.pending_tasks() == []
 
 
+@pytest.mark.thorough
 def test_a_hundred_takeovers_per_second_are_not_throttled_by_default() -> None:
     """Four clients that take over from each other make about 100 CONNECTs per second."""
     world = World(Usual())

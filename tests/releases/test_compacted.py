@@ -12,6 +12,8 @@ from storage.upgrade.trees import open_trees
 from tests.releases.compacted import DEVICES, LARGE
 from tests.releases.recorded import RecordedDeployment
 
+pytestmark = pytest.mark.thorough
+
 NAMES = ["compacted/13-sqlite-topics", "compacted/13-lmdb-plain"]
 
 

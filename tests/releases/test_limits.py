@@ -18,6 +18,8 @@ from tests.releases.recorded import RecordedDeployment
 from tests.support.clock import ManualClock
 from tests.support.retention import run_retention
 
+pytestmark = [pytest.mark.each_store, pytest.mark.thorough]
+
 LIMITS = ("max_held_messages", "max_held_bytes", "max_dead_letters", "max_dead_bytes")
 
 

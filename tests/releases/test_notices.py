@@ -3,6 +3,8 @@
 ``RecordedDeployment`` unpacks a store that an earlier release wrote.
 """
 
+import pytest
+
 from storage.api import SESSION_DELETED
 from tests.releases.notices import KEPT, REPORTS, acknowledge_a_message, report_of
 from tests.releases.recorded import RecordedDeployment
@@ -17,6 +19,7 @@ async def test_the_upgrade_keeps_each_notice(tmp_path):
     assert notices["publisher"]["times"] == 2
 
 
+@pytest.mark.thorough
 async def test_connack_repeats_each_notice_of_0_4_0_until_the_client_has_read_it(tmp_path):
     deployment = RecordedDeployment(tmp_path, NAME)
     async with deployment.serving():

@@ -20,6 +20,7 @@ async def test_the_upgrade_keeps_all_recorded_content(tmp_path, name):
     await RecordedDeployment(tmp_path, name).must_be_whole()
 
 
+@pytest.mark.thorough
 @pytest.mark.promise("P18")
 async def test_only_unsent_qos0_messages_and_pending_receipts_are_sent_after_the_upgrade(tmp_path):
     deployment = RecordedDeployment(tmp_path, NAMES[0])

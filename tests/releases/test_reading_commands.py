@@ -9,6 +9,8 @@ from storage.upgrade.backups import stored_format
 from tests.broker_ext.admin.control_socket import command
 from tests.releases.recorded import RecordedDeployment
 
+pytestmark = pytest.mark.thorough
+
 READING = (
     ["outbox", "backlog"],
     ["outbox", "dead-letters"],

@@ -48,6 +48,8 @@ from tests.releases.recorded import (
 )
 from tests.support.processes import forking
 
+pytestmark = pytest.mark.each_store
+
 ALL = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.glob("*.tar.xz"))
 SOME = [
     "3-sqlite-topics",
@@ -86,6 +88,7 @@ async def test_the_upgrade_keeps_all_recorded_content(tmp_path, name):
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", EACH)
 async def test_clients_resume_after_the_broker_has_upgraded(tmp_path, name):
     deployment = RecordedDeployment(tmp_path, name)
@@ -97,6 +100,7 @@ async def test_clients_resume_after_the_broker_has_upgraded(tmp_path, name):
     assert ("upgrade: copying messages: 100 %" in (tmp_path / "log").read_text()) == is_old
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", EACH)
 async def test_clients_resume_from_a_backup(tmp_path, name):
     deployment = RecordedDeployment(tmp_path, name)
@@ -170,6 +174,7 @@ async def test_a_replica_keeps_its_generation_and_its_place_in_the_log(tmp_path,
     assert (found, log.generation) == (applied, deployment.generation)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["3-lmdb-sealed", "12-sqlite-sealed", "13-sqlite-topics"])
 async def test_missing_keys_or_disk_space_change_nothing(tmp_path, monkeypatch, name):
     deployment = RecordedDeployment(tmp_path, name)
@@ -185,6 +190,7 @@ async def test_missing_keys_or_disk_space_change_nothing(tmp_path, monkeypatch, 
     await deployment.must_be_whole()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("tree", ["history", "consumer", "claim", "retained", "outbox_body"])
 @pytest.mark.parametrize("harm", [lambda raw: raw[:-1] + bytes((raw[-1] ^ 1,)), lambda _: b"x"])
 async def test_a_damaged_row_stops_the_upgrade(tmp_path, tree, harm):
@@ -230,6 +236,7 @@ def test_a_newer_manifest_is_refused_by_name(tmp_path):
     assert "has version 99" in deployment.run("restore", tmp_path, "--data", deployment.data).err
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["3-sqlite-sealed", "12-lmdb-sealed", "13-sqlite-sealed"])
 async def test_backup_and_check_leave_an_old_store_as_it_is(tmp_path, name):
     deployment = RecordedDeployment(tmp_path, name)
@@ -247,6 +254,7 @@ async def test_backup_and_check_leave_an_old_store_as_it_is(tmp_path, name):
     assert (await deployment.dump())["history"] == deployment.content["history"]
 
 
+@pytest.mark.thorough
 async def test_upgrade_and_migrate_accept_an_old_store(tmp_path):
     deployment = RecordedDeployment(tmp_path / "a", "3-sqlite-plain")
     assert f"from format 3 to {FORMAT}" in deployment.command("upgrade")
@@ -259,6 +267,7 @@ async def test_upgrade_and_migrate_accept_an_old_store(tmp_path):
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["open", "open as a replica", "upgrade"])
 async def test_format_16_is_upgraded_in_place_but_not_by_backup_or_check(tmp_path, how):
     deployment = RecordedDeployment(tmp_path, "16-sqlite-plain")
@@ -287,6 +296,7 @@ async def test_new_generation_accepts_an_old_store(tmp_path, name):
     assert found["history"] == deployment.content["history"]
 
 
+@pytest.mark.thorough
 def test_a_command_that_upgrades_says_where_the_old_database_is(tmp_path):
     deployment = RecordedDeployment(tmp_path, "12-sqlite-plain")
     ended = deployment.run("outbox", "backlog", "--json", "--data", deployment.data)
@@ -303,18 +313,21 @@ def test_a_reader_does_not_depend_on_the_current_layouts(number):
         assert not re.search(r"^\s*(from|import) storage\.(rows|engine)", source, re.MULTILINE)
 
 
+@pytest.mark.thorough
 def test_the_broker_imports_no_slow_library_that_it_may_not_need():
     program = "import sys, broker_ext.cli.running; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"aiohttp", "cryptography.x509", "jwt", "paho", "psutil"} & set(imported)
 
 
+@pytest.mark.thorough
 def test_the_broker_does_not_import_old_layouts():
     modules = "broker_ext.cli.running, broker_ext.plugin.plugin, broker_ext.cluster.node"
     program = f"import sys, {modules}; sys.exit('storage.upgrade' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.thorough
 def test_a_repair_reports_how_many_messages_it_lost(tmp_path):
     deployment = RecordedDeployment(tmp_path, "13-lmdb-plain")
     deployment.command("upgrade")

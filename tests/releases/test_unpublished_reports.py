@@ -13,6 +13,8 @@ from broker_ext.wire import Publish
 from storage.upgrade.trees import open_trees
 from tests.releases.recorded import RecordedDeployment
 
+pytestmark = pytest.mark.thorough
+
 NAMES = [
     "reported/14-sqlite-sealed",
     "reported/14-lmdb-plain",

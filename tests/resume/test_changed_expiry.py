@@ -24,6 +24,7 @@ async def seconds_left(broker):
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("asked", "options", "left"),
     [

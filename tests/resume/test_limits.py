@@ -90,6 +90,7 @@ async def test_qos0_and_expired_messages_cause_no_reset(backend: Backend, cap: s
         assert await device.payloads(15) == [b"%d" % number for number in range(50, 65)]
 
 
+@pytest.mark.thorough
 async def test_backlogs_are_not_scanned_while_no_session_can_be_over_the_limit(
     backend: Backend,
 ) -> None:
@@ -215,6 +216,7 @@ async def test_a_full_disk_postpones_the_reset_of_an_online_session_and_spares_o
         assert await resumes(broker, b"victim", 3)
 
 
+@pytest.mark.thorough
 async def test_all_sessions_that_share_an_oversized_backlog_are_reset(backend: Backend) -> None:
     async with running(backend, max_messages=20) as broker:
         await broker.offline_session(b"victim", b"a")
@@ -274,6 +276,7 @@ TOPICS = (b"a", b"a/b", b"b", b"b/c", b"flood", b"flood/x")
 FILTERS = (*TOPICS, b"a/#", b"+/c", b"#", b"flood/#", b"+")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_session_that_is_not_reset_has_lost_nothing(backend: Backend, seed: int) -> None:
     """Publish, prune and reconnect at random under small limits."""

@@ -426,6 +426,7 @@ async def play(seed: int, backend: Backend | None, patch: pytest.MonkeyPatch) ->
             raise
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(40))
 async def test_the_cursor_passes_only_settled_or_claimed_messages(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -433,6 +434,7 @@ async def test_the_cursor_passes_only_settled_or_claimed_messages(
     await play(seed, Memory(None), monkeypatch)  # type: ignore[arg-type]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(100, 104))
 async def test_the_cursor_passes_only_settled_or_claimed_messages_on_disk(
     seed: int, backend: Backend, monkeypatch: pytest.MonkeyPatch

@@ -31,6 +31,8 @@ from storage.api.errors import EntryDamaged, StoreUnavailable
 from tests.storage.harness import BACKENDS, Backend, scratch
 from tests.support.mqtt import Broker, Client, running
 
+pytestmark = pytest.mark.thorough
+
 BACKLOG = 1200
 """More messages than two reads return, and more than a session may claim at once."""
 CLAIMED_MAX = 356
@@ -103,6 +105,7 @@ def in_order(got: list[Publish], first: int, last: int) -> bool:
 # ------------------------------------------------------------------------ prunes that overtake
 
 
+@pytest.mark.main_path
 async def test_a_prune_before_the_first_read_resets_the_session(backend: Backend) -> None:
     async with broker_with_backlog(backend) as broker:
         gate = broker.store.hang_read()
@@ -114,6 +117,7 @@ async def test_a_prune_before_the_first_read_resets_the_session(backend: Backend
         await assert_reset(broker, client)
 
 
+@pytest.mark.main_path
 async def test_a_prune_between_two_reads_resets_the_session(backend: Backend) -> None:
     async with broker_with_backlog(backend) as broker:
         client = await broker.connect(b"c")

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import pytest
 
-pytestmark = pytest.mark.campaign
-
 SEEDS = {"single": 400, "crowd": 16, "bridge": 130, "shards": 75, "cluster": 40}
 """The last seed for each kind of deployment. The worlds change with the broker and the scripts."""
 
 
+@pytest.mark.campaign
 def test_a_seed_replays_exactly_whatever_ran_before(simulate):
     code, together = simulate("1-5", "--digests")
     assert code == 0, together
@@ -22,6 +21,7 @@ def test_a_seed_replays_exactly_whatever_ran_before(simulate):
     assert alone.splitlines()[0] in together.splitlines()
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("words", ["9-3", "1-5 --having reciepts", "--plan README.md"])
 def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
     code, printed = simulate(*words.split())
@@ -29,6 +29,7 @@ def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
     assert words.split()[-1] in printed
 
 
+@pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18")
 @pytest.mark.parametrize("kind", SEEDS)
@@ -46,7 +47,10 @@ def test_all_fixed_seeds_break_no_promise_and_reach_each_rare_state(simulate, ki
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("kind", SEEDS)
+@pytest.mark.parametrize(
+    "kind",
+    [pytest.param(kind, marks=() if kind == "single" else pytest.mark.campaign) for kind in SEEDS],
+)
 def test_kept_plans_pass_and_catch_their_mutations(simulate, kind):
     code, printed = simulate("--replay", kind)
     assert code == 0, printed

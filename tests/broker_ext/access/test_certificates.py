@@ -26,11 +26,14 @@ from tests.broker_ext.access.deployment import (
 )
 from tests.broker_ext.access.tls import listening, refusal
 
+pytestmark = pytest.mark.thorough
+
 
 def with_tls(listener=TLS, /, **options):
     return deployed({"default": listener}, {"listeners": {"default": MTLS | options}})
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize(
     ("field", "user"),
     [
@@ -61,6 +64,7 @@ async def test_the_certificate_names_the_user_whatever_connect_says(ca, field, u
             assert (await broker.event("connected")).user == user
 
 
+@pytest.mark.main_path
 async def test_without_user_from_both_certificate_and_password_are_needed(ca):
     write("passwd", users("alice"))
     async with with_tls(user_from=None, password_file="passwd") as broker:  # noqa: S106 - a file

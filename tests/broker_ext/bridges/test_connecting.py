@@ -116,6 +116,7 @@ async def test_messages_cross_every_transport(scheme):
             assert (await until(lambda: hub.core.retained.get(b"out/a"))).payload == large
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("step", [1, 7, 1000, 100_000])
 def test_each_part_of_a_websocket_frame_is_passed_on_at_once(step):
     address = bridged(1, addresses=["ws://hub"])[0].addresses[0]

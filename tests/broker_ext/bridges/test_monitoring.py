@@ -6,6 +6,8 @@
 import asyncio
 import re
 
+import pytest
+
 from broker_ext.admin.bridges import bridges
 from broker_ext.admin.health import Health
 from broker_ext.admin.losses import losses
@@ -76,6 +78,7 @@ async def test_trace_names_the_bridge(remote):
         assert "'up'" in str(await trace(edge.core, offset=1))
 
 
+@pytest.mark.thorough
 async def test_top_has_a_line_for_each_bridge(remote, tmp_path):
     async def shown():
         return (await asyncio.to_thread(run, "top", "--once", "--data", str(tmp_path))).out

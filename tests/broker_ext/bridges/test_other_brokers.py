@@ -43,6 +43,8 @@ from tests.broker_ext.bridges.steps import (
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def few_ids(monkeypatch):

@@ -26,7 +26,7 @@ from tests.broker_ext.sinks.remote import scripted
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.promise("P17")
+pytestmark = [pytest.mark.thorough, pytest.mark.promise("P17")]
 
 FAULTS = pytest.mark.parametrize("fault", ["drop", Reason.QUOTA_EXCEEDED])
 NUMBERS = [b"%d" % number for number in range(12)]
@@ -42,6 +42,7 @@ async def dead(edge):
     return sorted(letter.message.payload for letter in await dead_letters(edge))
 
 
+@pytest.mark.main_path
 @FAULTS
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize(

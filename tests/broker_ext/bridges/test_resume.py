@@ -142,6 +142,7 @@ async def test_an_unchecked_resume_is_recorded_once(remote):
         assert len(events(edge, "bridge_session_lost")) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("queue_qos0", [True, False])
 async def test_at_max_messages_an_offline_bridge_skips_and_other_sessions_lose_nothing(
     remote, disk, queue_qos0

@@ -39,6 +39,8 @@ from tests.support.mqtt import running
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 class Deployment:
     """A gateway, its hub, and the link between them."""
@@ -90,6 +92,7 @@ async def retain(broker, qos=1, **values):
         await publish(broker, topic.encode(), payload, qos=qos, retain=True)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize(
     ("mishap", "options"),

@@ -158,6 +158,7 @@ async def test_removed_patterns_are_unsubscribed_on_both_brokers(hub):
         assert [one.filter for one in stored if one.qos] == [b"other"]
 
 
+@pytest.mark.thorough
 async def test_a_bridge_that_leaves_the_configuration_keeps_its_backlog_for_a_week(hub):
     async with gateway(hub) as edge:
         await edge.restart(bridges=())

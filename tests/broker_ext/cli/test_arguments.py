@@ -41,6 +41,7 @@ def test_help_has_no_truncation_or_escape_codes(command: list[str], columns: int
         assert ("--data" in words) == ("--config " in words) or command == ["import-mosquitto"]
 
 
+@pytest.mark.thorough
 def test_serve_loads_no_other_command_and_enables_the_collector(tmp_path: Path) -> None:
     program = (
         "import atexit, gc, sys; from broker_ext.cli import main; "
@@ -101,6 +102,7 @@ def test_invalid_arguments_exit_with_code_2(arguments: list[str]) -> None:
     assert "Traceback" not in told.output
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "arguments",
     [

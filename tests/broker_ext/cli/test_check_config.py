@@ -29,6 +29,7 @@ def test_a_valid_configuration_passes_while_its_broker_is_running(tmp_path: Path
     assert ended.out == f"the configuration is valid: {line}\n{who}\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("config", "told"),
     [
@@ -85,6 +86,7 @@ def test_a_password_without_a_hash_is_not_logged(tmp_path: Path) -> None:
     assert "open-sesame" not in ended.err
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", [[*COMMAND[1:], "sessions"], [*AMQTT, "-c", "broker.yaml"]])
 def test_a_module_that_shadows_storage_is_named(tmp_path: Path, command: list[str]) -> None:
     (tmp_path / "storage.py").touch()

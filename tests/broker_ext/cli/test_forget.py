@@ -12,6 +12,7 @@ from tests.support.device import Device
 from tests.support.processes import run, serving
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 def test_sessions_are_deleted_with_a_broker_and_without(tmp_path: Path, store: str) -> None:
     data = ("--data", str(tmp_path / "data"))

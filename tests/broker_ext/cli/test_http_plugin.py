@@ -14,6 +14,8 @@ from tests.support.manual import blocks
 from tests.support.processes import run, serving
 from tests.support.remote import Remote
 
+pytestmark = pytest.mark.thorough
+
 HTTP = "amqtt.contrib.http.TopicAuthHttpPlugin"
 
 

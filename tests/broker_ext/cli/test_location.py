@@ -53,6 +53,7 @@ def test_a_command_that_finds_nothing_by_default_says_how_to_name_the_directory(
     assert "--config" not in run("sessions", "--data", "elsewhere").output
 
 
+@pytest.mark.thorough
 def test_a_relative_directory_is_found_from_elsewhere_only_while_its_broker_runs(monkeypatch):
     config = configure("data: data")
     Path("elsewhere").mkdir()

@@ -29,6 +29,8 @@ from tests.storage.harness import BACKENDS
 from tests.support.mqtt import running
 from tests.support.processes import run
 
+pytestmark = pytest.mark.thorough
+
 EMPTY, NULL, MISSING = "empty", "null", "missing"
 
 ANN = {"session ann-1", "session ann-2"}

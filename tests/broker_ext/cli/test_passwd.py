@@ -29,6 +29,7 @@ def verifies(file: Path, user: str, password: str) -> bool:
     return PasswordHash((Argon2Hasher(),)).verify(password, users[user])
 
 
+@pytest.mark.thorough
 def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> None:
     assert passwd(file, "alice").output == f"alice is added to {file}\n"
     assert file.stat().st_mode & 0o777 == 0o600
@@ -70,6 +71,7 @@ def test_invalid_arguments_for_several_users_change_nothing(file, arguments):
     assert file.read_text() == "a:hash\n"
 
 
+@pytest.mark.thorough
 def test_an_edit_keeps_the_mode_the_owner_and_a_symlink(file: Path) -> None:
     file.write_text("")
     file.chmod(0o640)
@@ -104,6 +106,7 @@ def test_an_empty_password_is_refused(file: Path, typed: str) -> None:
     assert not file.exists()
 
 
+@pytest.mark.thorough
 def test_a_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     refused = passwd(tmp_path / "none" / "passwd", "alice")
     assert refused.exit_code == 1
@@ -130,6 +133,7 @@ def test_a_draft_beside_the_file_is_kept(file):
     assert draft.read_text() == "bob:hash\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("words", [["alice"], ["--generate", "alice"], ["--delete", "listeners"]])
 @pytest.mark.parametrize(
     "text",

@@ -25,10 +25,13 @@ from tests.support.mqtt import CONNACK
 from tests.support.processes import START_S, Serving, executed, run, serving
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.thorough
+
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a"
 IPV6 = socket.has_ipv6
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -43,6 +46,7 @@ def test_wrong_arguments_are_exit_code_2(arguments: list[str]) -> None:
     assert run("serve", *arguments).code == 2
 
 
+@pytest.mark.main_path
 def test_without_a_command_there_is_help() -> None:
     ended = run()
     assert "serve" in ended.out + ended.err
@@ -60,6 +64,7 @@ def test_a_public_listener_without_authentication_is_refused_in_one_line(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.main_path
 def test_serve_prints_its_address_data_directory_and_store(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with serving(

@@ -15,6 +15,8 @@ from tests.support.device import Device
 from tests.support.processes import Serving, run, serving
 from tests.support.publishers import publish
 
+pytestmark = pytest.mark.thorough
+
 
 def broker(tmp_path: Path, store: str, options: str) -> AbstractContextManager[Serving]:
     config = tmp_path / "broker.yaml"

@@ -13,6 +13,8 @@ from tests.broker_ext.cluster.hosts import start
 from tests.broker_ext.cluster.steps import PAYLOADS, fails_with, queue_messages
 from tests.broker_ext.shards.stores import command
 
+pytestmark = [pytest.mark.nightly, pytest.mark.thorough]
+
 STOPPED = LogEnd(None, "the node is stopped")
 
 

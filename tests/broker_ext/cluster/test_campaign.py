@@ -12,7 +12,7 @@ import pytest
 
 from tests.broker_ext.cluster.campaign import run
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.nightly, pytest.mark.campaign]
 
 KILLS = 4
 KILLS_LONG = 200

@@ -9,9 +9,13 @@ import pytest
 from tests.broker_ext.cluster.fleet import Wire
 from tests.broker_ext.cluster.hosts import start
 
-pytestmark = pytest.mark.linux("each host has a loopback address of its own")
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.linux("each host has a loopback address of its own"),
+]
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P19")
 async def test_a_failover_ends_each_connection_and_loses_no_receipt(trio):
     a, b, _ = trio

@@ -29,7 +29,7 @@ from tests.broker_ext.cluster.steps import PAYLOADS, fails_with, queue_messages,
 from tests.broker_ext.sinks.receiver import answering
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.nightly, pytest.mark.campaign]
 
 
 @pytest.fixture

@@ -6,9 +6,13 @@ inherits.
 
 import asyncio
 
+import pytest
+
 from broker_ext import Position
 from tests.broker_ext.access.deployment import deployed
 from tests.broker_ext.cluster.steps import take_over
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_shorter_denial_grace_is_not_applied():

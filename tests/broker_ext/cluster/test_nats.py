@@ -11,6 +11,8 @@ from storage.api.errors import StoreUnusable
 from storage.log import servers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 def alone(host):
     """Start one server without routes."""

@@ -23,6 +23,8 @@ from tests.support.certificates import make_certificate
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 SEED, OPERATOR, ACCOUNT, USER = (kind << 3 for kind in (18, 14, 0, 20))
 """First byte of an nkey."""
 ACCOUNTS: Final = """

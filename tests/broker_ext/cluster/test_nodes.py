@@ -24,7 +24,7 @@ from tests.crash.broker import Fate
 from tests.support.mqtt import Broker, Client, open_connection
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.nightly, pytest.mark.campaign]
 
 COMMAND = "from broker_ext.cli import main; main()"
 

@@ -16,6 +16,8 @@ from storage.log.jetstream import Subjects
 from tests.broker_ext.cluster.steps import take_over
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def _resolver(monkeypatch):

@@ -16,6 +16,8 @@ from storage.log.heartbeats import VERSION, Heartbeat, Profile
 from tests.support.ports import HOST, free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 class Pair:
     """An owner's peer listener, and a standby's forwarder that finds it through ``heartbeat``."""

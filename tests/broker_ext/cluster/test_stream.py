@@ -15,6 +15,8 @@ from storage.log.replica import ReplicatedStore
 from storage.system.clock import SystemClock
 from tests.broker_ext.cluster.nats_server import logs, server
 
+pytestmark = pytest.mark.thorough
+
 SUITABLE = {"name": "CELL-0", "subjects": ["cell.0.log"], "storage": "file", "allow_direct": True}
 
 

@@ -128,6 +128,7 @@ def connack(port):
     return b""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("arguments", [SERVE, SCRIPT], ids=["serve", "amqtt"])
 def test_the_example_of_the_manual_serves(arguments):
     Path("broker.yaml").write_text(printed("configuration", "environment.yaml"))
@@ -138,6 +139,7 @@ def test_the_example_of_the_manual_serves(arguments):
     assert {path.name for path in Path().iterdir()} == {"broker.yaml", "log", "elsewhere"}
 
 
+@pytest.mark.thorough
 def test_amqtt_c_refuses_a_reference_in_the_options_of_another_plugin():
     other = "  amqtt.plugins.authentication.FileAuthPlugin:\n    password_file: ${X}\n"
     Path("broker.yaml").write_text(f"listeners: {{default: {{bind: '127.0.0.1:0'}}}}\n{ON}{other}")

@@ -145,6 +145,7 @@ def test_a_secret_is_the_file_without_the_white_space_around_it(tmp_path: Path) 
         read_secret("secret_file", str(tmp_path / "none"))
 
 
+@pytest.mark.thorough
 def test_an_unusable_tls_file_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no certificate")
     text, none = str(tmp_path / "text"), str(tmp_path / "none")

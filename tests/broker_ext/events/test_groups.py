@@ -62,6 +62,7 @@ async def test_the_receipt_names_no_client_once_all_members_have_qos0(broker):
     assert [name for name, *_ in await drops(broker)] == ["worker", None]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("end", ["expired", "session_ended"])
 async def test_the_receipt_of_a_job_that_was_sent_to_a_worker_says_in_flight(broker, end, restarts):

@@ -28,6 +28,8 @@ from tests.storage.engine.raw import Files
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
 
+pytestmark = pytest.mark.thorough
+
 
 async def command(*arguments):
     result = await asyncio.to_thread(CliRunner().invoke, app, list(map(str, arguments)))

@@ -22,6 +22,8 @@ from tests.broker_ext.events.backend import OPTIONS, heard, listen, receipts, se
 from tests.broker_ext.events.receipts import compact, numbers
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 RECEIPTS = {"receipts": ("cmd/#",)}
 
 

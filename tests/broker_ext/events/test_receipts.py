@@ -37,6 +37,8 @@ from tests.broker_ext.events.backend import (
 from tests.broker_ext.events.receipts import ONE_AT_A_TIME, broker, compact, numbers
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 __all__ = ["broker"]
 
 
@@ -44,6 +46,7 @@ def with_options(**options):
     return pytest.mark.parametrize("broker", [options], indirect=True, ids=[""])
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("version", [4, 5])
 async def test_the_receipt_follows_the_acknowledgement(broker, clean, version):
@@ -63,6 +66,7 @@ async def test_the_receipt_follows_the_acknowledgement(broker, clean, version):
     )
 
 
+@pytest.mark.main_path
 async def test_qos_2_is_delivered_at_its_pubrec_and_not_again_after_a_crash(broker):
     device = await broker.subscriber(b"dev", (b"cmd/dev", 2))
     await (await broker.connect(b"sender", clean=True)).deliver(b"cmd/dev", b"1", qos=2)
@@ -74,6 +78,7 @@ async def test_qos_2_is_delivered_at_its_pubrec_and_not_again_after_a_crash(brok
     assert (receipt["event"], receipt["correlation_data"]) == ("delivered", None)
 
 
+@pytest.mark.main_path
 async def test_an_acknowledgement_that_overtakes_the_redelivery_loses_no_receipt(broker):
     device = await broker.subscriber(b"dev", b"cmd/dev")
     await send(broker, b"cmd/dev", b"1")
@@ -87,6 +92,7 @@ async def test_an_acknowledgement_that_overtakes_the_redelivery_loses_no_receipt
     assert await receipts(broker) == [("dev", b"1", "delivered")]
 
 
+@pytest.mark.main_path
 async def test_a_rejection_has_its_reason_code(broker):
     device = await broker.subscriber(b"dev", b"cmd/dev", version=5)
     await send(broker, b"cmd/dev", b"1")
@@ -96,6 +102,7 @@ async def test_a_rejection_has_its_reason_code(broker):
     assert (receipt["reason"], receipt["reason_code"]) == ("rejected", 0x83)
 
 
+@pytest.mark.main_path
 @with_options(history_filters=("#",))
 async def test_a_command_without_a_subscriber_has_its_receipt_before_its_puback(broker):
     await broker.subscriber(b"spy", (b"#", 0))

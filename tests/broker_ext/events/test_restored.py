@@ -13,6 +13,7 @@ from tests.storage.harness import BACKENDS
 from tests.support.mqtt import running
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("at_backup", [OPTIONS, {}])
 async def test_the_receipt_of_a_message_from_a_backup_says_in_flight(tmp_path, restarts, at_backup):

@@ -230,6 +230,7 @@ async def test_a_clean_start_ends_the_session(broker):
     assert kinds(await heard(broker))[2:] == [("ended", "clean-start"), ("connected", "transient")]
 
 
+@pytest.mark.thorough
 async def test_a_session_that_is_deleted_while_the_broker_is_down_is_published_at_start(disk):
     async with running(disk, **OPTIONS) as broker:
         await listen(broker)
@@ -269,6 +270,7 @@ def test_a_level_decodes_to_its_name(name):
     assert not set(level) & set(b"/+#")
 
 
+@pytest.mark.thorough
 def test_long_names_have_short_levels_that_differ():
     one, other = level_of(b"/" * 65_534 + b"a"), level_of(b"/" * 65_534 + b"b")
     assert one != other

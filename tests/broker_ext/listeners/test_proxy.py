@@ -23,6 +23,8 @@ from tests.broker_ext.access.deployment import (
 )
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.thorough
+
 PROXIED = {"proxy_from": ["127.0.0.1"]}
 needs_loopback_network = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
 

@@ -21,6 +21,8 @@ from tests.support.amqtt_broker import running
 from tests.support.mqtt import Client, open_connection, will
 from tests.support.waiting import REPLY_TIMEOUT_S, until
 
+pytestmark = pytest.mark.thorough
+
 KINDS = ["tcp", "tls", "ws", "wss", "external"]
 TCP = {"type": "tcp", "bind": "127.0.0.1:0"}
 
@@ -109,6 +111,7 @@ async def test_a_client_that_reads_gets_a_burst_of_qos_0(serving, kind, sizes):
         assert list(map(len, await device.payloads(len(sizes)))) == sizes
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize("kind", KINDS)
 async def test_qos_0_dropped_for_a_slow_reader_is_counted_exactly(serving, kind):

@@ -8,6 +8,8 @@ from websockets.frames import Frame, Opcode
 from broker_ext.wire import Connack, Connect, encode
 from tests.broker_ext.access.deployment import TCP, deployed
 
+pytestmark = pytest.mark.thorough
+
 REQUEST = (
     b"GET /mqtt HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n%s"
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n"

@@ -34,6 +34,8 @@ from tests.broker_ext.mosquitto.translation import OPEN, _in_its_folder, said, t
 from tests.storage.harness import OnDisk
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.thorough
+
 __all__ = ["_in_its_folder", "remote"]
 
 UP = "connection up\naddress remote\ntopic meters/# out 1\n"

@@ -13,6 +13,8 @@ from broker_ext.mosquitto import conf, directives
 from broker_ext.mosquitto.translate import translate
 from tests.broker_ext.mosquitto.translation import access
 
+pytestmark = pytest.mark.thorough
+
 SECURE = """\
 per_listener_settings true
 persistence true

@@ -26,6 +26,8 @@ from tests.broker_ext.mosquitto.dynsec import (
     user,
 )
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def _in_its_folder(tmp_path, monkeypatch):

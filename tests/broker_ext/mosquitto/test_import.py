@@ -31,6 +31,8 @@ from tests.support.ports import free_port
 from tests.support.processes import run, serving
 from tests.support.remote import Remote
 
+pytestmark = pytest.mark.thorough
+
 FILES = Path(__file__).with_name("files")
 
 

@@ -35,6 +35,8 @@ from tests.support.ports import free_port
 from tests.support.processes import run, serving
 from tests.support.remote import Remote
 
+pytestmark = pytest.mark.thorough
+
 __all__ = ["_in_its_folder"]
 
 PASSWORDS = "/usr/lib/mosquitto_password_file.so\nplugin_opt_password_file /passwd\n"

@@ -13,6 +13,8 @@ from broker_ext.wire import Puback
 from tests.support.amqtt_broker import Running, running
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 def shown(broker: Running) -> dict[str, list[tuple[str | None, int]]]:
     """``context.subscriptions`` by client id."""
@@ -22,6 +24,7 @@ def shown(broker: Running) -> dict[str, list[tuple[str | None, int]]]:
     }
 
 
+@pytest.mark.main_path
 async def test_broadcast_message_reaches_online_and_offline_sessions(
     tmp_path: Path,
 ) -> None:
@@ -47,6 +50,7 @@ async def test_broadcast_message_reaches_online_and_offline_sessions(
         ]
 
 
+@pytest.mark.main_path
 async def test_broadcast_message_is_stored_when_it_returns(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         await broker.subscriber(b"device", (b"a", 1))

@@ -20,6 +20,7 @@ class Usage(NamedTuple):
     free: int
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["lmdb", "sqlite"])
 async def test_a_disk_that_filled_up_deletes_no_history_at_a_restart(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

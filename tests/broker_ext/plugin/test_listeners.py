@@ -45,12 +45,16 @@ from tests.support.clock import ManualClock
 from tests.support.mqtt import Client
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
 
+
+@pytest.mark.main_path
 async def test_a_message_makes_a_round_trip_over_tcp(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         await there_and_back(await broker.dial())
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("is_tls", [False, True])
 async def test_a_closed_connection_is_freed_without_the_garbage_collector(
     tmp_path: Path, certificate: Certificate, is_tls: bool

@@ -21,12 +21,15 @@ from tests.broker_ext.plugin.auth_plugins import lists
 from tests.support.amqtt_broker import ANONYMOUS, ANONYMOUS_PLUGIN, FILE_AUTH_PLUGIN, running
 from tests.support.mqtt import will
 
+pytestmark = pytest.mark.thorough
+
 NOT_AUTHORIZED = 5
 
 
 # ---------------------------------------------------------------------------- authentication
 
 
+@pytest.mark.main_path
 async def test_anonymous_clients_are_accepted_where_they_are_allowed(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
         client = await broker.connect(b"device")
@@ -37,6 +40,7 @@ async def test_anonymous_clients_are_accepted_where_they_are_allowed(tmp_path: P
         assert (await broker.connect(b"device")).connack.session_present
 
 
+@pytest.mark.main_path
 async def test_anonymous_clients_are_refused_where_they_are_not(tmp_path: Path) -> None:
     plugins = {ANONYMOUS_PLUGIN: {"allow_anonymous": False}}
     async with running(tmp_path, plugins=plugins) as broker:

@@ -25,6 +25,8 @@ from tests.support.certificates import Certificate
 from tests.support.mqtt import Client, open_connection
 from tests.support.ports import HOST, free_port
 
+pytestmark = pytest.mark.thorough
+
 KEY = b"k" * 16
 
 

@@ -259,6 +259,7 @@ async def rest(client: Client) -> Any:
         return None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("store", STORES)
 async def test_the_script_reports_a_locked_store_and_exits(tmp_path: Path, store: str) -> None:
     options = {"store": store}
@@ -273,6 +274,7 @@ async def test_the_script_reports_a_locked_store_and_exits(tmp_path: Path, store
     assert "Traceback" not in log
 
 
+@pytest.mark.thorough
 async def test_a_script_whose_store_is_garbage_says_so_and_ends(tmp_path: Path) -> None:
     await write_corrupt_store(tmp_path / "data", "sqlite")
     async with script(tmp_path) as broker:
@@ -283,6 +285,7 @@ async def test_a_script_whose_store_is_garbage_says_so_and_ends(tmp_path: Path) 
     assert "Traceback" not in log
 
 
+@pytest.mark.thorough
 async def test_a_script_whose_port_is_taken_says_so_and_ends(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         bind = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -293,6 +296,7 @@ async def test_a_script_whose_port_is_taken_says_so_and_ends(tmp_path: Path) -> 
     assert "Traceback" not in log
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "told"),
     [
@@ -326,6 +330,7 @@ async def test_an_embedded_broker_leaves_the_garbage_collector_alone(tmp_path: P
         assert gc.get_freeze_count() <= frozen
 
 
+@pytest.mark.thorough
 async def test_the_tuned_garbage_collector_still_frees_cycles() -> None:
     code = """
 import gc, weakref
@@ -358,6 +363,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("store", STORES)
 async def test_a_program_can_exit_without_shutting_the_broker_down(
     tmp_path: Path, store: str

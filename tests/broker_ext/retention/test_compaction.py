@@ -89,6 +89,7 @@ async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(back
         assert [one.payload for one in await broker.store.retained()] == [b"on"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ending", ["caught up", "too long", "near the limit"])
 @pytest.mark.parametrize("many", ["RETURNING_MIN", "RETURNING_FILTERS_MIN"])
 async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypatch, ending, many):

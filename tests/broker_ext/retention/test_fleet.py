@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from broker_ext.retention.consumers import Consumers
 from tests.support.mqtt import running, will
 from tests.support.retention import run_retention
@@ -14,6 +16,7 @@ async def overfill(broker):
     await (await broker.connect(b"backend", clean=True)).deliver(b"all", bytes(200_000))
 
 
+@pytest.mark.thorough
 async def test_the_resets_share_their_commits():
     async with running(max_bytes=100_000) as broker:
         await overfill(broker)
@@ -24,6 +27,7 @@ async def test_the_resets_share_their_commits():
         assert broker.core.committer.batches - before < DEVICES / 2
 
 
+@pytest.mark.thorough
 async def test_small_messages_and_wills_pass_during_the_resets(monkeypatch):
     reset, begun, may_go_on = Consumers.reset, [], asyncio.Event()
 

@@ -17,6 +17,8 @@ from tests.broker_ext.history.steps import publish, take
 from tests.resume.steps import backend, prune  # noqa: F401
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 # ruff: noqa: F811 - the fixture is imported
 
 DAY_MS = 86_400_000
@@ -37,6 +39,7 @@ async def later(broker, days):
     await prune(broker)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("is_upgrade", [False, True])
 async def test_a_follower_resumes_after_a_start_without_options(backend, caplog, is_upgrade):
     async with running(backend, **FOLLOWERS) as broker:
@@ -59,6 +62,7 @@ async def test_a_follower_resumes_after_a_start_without_options(backend, caplog,
         assert "configured" not in caplog.text
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_the_defaults_apply_after_a_week(backend, restarts):
     async with running(backend, **FOLLOWERS) as broker:

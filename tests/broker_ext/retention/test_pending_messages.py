@@ -12,6 +12,8 @@ from tests.broker_ext.admin.steps import samples
 from tests.resume.steps import backend, prune  # noqa: F401
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 # ruff: noqa: F811 - the fixture is imported
 
 LATEST = {"filters": (FilterRule(b"dash/#", keep_latest=True),)}
@@ -21,6 +23,7 @@ def numbers(count):
     return [b"%d" % number for number in range(count)]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("option", ["max_held_messages", "max_messages"])
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_queued_qos0_is_dropped_before_a_session_is_reset(backend, option, restarts):
@@ -41,6 +44,7 @@ async def test_queued_qos0_is_dropped_before_a_session_is_reset(backend, option,
         assert await device.payloads(90 + kept) == numbers(90) + numbers(200)[-kept:]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("option", ["max_held_messages", "max_messages"])
 @pytest.mark.parametrize("retain_for_s", [0.0, 3600.0])
 async def test_superseded_messages_reset_no_session(backend, option, retain_for_s):

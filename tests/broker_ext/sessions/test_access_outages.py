@@ -22,6 +22,8 @@ from tests.support import amqtt_broker
 from tests.support.mqtt import Hooks, running, will
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 MODES = [mode.value for mode in ResponseMode]
 
 
@@ -60,6 +62,7 @@ def in_turn(answers):
     return lambda *_: next(answers)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("http", ["status", "json"], indirect=True)
 async def test_all_messages_arrive_if_every_second_acl_request_fails(http):
     client = await http.broker.subscriber(b"c", b"a")
@@ -70,6 +73,7 @@ async def test_all_messages_arrive_if_every_second_acl_request_fails(http):
         assert await client.payloads(1) == [payload]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("http", MODES, indirect=True)
 @pytest.mark.parametrize(("status", "dropped"), [(503, 0), (429, 0), (None, 0), (403, 1)])
 async def test_only_a_definite_no_drops_a_message(http, status, dropped):
@@ -357,6 +361,7 @@ async def test_an_undecided_will_outlives_a_crash(durable_broker):
     assert durable_broker.core.metrics.wills == 1
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P9")
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("takes_over", [False, True])

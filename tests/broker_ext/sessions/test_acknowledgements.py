@@ -166,6 +166,7 @@ async def test_an_unknown_pubrel_is_answered(broker: Broker) -> None:
 # ---------------------------------------------------------------- unexpected acknowledgements
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic_filter", [b"t", b"$share/g/t"], ids=["own", "shared"])
 @pytest.mark.parametrize("clean", [False, True], ids=["durable", "transient"])
 @pytest.mark.parametrize("version", [4, 5])

@@ -89,6 +89,7 @@ async def test_a_message_for_many_clients_counts_once(qos):
             assert await device.payloads(2) == parts[:2]
 
 
+@pytest.mark.thorough
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize("way", ["live", "queued", "unacknowledged", "retained"])
 async def test_slow_devices_share_one_payload(durable_broker, way):

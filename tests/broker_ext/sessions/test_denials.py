@@ -26,6 +26,7 @@ def acl(broker, monkeypatch):
     return Acl(broker, monkeypatch)
 
 
+@pytest.mark.thorough
 async def test_a_backlog_outlives_a_denial_while_other_subscriptions_flow(
     durable_broker, monkeypatch
 ):

@@ -21,6 +21,7 @@ async def downgraded(broker):
     return device, publisher
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("queue_qos0", [True, False])
 @pytest.mark.parametrize("then", ["reconnect", "restart", "crash"])
 async def test_the_backlog_arrives_with_qos1_and_later_messages_with_qos0(disk, then, queue_qos0):

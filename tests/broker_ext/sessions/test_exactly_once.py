@@ -320,6 +320,7 @@ async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
     await again.quiet()
 
 
+@pytest.mark.thorough
 @pytest.mark.case("HK-12")
 @pytest.mark.parametrize("how", INTERRUPTIONS)
 async def test_messages_that_were_never_sent_arrive_without_dup(broker: Broker, how: str) -> None:
@@ -342,6 +343,7 @@ async def test_messages_that_were_never_sent_arrive_without_dup(broker: Broker, 
     assert await broker.unsettled(b"s") == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", INTERRUPTIONS)
 @pytest.mark.parametrize("count", [3, 150, 700])
 async def test_reconnects_lose_no_message_and_repeat_no_acknowledged_message(

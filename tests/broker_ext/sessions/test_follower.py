@@ -147,6 +147,7 @@ async def test_no_local_applies_to_messages_from_the_history(history_broker: Bro
     await client.quiet()
 
 
+@pytest.mark.thorough
 async def test_the_backlog_of_a_slow_follower_stays_in_the_store(history_broker: Broker) -> None:
     sender = await publisher(history_broker)
     for _ in range(20):

@@ -56,6 +56,7 @@ async def stopped(*tasks: asyncio.Task[None]) -> None:
             await task
 
 
+@pytest.mark.thorough
 @pytest.mark.case("HK-23")
 @pytest.mark.parametrize("turns", range(36))
 @pytest.mark.parametrize("how", ["subscriber", "publisher", "takeover", "crash", "stop"])

@@ -88,6 +88,7 @@ async def test_connack_reports_an_unchecked_resume_until_the_client_has_read_it(
     assert resume_result(await broker.connect(b"c", version=5)) == (True, None)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("reason", "counter", "is_connected"),
     [

@@ -328,6 +328,7 @@ async def test_qos_0_subscriptions_are_part_of_the_session(broker: Broker) -> No
     assert await broker.history() == []
 
 
+@pytest.mark.thorough
 async def test_a_session_may_have_ten_thousand_filters(broker: Broker) -> None:
     client = await broker.connect(b"c")
     for start in range(0, 10_000, 2500):
@@ -443,6 +444,7 @@ async def test_retained_messages_survive_a_restart(durable_broker: Broker) -> No
     assert sorted(await client.payloads(1500)) == sorted(b"%d" % n for n in range(1500))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("clean", [False, True])
 async def test_more_retained_messages_than_the_window_all_come(clean: bool) -> None:
     async with running(max_inflight=5, max_queued_messages=7) as broker:
@@ -494,6 +496,7 @@ async def test_a_retained_message_in_flight_is_resent_with_its_packet_id(
     assert (snapshot.claims, snapshot.copies) == ((), {})
 
 
+@pytest.mark.thorough
 async def test_a_retained_message_replaced_during_the_retained_scan_arrives_once(
     broker: Broker,
 ) -> None:

@@ -12,6 +12,8 @@ from broker_ext.shards.log import pacing
 from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 
+pytestmark = pytest.mark.thorough
+
 PAYLOADS = [b"%d" % number for number in range(60)]
 SMALL = {"max_inflight": 2, "max_queued_messages": 10}
 

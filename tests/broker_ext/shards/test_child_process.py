@@ -20,6 +20,8 @@ from broker_ext.shards.hosting.child_process import (
 from broker_ext.system import systemd
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 def shell(script, heard, **options):
     """Return a child that runs a script. Its status lines are appended to ``heard``."""

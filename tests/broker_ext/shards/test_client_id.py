@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from broker_ext.shards.clients.client_id import read_head
 from broker_ext.wire import Connect, Decoder, Properties, Property, encode
 
+pytestmark = pytest.mark.thorough
+
 BYTES_MAX = 1 << 17
 LARGE = Properties(((Property.USER_PROPERTY, (b"key", b"v" * 20_000)),))
 CONNECTS = [

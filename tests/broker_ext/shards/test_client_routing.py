@@ -41,6 +41,8 @@ from tests.support.mqtt import will
 from tests.support.ports import HOST, free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 __all__ = ["ca"]
 
 PROXIED = {"proxy_from": [HOST], "allow_anonymous": True}

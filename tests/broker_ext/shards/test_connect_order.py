@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 
-pytestmark = pytest.mark.promise("P7")
+pytestmark = [pytest.mark.thorough, pytest.mark.promise("P7")]
 
 
 async def connect_as_of(shard, at_s, name, **options):

@@ -18,6 +18,8 @@ from broker_ext.shards.directory import (
 )
 from storage.api.errors import StoreUnusable
 
+pytestmark = pytest.mark.thorough
+
 
 def content(folder):
     return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}

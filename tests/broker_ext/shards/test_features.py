@@ -17,6 +17,8 @@ from tests.broker_ext.sinks.receiver import answering
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 GROUP = b"$share/g/t/#"
 
 

@@ -24,7 +24,7 @@ from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 
-pytestmark = pytest.mark.promise("P15")
+pytestmark = [pytest.mark.thorough, pytest.mark.promise("P15")]
 
 GROUP = b"$share/g/t/#"
 

@@ -6,7 +6,11 @@ trimmed because that shard has not stored them.
 
 from types import SimpleNamespace
 
+import pytest
+
 from broker_ext.shards.coordination.heartbeats import ShardHeartbeat, ShardWatch
+
+pytestmark = pytest.mark.thorough
 
 
 async def test_the_time_that_a_shard_pins_the_log_is_reset_only_when_its_position_advances():

@@ -17,6 +17,8 @@ from tests.broker_ext.shards.served import client_id_on
 from tests.broker_ext.shards.stores import command
 from tests.support.waiting import until
 
+pytestmark = [pytest.mark.nightly, pytest.mark.thorough]
+
 FIRST_STORE_FORMAT = {1: 14, 2: 15}
 """Format of the shared log's records -> the store format of the release that introduced it."""
 

@@ -18,6 +18,8 @@ from tests.broker_ext.shards.hosts import owners, visit
 from tests.broker_ext.shards.served import client_id_on
 from tests.support.waiting import until
 
+pytestmark = [pytest.mark.nightly, pytest.mark.thorough]
+
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 needs_haproxy = pytest.mark.skipif(HAPROXY is None, reason="there is no haproxy here")
 

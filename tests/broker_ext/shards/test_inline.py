@@ -7,6 +7,8 @@ import pytest
 
 from tests.broker_ext.shards.in_process import sharded
 
+pytestmark = pytest.mark.thorough
+
 
 async def test_shard_0_receives_the_messages_of_all_shards_and_others_refuse(tmp_path):
     async with sharded(tmp_path) as shards:

@@ -23,6 +23,8 @@ from tests.broker_ext.shards.steps import resume_of, retain, retained, trimmed
 from tests.storage.harness import OnDisk
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 # ruff: noqa: F811 - fixtures
 
 

@@ -15,6 +15,8 @@ from broker_ext.shards.hosting.local_nats import LocalNats
 from tests.broker_ext.shards.local_nats import watched
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):

@@ -16,7 +16,7 @@ from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 from tests.broker_ext.shards.steps import trimmed
 from tests.support.processes import IN_MOUNT_NAMESPACE
 
-pytestmark = pytest.mark.promise("P11")
+pytestmark = [pytest.mark.thorough, pytest.mark.promise("P11")]
 
 
 @pytest.mark.campaign

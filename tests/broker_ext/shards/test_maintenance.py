@@ -35,6 +35,8 @@ from tests.broker_ext.shards.stores import (
     write_fleet,
 )
 
+pytestmark = pytest.mark.thorough
+
 UNCHECKED = {"on_generation_change": "resume"}
 LOG = "nats/jetstream/BROKER/streams/log"
 

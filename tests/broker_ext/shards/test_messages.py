@@ -23,6 +23,8 @@ from tests.broker_ext.shards.short_timers import _quick_timers, shards  # noqa: 
 from tests.support.mqtt import will
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 # ruff: noqa: F811 - fixtures
 
 
@@ -30,6 +32,7 @@ def numbered(count, prefix=b""):
     return [prefix + b"%d" % number for number in range(count)]
 
 
+@pytest.mark.main_path
 async def test_subscribers_of_all_shards_see_one_order(tmp_path):
     async with sharded(tmp_path, 3) as shards:
         watchers = [await shards.subscriber(n, b"t/#", clean=n == 1) for n in range(3)]
@@ -45,6 +48,7 @@ async def test_subscribers_of_all_shards_see_one_order(tmp_path):
         assert [payload for payload in first if payload[:1] == b"2"] == numbered(10, b"2-")
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P1")
 async def test_an_acknowledged_message_survives_a_crash_before_any_commit(shards):
     name = await shards.offline_session(1, b"t")
@@ -63,6 +67,7 @@ async def test_an_acknowledged_message_survives_a_crash_before_any_commit(shards
     await device.quiet()
 
 
+@pytest.mark.main_path
 async def test_a_shard_that_was_down_catches_up_once(shards):
     name = await shards.offline_session(1, b"t")
     publisher = await shards.connect(0)

@@ -2,9 +2,13 @@
 shards.
 """
 
+import pytest
+
 from broker_ext.wire import Puback
 from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
+
+pytestmark = pytest.mark.thorough
 
 
 async def test_lower_limits_hold_only_for_later_messages(tmp_path):

@@ -23,6 +23,8 @@ from tests.broker_ext.shards.stores import files_of
 from tests.support.retention import run_retention
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 # ruff: noqa: F811 - fixtures
 
 

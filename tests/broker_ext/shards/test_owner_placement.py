@@ -7,8 +7,12 @@ other hosts run standbys. A move hands one shard's sessions to another host.
 from collections import Counter
 from itertools import product
 
+import pytest
+
 from broker_ext.metrics.nodes import NodeState
 from broker_ext.shards.hosting.owner_placement import OwnerPlacement, ShardMove, next_move
+
+pytestmark = pytest.mark.thorough
 
 
 def cluster(owners, hosts="abc", troubled=""):

@@ -14,6 +14,8 @@ from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers, short_timeouts  # noqa: F401
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 NO_SUBSCRIBER = "dropped", "no_subscriber"
 UNKNOWN = "gap", "shard-unknown"
 DELIVERED = "delivered", None

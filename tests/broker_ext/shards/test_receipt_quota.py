@@ -9,6 +9,8 @@ from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 COMMANDS = 16
 
 

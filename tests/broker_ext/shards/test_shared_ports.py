@@ -17,6 +17,8 @@ from broker_ext.shards.clients.shared_ports import SharedPorts
 from tests.support.ports import HOST, free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 CLIENTS = 40
 """Enough clients that the kernel gives some to each socket."""
 

@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 # ruff: noqa: F811 - fixtures
 
-pytestmark = pytest.mark.promise("P15")
+pytestmark = [pytest.mark.thorough, pytest.mark.promise("P15")]
 
 GROUP, ELSEWHERE = b"$share/g/t", b"$share/elsewhere/t"
 

@@ -50,6 +50,8 @@ from tests.releases.recorded import RecordedDeployment
 from tests.storage.engine.raw import Files
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 WORKERS = b"$share/workers/jobs/#"
 
 

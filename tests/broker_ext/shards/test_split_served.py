@@ -21,7 +21,7 @@ from tests.support import processes
 from tests.support.releases import source_of
 from tests.support.remote import Remote
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.nightly, pytest.mark.campaign]
 
 RELEASE = "ea253c7"
 WORKERS = b"$share/workers/jobs"

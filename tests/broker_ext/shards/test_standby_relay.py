@@ -28,6 +28,8 @@ from tests.broker_ext.shards.neighbours import (
 from tests.support.mqtt import will
 from tests.support.ports import HOST, free_port
 
+pytestmark = pytest.mark.thorough
+
 __all__ = ["ca"]
 
 KEY = b"k" * 16

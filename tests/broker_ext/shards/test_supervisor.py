@@ -31,6 +31,8 @@ from tests.support.ports import HOST, free_port
 from tests.support.processes import run
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.thorough
+
 
 def refusal(data, *arguments):
     ended = run("serve", "--data", str(data), "--admin", "off", *arguments)

@@ -105,6 +105,7 @@ def test_a_first_byte_other_than_connect_is_refused_at_once() -> None:
     assert reader.error is not None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("read_bytes", [7, 1_000, 5_000])
 def test_a_large_packet_in_small_pieces_is_not_copied_until_it_is_whole(read_bytes: int) -> None:
     packet = Publish(2, b"t", 1, bytes(range(251)) * 800)

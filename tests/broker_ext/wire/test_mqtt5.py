@@ -63,6 +63,7 @@ _RAW = {
 SOME = Properties(((31, b"no"),))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ident", Property)
 # all packets with properties
 @pytest.mark.parametrize("kind", sorted(Property.USER_PROPERTY.packets))
@@ -113,6 +114,7 @@ def test_a_topic_alias_alone_leaves_nothing_to_forward() -> None:
     assert read_forwarded(b"") is None
 
 
+@pytest.mark.thorough
 @given(strategies.properties(PUBLISH))
 def test_forwarded_properties_round_trip(found: Properties | None) -> None:
     if found is not None:
@@ -236,6 +238,7 @@ def test_0x97_properties_per_packet_are_limited(most: Any, too_many: Properties)
     assert reader.error.reason_code == 0x97
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "most",
     [

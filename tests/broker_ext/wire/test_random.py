@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -60,6 +61,7 @@ def test_server_packets_round_trip(said: tuple[int, list[Packet]]) -> None:
     assert reader.error is None
 
 
+@pytest.mark.thorough
 @given(streams, st.lists(st.integers(0, 100_000), max_size=12))
 def test_packets_do_not_depend_on_where_the_stream_is_cut(
     packets: list[Packet], cuts: list[int]

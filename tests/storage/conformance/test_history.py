@@ -57,6 +57,7 @@ async def test_stored_entries_keep_every_field(db: Database) -> None:
     assert await db.history() == appended
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 65_536, 262_144, 1 << 20])
 async def test_a_payload_of_any_size_is_read_back_unchanged(db: Database, size: int) -> None:
     payload = (bytes(range(251)) * (size // 251 + 1))[:size]
@@ -160,6 +161,7 @@ PLANS = [
 TOPICS = [b"a", b"b", b"a/b", b"a/c", b"a/b/c", b"b/b", b"$SYS/x", b"/", b"/a", b"a/", b"c/d/e"]
 
 
+@pytest.mark.thorough
 async def test_reading_by_topic_and_by_scan_give_the_same(db: Database) -> None:
     history = []
     for batch in range(200):
@@ -176,6 +178,7 @@ async def test_reading_by_topic_and_by_scan_give_the_same(db: Database) -> None:
                 assert scanned == expected, (filters, after)
 
 
+@pytest.mark.thorough
 async def test_reading_by_topic_works_after_pruning_and_a_restart(db: Database) -> None:
     history = await db.append_each(*(message(TOPICS[n % len(TOPICS)]) for n in range(300)))
     for through in (3, 64, 65, 130, 299):

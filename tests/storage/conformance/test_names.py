@@ -25,6 +25,8 @@ from storage.api import (
 from storage.api.errors import NotOwner
 from tests.storage.harness import NOW_MS, A, B, Database, counts, matching, message
 
+pytestmark = pytest.mark.thorough
+
 LONG = b"n" * NAME_BYTES_MAX
 
 ALIKE: dict[str, tuple[bytes, ...]] = {

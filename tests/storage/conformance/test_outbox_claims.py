@@ -34,6 +34,8 @@ from tests.storage.harness import BACKENDS, NOW_MS, Database, message, scratch
 from tests.storage.outbox.harness import ACTS, HOOK, LEASE_MS, Handles, Outbox
 from tests.support.clock import ManualClock
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(params=BACKENDS)
 async def db(request: pytest.FixtureRequest) -> AsyncIterator[Database]:
@@ -68,6 +70,7 @@ async def assert_refused(outbox: Outbox, act: Any, leased: Credential, found: st
 # ---------------------------------------------------------------------------- one claim
 
 
+@pytest.mark.main_path
 @pytest.mark.case("HK-01")
 @pytest.mark.case("HK-04")
 @pytest.mark.promise("P16")
@@ -88,6 +91,7 @@ async def test_a_claim_that_was_taken_by_another_worker_settles_nothing(
     assert await outbox.settle(mine) is State.DONE
 
 
+@pytest.mark.main_path
 async def test_reclaiming_a_message_invalidates_the_older_claim(outbox: Outbox, act: Any) -> None:
     await outbox.enqueue()
     old = await outbox.claim_one()
@@ -332,6 +336,7 @@ LATE: Final[dict[str, Callable[[Worker, Message], Awaitable[Any]]]] = {
 }
 
 
+@pytest.mark.main_path
 @pytest.mark.case("HK-01")
 @pytest.mark.case("HK-02")
 @pytest.mark.parametrize("late", LATE)
@@ -367,6 +372,7 @@ async def test_a_late_report_from_a_slow_dispatcher_is_refused_and_logged(
         assert (await outbox.show(1)).state is State.DONE
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P16")
 async def test_success_after_dead_is_refused(db: Database) -> None:
     outbox = Outbox(db)
@@ -440,6 +446,7 @@ async def test_a_cancelled_delivery_is_retried_only_after_its_lease(db: Database
     assert (await outbox.show(1)).state is State.DONE
 
 
+@pytest.mark.main_path
 @pytest.mark.case("HK-09")
 @pytest.mark.parametrize("kills", [False, True], ids=["raises", "kills its process"])
 @pytest.mark.promise("P16")

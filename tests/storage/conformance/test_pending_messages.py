@@ -52,6 +52,7 @@ async def test_each_owed_message_counts_once(db, stage):
     assert await db.store.backlog(b"dev", NOW_MS) == (3, 20 + 15 + 16, 1, 15, 1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("every", [1, 3])
 @pytest.mark.parametrize("qos0_after", [0, 200, 600])
 async def test_queued_qos0_counts_from_where_the_session_left(db, every, qos0_after):
@@ -248,6 +249,7 @@ async def test_the_search_for_large_backlogs_finds_long_queues_many_filters_and_
 FILTERS = (b"a/1", b"a/2", b"a/+", b"+/2", b"b/#", b"#")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 async def test_backlogs_match_the_model_under_random_compaction(db, seed, monkeypatch):
     """The model is compacted only at the end, and must then have the same messages left."""

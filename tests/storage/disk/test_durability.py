@@ -30,6 +30,8 @@ from storage.system.files import make_directory, rename, write_file
 from tests.storage.engine.raw import Files
 from tests.storage.harness import message
 
+pytestmark = pytest.mark.each_store
+
 
 def put(database, key, value):
     database.write(lambda txn: txn.put(Space.RETAINED, key, value))
@@ -84,6 +86,7 @@ database.write(lambda txn: txn.put(Space.RETAINED, b"more", bytes(8 << 20)))
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.linux("it reads /proc")
 @pytest.mark.parametrize(("how", "told"), [("foreseen", "address space"), ("unforeseen", "memory")])
 def test_lmdb_without_address_space_reads_deletes_and_recovers(tmp_path, how, told):
@@ -94,6 +97,7 @@ def test_lmdb_without_address_space_reads_deletes_and_recovers(tmp_path, how, to
 # ---------------------------------------------------------------------------------- SQLite
 
 
+@pytest.mark.thorough
 async def test_sqlite_checkpoints_only_in_the_commit_thread_and_bounds_its_wal(
     tmp_path, monkeypatch
 ):

@@ -22,6 +22,8 @@ from storage.rows.meta import read_identity
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, message
 
+pytestmark = pytest.mark.each_store
+
 SIDECAR = Sidecar("d" * 32, "a" * 32, 7, 100, "machine", "/data/history.mdb", 42)
 
 

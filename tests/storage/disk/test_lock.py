@@ -15,6 +15,8 @@ from storage.disk.lock import DirectoryLock
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS
 
+pytestmark = pytest.mark.each_store
+
 HOLD = """
 import asyncio, sys
 from pathlib import Path
@@ -30,6 +32,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.thorough
 async def test_the_lock_error_names_the_pid_of_the_holder(files: Files) -> None:
     with subprocess.Popen(  # noqa: ASYNC220 - nothing else runs in this loop
         [sys.executable, "-c", HOLD, files.kind, str(files.directory)],

@@ -7,7 +7,7 @@ import pytest
 from storage.disk import machine_id as module
 from storage.disk.machine_id import machine_id
 
-pytestmark = pytest.mark.linux("mount tables have POSIX paths")
+pytestmark = [pytest.mark.each_store, pytest.mark.linux("mount tables have POSIX paths")]
 
 ROOT = "/dev/root / ext4 ro 0 0\n"
 

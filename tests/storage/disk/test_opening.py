@@ -17,6 +17,8 @@ from storage.rows.meta import _FORMAT, _FORMAT_KEY, FORMAT
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, message
 
+pytestmark = pytest.mark.each_store
+
 
 async def refused(files: Files) -> StoreCorrupt:
     """Assert that opening fails and leaves the database unchanged. Return the error."""

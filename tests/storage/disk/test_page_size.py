@@ -22,6 +22,8 @@ from storage.maintenance.repair import repair
 from tests.storage.harness import NOW_MS, message
 from tests.storage.maintenance.stores import Files, content, populate
 
+pytestmark = pytest.mark.thorough
+
 BOTH_WAYS = pytest.mark.parametrize(("old", "new"), [(4096, 1024), (1024, 4096)])
 
 DIES_WHILE_COPYING_BACK = """
@@ -88,6 +90,7 @@ def test_another_page_size_is_refused(tmp_path):
         open_store("sqlite", tmp_path, page_size=1000)
 
 
+@pytest.mark.main_path
 @BOTH_WAYS
 async def test_a_conversion_keeps_the_content_and_the_generation(files, old, new):
     before = await filled(files, old)

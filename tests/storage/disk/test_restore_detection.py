@@ -22,6 +22,8 @@ from storage.rows.meta import Applied
 from storage.system.platform import native
 from tests.storage.harness import message
 
+pytestmark = pytest.mark.each_store
+
 
 @pytest.fixture
 async def db(files):

@@ -53,6 +53,7 @@ async def test_check_without_keys_finds_faults_in_unencrypted_rows(files: Files)
     assert inspect(files.data).violations == ["6 rows of kind client, consumers have 5"]
 
 
+@pytest.mark.thorough
 async def test_backup_and_restore_need_no_key(files: Files) -> None:
     before = await populate(files)
     manifest, violations = back_up(files.data, files.path / "blind", now_ms=5)
@@ -67,6 +68,7 @@ async def test_backup_and_restore_need_no_key(files: Files) -> None:
         await files.dump(data=files.path / "restored")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("with_keys", [True, False])
 async def test_a_migration_moves_encrypted_rows_as_they_are(
     files: Files, *, with_keys: bool

@@ -27,6 +27,8 @@ from tests.storage.encryption.contents import in_order, raw_bytes
 from tests.storage.harness import A, Database, message
 from tests.storage.maintenance.stores import Files, content, populate
 
+pytestmark = pytest.mark.thorough
+
 
 def durable_store(store: Database) -> DurableStore:
     assert isinstance(store.store, DurableStore)
@@ -169,6 +171,7 @@ async def test_a_database_from_before_encryption_is_encrypted_by_rekey(files: Fi
     assert in_order(await files.dump()) == in_order(before)
 
 
+@pytest.mark.main_path
 async def test_a_rekey_beside_writes_and_reads_loses_nothing(files: Files) -> None:
     await populate(files)
     store = files.store()

@@ -36,7 +36,10 @@ from tests.storage.encryption.contents import SECRET, TOPIC, everything_once, ra
 from tests.storage.harness import A, message
 from tests.storage.maintenance.stores import Files, content, populate
 
+pytestmark = pytest.mark.thorough
 
+
+@pytest.mark.main_path
 async def test_no_payload_is_anywhere_in_the_files(files: Files) -> None:
     await everything_once(files)
     raw = raw_bytes(files)
@@ -46,6 +49,7 @@ async def test_no_payload_is_anywhere_in_the_files(files: Files) -> None:
         assert key not in raw
 
 
+@pytest.mark.main_path
 async def test_without_keys_the_files_contain_the_plaintext(files: Files) -> None:
     """This control shows that the search in the previous test can find a payload."""
     files.keyring = None
@@ -277,6 +281,7 @@ async def test_a_plaintext_row_in_an_encrypted_database_is_rejected(
     await store.store.close()
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P13")
 async def test_what_is_logged_has_no_payload_and_no_key(
     files: Files, caplog: pytest.LogCaptureFixture

@@ -17,6 +17,8 @@ from tests.support.device import Device
 from tests.support.processes import Ended, Serving, run, serving
 from tests.support.publishers import Flood, publish
 
+pytestmark = pytest.mark.thorough
+
 SECRET = b"a-payload-that-nobody-may-read"
 TOPIC = "plans/that-nobody-may-know"
 
@@ -65,6 +67,7 @@ def secret_of(keys: Path, line: int = 0) -> str:
     return keys.read_text().splitlines()[line].split()[1]
 
 
+@pytest.mark.main_path
 def test_messages_survive_a_kill_and_nobody_can_read_them_on_disk(
     tmp_path: Path, kind: Kind, keys: Path
 ) -> None:
@@ -134,6 +137,7 @@ def yaml(tmp_path: Path, data: Path, *options: str) -> str:
     return str(file)
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P13")
 def test_a_key_in_the_configuration_is_refused_and_not_repeated(tmp_path: Path, keys: Path) -> None:
     secret = secret_of(keys)

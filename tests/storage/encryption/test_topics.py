@@ -33,6 +33,7 @@ async def test_topics_are_unreadable_once_the_option_was_given(files, seal_topic
     assert inspect(files.data).violations == [], "a check needs no key"
 
 
+@pytest.mark.thorough
 async def test_a_running_store_is_converted_rekeyed_and_repaired_whole(files):
     before = await populate(files)
     db = files.store()

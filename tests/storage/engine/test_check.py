@@ -28,6 +28,8 @@ from tests.storage.engine.damage import drop, flip
 from tests.storage.harness import NOW_MS, A, B, message
 from tests.storage.outbox.harness import fill_outbox
 
+pytestmark = pytest.mark.thorough
+
 if TYPE_CHECKING:
     from storage.rows.kv import WriteTxn
     from tests.storage.engine.damage import Corruption

@@ -21,6 +21,8 @@ from tests.storage.engine.raw import Files
 from tests.storage.engine.reads import Counting, as_subscriber, damaged, query, two_topics
 from tests.storage.harness import A, Database, matching, message
 
+pytestmark = pytest.mark.thorough
+
 BLOCKS = 640
 TAIL = 20
 

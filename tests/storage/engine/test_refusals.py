@@ -29,6 +29,8 @@ from storage.rows.records import decode_subscription
 from tests.storage.engine.raw import Files
 from tests.storage.harness import NOW_MS, A, B, Database, message
 
+pytestmark = pytest.mark.thorough
+
 Rows = dict[Space, dict[bytes, bytes]]
 
 DAMAGED: Final = (Space.CONSUMER, Space.SUBSCRIPTION, Space.CLAIM, Space.HELD)

@@ -23,6 +23,8 @@ from tests.storage.engine.raw import Files
 from tests.storage.engine.reads import Counting, as_subscriber, damaged, query, two_topics
 from tests.storage.harness import Database, matching, message
 
+pytestmark = pytest.mark.thorough
+
 DEVICES = [b"d/%d" % n for n in range(40)]
 ROUNDS = 12
 

@@ -4,6 +4,8 @@ The filter index lists the stored messages of each filter. New blocks enter the 
 until then a reader has to search the blocks themselves.
 """
 
+import pytest
+
 from storage.engine.reads.block_ranges import SHARED_BLOCKS_MAX
 from storage.rows import blocks
 from tests.storage.engine.fleet import db, devices  # noqa: F401
@@ -15,6 +17,7 @@ DEVICES = 40
 ROUNDS = SHARED_BLOCKS_MAX + 8
 
 
+@pytest.mark.thorough
 async def test_later_returns_decode_no_block(db, monkeypatch):
     ids = await devices(db, DEVICES, b"f/%d/#", offline=True)
     sent = []

@@ -22,6 +22,8 @@ from storage.maintenance.inspect import inspect
 from tests.storage.harness import NOW_MS, message
 from tests.storage.log.shared import MOMENT_S, Host, SharedLog, equal
 
+pytestmark = pytest.mark.thorough
+
 
 async def test_a_node_joins_late_with_a_backup(tmp_path: Path) -> None:
     shared = SharedLog()

@@ -38,6 +38,8 @@ from storage.rows.kv import MAX_OFFSET
 from tests.storage.harness import NOW_MS, A, B
 from tests.storage.log.shared import Host, SharedLog
 
+pytestmark = pytest.mark.thorough
+
 
 async def test_sessions_have_the_ids_of_the_owner_and_nothing_is_reported_twice(
     tmp_path, monkeypatch

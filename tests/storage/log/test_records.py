@@ -17,6 +17,8 @@ from storage import api
 from storage.api import Batch, outbox
 from storage.log.records import KINDS, NUMBERED, digest, pack, read_head, unpack
 
+pytestmark = pytest.mark.thorough
+
 MARK = b"m" * 8
 """Identifies the node that wrote a record."""
 

@@ -43,6 +43,7 @@ def test_a_crashed_child_is_reported_as_a_damaged_store(tmp_path: Path) -> None:
         run_in_child(tmp_path, die)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_repaired", [False, True])
 async def test_check_survives_a_file_that_crashes_its_reader(
     tmp_path: Path, kind: Kind, monkeypatch: pytest.MonkeyPatch, *, is_repaired: bool

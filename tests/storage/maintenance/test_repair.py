@@ -26,6 +26,8 @@ from storage.rows.records import encode_claim
 from tests.storage.harness import NOW_MS, A, matching, message
 from tests.storage.maintenance.stores import ENTRIES, LONG, Files, populate
 
+pytestmark = pytest.mark.thorough
+
 NOBODY: frozenset[bytes] = frozenset()
 
 
@@ -323,6 +325,7 @@ async def test_a_repair_deletes_a_whole_block_and_resets_all_its_subscribers(
     assert [entry.offset for entry in (await files.dump()).history] == [4]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("row", [b"identity", b"ends", b"format"])
 async def test_meta_that_is_damaged_makes_a_new_generation_and_loses_nothing(
     files: Files, row: bytes

@@ -33,6 +33,8 @@ from storage.rows.meta import FORMAT
 from tests.storage.harness import message, scratch
 from tests.storage.maintenance.stores import ENTRIES, Files, content, populate
 
+pytestmark = pytest.mark.thorough
+
 
 class Died(Exception):
     """A simulated crash at a step of an operation."""
@@ -58,6 +60,7 @@ def tree(directory: Path) -> dict[str, bytes]:
 # --------------------------------------------------------------------------------- backup
 
 
+@pytest.mark.main_path
 async def test_a_backup_has_all_contents_and_a_manifest(files: Files) -> None:
     before = await populate(files)
     _, violations = back_up(files.data, files.path / "backup", now_ms=5)
@@ -80,6 +83,7 @@ async def test_a_backup_that_dies_leaves_nothing_under_its_name(files: Files, st
     assert [path.name for path in files.path.iterdir()] == [files.kind]
 
 
+@pytest.mark.main_path
 async def test_a_backup_that_was_killed_can_be_made_again(files: Files) -> None:
     await populate(files)
     left = files.path / ".backup.incoming"
@@ -130,6 +134,7 @@ async def test_migrate_and_repair_refuse_to_change_a_backup(files: Files) -> Non
 # -------------------------------------------------------------------------------- restore
 
 
+@pytest.mark.main_path
 async def test_restore_puts_back_what_was_backed_up_in_a_new_generation(files: Files) -> None:
     before = await populate(files)
     back_up(files.data, files.path / "backup", now_ms=5)
@@ -305,6 +310,7 @@ async def test_an_interrupted_swap_is_refused_by_name_and_not_started_empty(file
 # ------------------------------------------------------------------------------ migration
 
 
+@pytest.mark.main_path
 async def test_everything_survives_a_migration_there_and_back(files: Files) -> None:
     before = await populate(files)
 

@@ -29,6 +29,7 @@ def test_a_jump_of_the_wall_clock_does_not_move_broker_time(
     assert clock.now_ms() == 1_800_000_001_000
 
 
+@pytest.mark.thorough
 def test_the_time_of_a_suspend_counts():
     """A time namespace simulates a day of suspend by shifting CLOCK_BOOTTIME."""
     suspended = ["unshare", "--map-root-user", "--time", "--boottime", "86400", "--fork"]
