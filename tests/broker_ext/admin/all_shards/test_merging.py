@@ -17,8 +17,10 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.sessions import sessions
 from tests.broker_ext.admin.all_shards.fleet import COUNT, fleet_in, id_on, ids_on
 from tests.broker_ext.admin.fake_cluster import FakeCluster
+from tests.broker_ext.admin.handler_steps import Application
 from tests.broker_ext.admin.http_api import ARGUMENTS
 from tests.broker_ext.admin.steps import dead_letter, refused
+from tests.broker_ext.inline.programs import publish
 from tests.support.mqtt import running
 
 QUERIES = [{}, {"state": "online"}, {"state": "offline"}, {"search": "1"}, {"search": "none"}]
@@ -225,6 +227,16 @@ def test_the_least_recently_used_bookmark_is_forgotten(monkeypatch):
     bookmarks = Bookmarks(0)
     first, second, again, _ = (bookmarks.number_of((place,)) for place in (1, 2, 1, 3))
     assert (again, bookmarks.places_of(first), bookmarks.places_of(second)) == (first, (1,), None)
+
+
+async def test_a_handler_keeps_its_state_and_its_trace(fleet):
+    program = await Application(fleet.brokers[0]).start()
+    await publish(fleet.brokers[0], 1, "n/a")
+    await program.idle()
+    (row,) = await fleet.ask("outbox_backlog")
+    assert (row["backlog"], row["handler"]["state"]) == (1, "retrying")
+    (traced,) = (await fleet.ask("trace", topic="s/1"))["subscribers"]
+    assert (await fleet.ask("outbox_show", message_id=traced["outbox_id"]))["state"] == "waiting"
 
 
 async def test_dead_letters_of_all_shards_are_listed_by_age_and_found_by_their_ids(fleet):
