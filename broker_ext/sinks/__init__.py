@@ -4,6 +4,8 @@
     sink          moves messages from the history into the outbox
     record        the position of a sink in the store
     dispatcher    passes messages from the outbox to the sender, and stores the results
+    policy        decides when to send, pause and probe, and whether an attempt counts
+    retry_share   keeps a webhook's retries from taking the workers that new messages need
     search        looks for a message that a failing webhook accepts
     failing       notices the messages of a webhook that keep failing
     webhook       the sender that makes HTTP requests

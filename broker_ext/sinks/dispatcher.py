@@ -2,12 +2,7 @@
 
 *Claiming* reserves (*leases*) a message for the *sender*, which talks to the destination.
 *Settling* stores the result, and counts an attempt. *Releasing* returns a message to its queue
-without counting an attempt. A message is released if the destination certainly did not accept it:
-the destination is unreachable or refuses the sink as a whole, or a pause or shutdown begins before
-the message's turn. A message that may have arrived is released only while a failing webhook is
-probed with other messages (``sinks.search``). A send that fails while the sink is paused postpones
-its message, so that the next pause ends with another message. Whether that send also counts as an
-attempt depends on ``SinkSettings.counts_probes``.
+without counting an attempt. ``sinks.policy`` makes the decisions, and this module carries them out.
 
 To save commits, a claim shares the commit that enqueues the message. A settlement shares the commit
 of the sink's next message, or is submitted after SETTLE_S.
@@ -26,13 +21,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.config.sinks import SinkSettings
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.metrics.counters import DropReason, SinkFigures
 from broker_ext.sinks.failing import FailingMessages
+from broker_ext.sinks.policy import ClaimPlan, Disposal, SendAttempt, SendPolicy, SendResult
 from broker_ext.sinks.quota import OutboxQuota
-from broker_ext.sinks.search import QueueSearch, SearchStep
+from broker_ext.sinks.search import SearchStep
 from storage.api import Entry, Outcome
 from storage.api.outbox import (
     CLAIM_MESSAGES_MAX,
@@ -58,8 +53,6 @@ SETTLE_S: Final = 0.1
 """How long a settlement waits for the next message, to save a commit."""
 PAUSE_MS: Final = (1_000, 60_000)
 """The first and the longest pause of a destination that fails."""
-ERRORS_BEFORE_PAUSE: Final = 5
-"""How many server errors in a row make the sink pause."""
 
 
 class Outgoing(NamedTuple):
@@ -80,31 +73,6 @@ class Outgoing(NamedTuple):
     def __repr__(self) -> str:
         """Without the payload (P13)."""
         return f"Outgoing({self.id}, attempt {self.attempt})"
-
-
-class SendResult(NamedTuple):
-    """The result of a send.
-
-    failure: NONE if the receiver has the message, and UNAVAILABLE if the receiver certainly
-        accepted nothing.
-    detail: the sender's own text for the log, such as "HTTP 503".
-    retry_at_ms: when the receiver wants the next attempt, or 0 if the receiver did not say.
-    said: the first line of the receiver's answer, for the dead letter only.
-    """
-
-    failure: Failure = Failure.NONE
-    detail: str = ""
-    retry_at_ms: int = 0
-    said: bytes = b""
-
-    @property
-    def is_unclear(self) -> bool:
-        """Whether the send failed in a way that either the message or the destination may cause."""
-        return self.failure is Failure.INDETERMINATE and not self.retry_at_ms
-
-    def __repr__(self) -> str:
-        """Without the receiver's answer (P13)."""
-        return f"SendResult({self.failure.name}, {self.detail!r})"
 
 
 class Destination(Protocol):
@@ -150,77 +118,6 @@ class Destination(Protocol):
         ...
 
 
-class CircuitBreaker:
-    """Pauses sending to a failing destination. Times are ``now_ms`` of the clock.
-
-    A pause begins if the destination cannot be reached, asks for fewer messages, or answers
-    ERRORS_BEFORE_PAUSE errors in a row. It lasts 1 s, 2 s, 4 s, ... 60 s, or longer if the
-    destination asks for that. After a pause, a single message is sent as a probe, and the others
-    follow if the probe is accepted or rejected.
-
-    After REJECTIONS_MAX rejections in a row, each rejection begins the shortest pause: a backlog
-    does not turn into dead letters before anybody can react, and a run of bad messages still ends.
-    """
-
-    def __init__(self) -> None:
-        self.until_ms = 0
-        self.why = ""
-        """The cause of the last pause."""
-        self.is_unclear = False
-        """Whether the pause may be the fault of some messages, and not of the destination."""
-        self._count = 0
-        self._errors = 0
-        self._rejections = 0
-
-    @property
-    def is_failing(self) -> bool:
-        """Whether the destination has accepted nothing since the last pause began."""
-        return self._count > 0
-
-    def limit(self, window: int, now_ms: int) -> int:
-        """How many sends may be in flight."""
-        if now_ms < self.until_ms:
-            return 0
-        return min(window, 1) if self.is_failing else window
-
-    def note(self, sent: SendResult, now_ms: int) -> bool:
-        """Record the result of a send, and return whether a pause begins."""
-        is_paused = now_ms < self.until_ms  # the send was in flight when the pause began
-        if sent.failure in {Failure.NONE, Failure.REJECTED}:
-            self._errors = 0
-            self._rejections = self._rejections + 1 if sent.failure else 0
-            if not is_paused:
-                self.end()
-                if self._rejections >= REJECTIONS_MAX:
-                    self._begin(f"every message is rejected ({sent.detail})", now_ms, 0)
-            return self.is_failing and not is_paused
-        if sent.failure not in {Failure.THROTTLED, Failure.UNAVAILABLE, Failure.INDETERMINATE}:
-            return False  # it says nothing about the destination
-        if is_paused:
-            self.until_ms = max(self.until_ms, sent.retry_at_ms)
-            self.is_unclear &= sent.is_unclear
-            return False
-        self._errors += 1
-        if sent.is_unclear and not self.is_failing and self._errors < ERRORS_BEFORE_PAUSE:
-            return False
-        self._begin(sent.detail or sent.failure.name.lower(), now_ms, sent.retry_at_ms)
-        self.is_unclear = sent.is_unclear
-        return True
-
-    def end(self) -> None:
-        """End the pause, because the destination works."""
-        self.until_ms = self._count = 0
-        self.is_unclear = False
-
-    def _begin(self, why: str, now_ms: int, not_before_ms: int) -> None:
-        self.why = why
-        self._errors = 0
-        self._count += 1
-        shortest_ms, longest_ms = PAUSE_MS
-        pause_ms = min(shortest_ms << min(self._count - 1, 16), longest_ms)
-        self.until_ms = max(now_ms + pause_ms, not_before_ms)
-
-
 class Dispatcher:
     """Sends the messages of one sink.
 
@@ -248,7 +145,6 @@ class Dispatcher:
         drop: Callable[[DropReason, int], None],
     ) -> None:
         self.name = settings.name
-        self.pauses = CircuitBreaker()
         self.is_due = True
         """Whether the outbox may have messages to claim."""
         self._sender = sender
@@ -259,7 +155,10 @@ class Dispatcher:
         self._retry_delays_ms = tuple(int(s * 1000) for s in settings.retry)
         # A node of 0.6.0 would refuse ``Settle.is_counted``. Only a new store format keeps an
         # upgraded node from becoming the owner of such nodes, and 0.7.0 has the format of 0.6.0.
-        self._counts_probes = settings.counts_probes or committer.is_replicated
+        counts_probes = settings.counts_probes or committer.is_replicated
+        self.policy = SendPolicy(
+            sender.window, PAUSE_MS, is_ordered=sender.ordered, counts_probes=counts_probes
+        )
         self._outbox = outbox
         self._join = join
         self._on_freed = on_freed
@@ -276,7 +175,6 @@ class Dispatcher:
         That message may have crashed the broker. It is sent while no other message is claimed, so
         that another crash costs no other message an attempt.
         """
-        self._search = QueueSearch(keeps_topic_order=sender.window == 1)
         self._failing = FailingMessages()
         self._is_claiming = False
         self._is_stopping = False
@@ -290,7 +188,7 @@ class Dispatcher:
 
     def note_enqueued(self) -> None:
         """Note that the outbox has new messages, or gets them with the open batch."""
-        self.is_due = self._search.has_new_messages = True
+        self.is_due = self.policy.search.has_new_messages = True
 
     def wake(self) -> None:
         """Look for messages that are due."""
@@ -299,7 +197,7 @@ class Dispatcher:
 
     def retry_now(self) -> None:
         """End a pause: the credentials may have changed."""
-        self.pauses.until_ms = 0
+        self.policy.paused_until_ms = 0
         self.wake()
 
     def look(self, oldest_due_ms: int) -> None:
@@ -307,10 +205,10 @@ class Dispatcher:
 
         oldest_due_ms: when the first queued message is due, or 0 if the queue is empty.
         """
-        if 0 < oldest_due_ms <= self._clock.now_ms():
-            self.is_due = True
-            if self.pauses.is_unclear and not self._sender.ordered:
-                self._search.begin(self._clock.now_ms())
+        now_ms = self._clock.now_ms()
+        if 0 < oldest_due_ms <= now_ms:
+            self.is_due |= self.policy.share.is_worth_a_claim(now_ms)
+            self.policy.note_due(now_ms)
         self._dispatch()
 
     async def stop(self, grace_s: float) -> None:
@@ -337,31 +235,31 @@ class Dispatcher:
         quota = self._quota()
         if self.is_due and quota > 0:
             self.is_due = False
-            self._claim(min(quota, CLAIM_MESSAGES_MAX), SearchStep.NONE)
+            limit = min(quota, CLAIM_MESSAGES_MAX)
+            self._claim(self.policy.next_claim(limit, self.leased, self._clock.now_ms()))
 
-    def _claim(self, limit: int, step: SearchStep) -> None:
+    def _claim(self, plan: ClaimPlan) -> None:
         self._is_claiming = True
         queue, now_ms = self.name.encode(), self._clock.now_ms()
-        after = self._search.tried_through if step is SearchStep.UNTRIED else (0, 0)
-        op = ClaimNext(queue, now_ms, FOREVER_MS, limit, after=after, generation=self._generation)
-        self._committer.submit(op, partial(self._claimed, step), retry=False)
+        op = ClaimNext(
+            queue, now_ms, FOREVER_MS, plan.limit, after=plan.after, generation=self._generation
+        )
+        self._committer.submit(op, partial(self._claimed, plan), retry=False)
 
-    def _claimed(self, step: SearchStep, claimed: Outcome) -> None:
+    def _claimed(self, plan: ClaimPlan, claimed: Outcome) -> None:
         self._is_claiming = False
         if not isinstance(claimed, Claimed):  # the committer logs it
             self.is_due = True
             return
         if claimed.messages and claimed.messages[0].failure is Failure.LAPSED:
             self._suspect = claimed.messages[0].id
-        if step is SearchStep.NONE or self._is_stopping:
+        if plan.step is SearchStep.NONE or self._is_stopping:
+            self.policy.share.note_claimed(plan.after, claimed)
             self._waiting += claimed.messages
-        elif claimed.messages and self._search.must_skip(claimed.messages[0], step):
-            self._search.move_past(claimed.messages[0], step)
-            self._release(claimed.messages[0])
+        elif self.policy.search.admit(claimed, plan.step):
+            self._start_send(claimed.messages[0], plan.step)
         elif claimed.messages:
-            self._start_send(claimed.messages[0], step)
-        elif not claimed.more:
-            self._search.finish()
+            self._release(claimed.messages[0])
         for number in claimed.unreadable:
             log.error(
                 "security: sink %r: message %d cannot be read (damaged, or encrypted with "
@@ -393,23 +291,29 @@ class Dispatcher:
     def _dispatch(self) -> None:
         """Send what waits, and claim more, if that is worth a commit."""
         self._on_trouble(self._sender.problem or self._trouble)
-        if self._is_stopping or self.pauses.until_ms > self._clock.now_ms():
+        policy, now_ms = self.policy, self._clock.now_ms()
+        sends_max = policy.sends_max(self._sender.window, now_ms)
+        if self._is_stopping or not sends_max:
             self._release_waiting()
-            if self._search.step is not SearchStep.NONE and self._may_claim and not self._sends:
-                self._claim(1, self._search.step)
+            if (plan := policy.search_claim()) and self._may_claim and not self._sends:
+                self._claim(plan)
             return
-        limit = self.pauses.limit(self._sender.window, self._clock.now_ms())
-        while self._waiting and len(self._sends) < limit:
+        while self._waiting and len(self._sends) < sends_max:
             if self._sends and self._waiting[0].id == self._suspect:
                 return
-            self._start_send(self._waiting.popleft(), SearchStep.NONE)
+            message = self._waiting.popleft()
+            if policy.share.admit(message, len(self._sends), now_ms):
+                self._start_send(message, SearchStep.NONE)
+            else:
+                self._release(message)
+        self.is_due |= policy.share.has_retries_to_send(self.leased, now_ms)
         if self.is_due and self._quota() >= max(self._window // 4, 1):
             self._join()
 
     @property
     def _trouble(self) -> str:
-        if self.pauses.is_failing:
-            return self.pauses.why
+        if self.policy.is_failing:
+            return self.policy.why
         return "too many messages await a retry" if self._is_clogged else self._failing.trouble
 
     @property
@@ -419,13 +323,8 @@ class Dispatcher:
 
     @property
     def _window(self) -> int:
-        """How many messages may be claimed at a time.
-
-        If order does not matter, this is twice the number of concurrent sends, so that the next
-        send can start without waiting for a commit.
-        """
-        limit = self.pauses.limit(self._sender.window, self._clock.now_ms())
-        return limit if self._sender.ordered or self.pauses.is_failing else 2 * limit
+        """How many messages may be claimed at a time."""
+        return self.policy.leases_max(self._sender.window, self._clock.now_ms())
 
     @property
     def _may_claim(self) -> bool:
@@ -440,9 +339,10 @@ class Dispatcher:
 
     def _start_send(self, message: Message, step: SearchStep) -> None:
         self._sends.add(message.id)
-        self._tasks.spawn(self._deliver(message, step))
+        self._tasks.spawn(self._deliver(SendAttempt(message, step, self._clock.now_ms())))
 
-    async def _deliver(self, message: Message, step: SearchStep) -> None:
+    async def _deliver(self, attempt: SendAttempt) -> None:
+        message = attempt.message
         try:
             sent = await self._send(message)
         finally:
@@ -450,40 +350,13 @@ class Dispatcher:
         now_ms = self._clock.now_ms()
         if sent.failure:
             self._metrics.last_failure = f"{sent.failure.name.lower()}: {sent.detail}"
-        is_excused = self.pauses.is_failing and sent.failure is not Failure.UNEXPECTED
-        is_counted = self._counts_probes or not is_excused
-        self._note_result(message, step, sent, now_ms)
-        if sent.failure is Failure.UNAVAILABLE or (sent.is_unclear and step is not SearchStep.NONE):
+            log.debug("sink %r: message %d: %s", self.name, message.id, self._metrics.last_failure)
+        disposal = self.policy.note_result(attempt, sent, now_ms, is_clogged=self._is_clogged)
+        if disposal is Disposal.RELEASE:
             self._release(message)
         else:
-            self._settle(message, sent, now_ms, is_counted=is_counted)
+            self._settle(message, sent, now_ms, is_counted=disposal is Disposal.SETTLE)
         self._dispatch()
-
-    def _note_result(
-        self, message: Message, step: SearchStep, sent: SendResult, now_ms: int
-    ) -> None:
-        """Begin or end a pause, and move the search on."""
-        is_search = step is not SearchStep.NONE
-        if not sent.is_unclear:
-            self._search.reset()
-            if sent.failure in {Failure.NONE, Failure.REJECTED}:
-                self._search.note_answer(message, step, now_ms)
-                if is_search:
-                    self.pauses.end()
-        elif self._is_clogged:  # no new message could end a pause
-            self._search.reset()
-            self.pauses.end()
-            return
-        elif not self._sender.ordered:
-            self._search.note_error(message, step)
-            # Without this exception, the same bad messages would pause the sink again and again.
-            is_bad_message = self._search.blames(message, now_ms) and not self.pauses.is_failing
-            if is_search or is_bad_message:
-                return
-        if self.pauses.note(sent, now_ms):
-            pause_s = (self.pauses.until_ms - now_ms) / 1000
-            why = sent.failure.name.lower(), sent.detail
-            log.debug("sink %r: %s (%s); the next attempt is in %.0f s", self.name, *why, pause_s)
 
     async def _send(self, message: Message) -> SendResult:
         body = message.message
@@ -553,7 +426,7 @@ class Dispatcher:
             metrics.retried += 1
         if state not in LIVE:
             self._failing.note_ended([message.id])
-        elif not (self._sender.ordered or self.pauses.is_failing):  # a pause is reported already
+        elif not (self._sender.ordered or self.policy.is_failing):  # a pause is reported already
             self._failing.note_failure(message, sent.detail, self._clock.now_ms())
         self._outbox.note_settled(message, awaits_retry=state in LIVE)
         self._on_freed()
@@ -564,6 +437,7 @@ class Dispatcher:
 
     def _release(self, message: Message) -> None:
         self._forget(message)
+        self.policy.share.note_released(message)
         op = Release(message.credential, self._clock.now_ms())
         self._committer.submit(op, self._released, wait=Wait.BRIEFLY)
 

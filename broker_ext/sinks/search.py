@@ -7,6 +7,7 @@ message that the endpoint accepts:
 1. The sink sends the first message of the queue. If an outage has just ended, this send succeeds,
    so no newer message overtakes the backlog.
 2. Otherwise, the sink sends each message that it has not tried yet, one at a time and in order.
+   Retries are skipped, because they probably fail again, and each may take a whole timeout.
 
 A failed send of a search does not count as an attempt, and the message keeps its place. A search
 begins at most once a second, and only if there are new messages.
@@ -26,12 +27,15 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
-from storage.api.outbox import Failure, Message
+from broker_ext.sinks.retry_share import FRONT, LATE_ATTEMPTS, Place, place_of
+from storage.api.outbox import Claimed, Failure, Message
 
 UNSTABLE_MS: Final = 300_000
 """The longest time for which a successful retry prevents searches."""
 STABLE_AFTER_ACCEPTED: Final = 10
 """An endpoint that accepts this many messages in a row is stable again."""
+FEW_ATTEMPTS: Final = 5
+"""A search does send a retry with at most this many attempts left: the free try may save it."""
 
 
 class SearchStep(Enum):
@@ -53,11 +57,11 @@ class QueueSearch:
 
     def __init__(self, *, keeps_topic_order: bool) -> None:
         self.keeps_topic_order = keeps_topic_order
-        self._failed_topics: dict[int, tuple[int, int]] = {}
+        self._failed_topics: dict[int, Place] = {}
         """By the hash of a topic, the (due_ms, id) of the last message that a search has passed."""
         self.step = SearchStep.NONE
         self.has_new_messages = True
-        self.tried_through = (0, 0)
+        self.tried_through = FRONT
         self._worked_ms = 0
         """When a search last found that the endpoint accepts other messages than the first."""
         self._answered_ms = 0
@@ -72,13 +76,30 @@ class QueueSearch:
         if self.has_new_messages and self.step is SearchStep.NONE:
             self.step, self.has_new_messages = SearchStep.FIRST, False
 
-    def must_skip(self, message: Message, step: SearchStep) -> bool:
-        """Return whether sending the message could break the order of its topic."""
-        return step is SearchStep.UNTRIED and _topic_hash(message) in self._failed_topics
+    def admit(self, claimed: Claimed, step: SearchStep) -> bool:
+        """Return whether to send the message of a search's claim. If not, the search moves on."""
+        if not claimed.messages:
+            if not claimed.more:
+                self.step = SearchStep.NONE
+            return False
+        (message,) = claimed.messages
+        if step is SearchStep.UNTRIED and self._must_skip(message):
+            self._move_past(message, step)
+            return False
+        return True
 
-    def move_past(self, message: Message, step: SearchStep) -> None:
+    def _must_skip(self, message: Message) -> bool:
+        """Return whether a message is probably bad, or could break the order of its topic."""
+        if (
+            message.failure is Failure.INDETERMINATE
+            and message.attempts_max - message.attempts > FEW_ATTEMPTS
+        ):
+            return True
+        return _topic_hash(message) in self._failed_topics
+
+    def _move_past(self, message: Message, step: SearchStep) -> None:
         """Continue the search behind the message."""
-        place = message.due_ms, message.id
+        place = place_of(message)
         self.tried_through = max(self.tried_through, place)
         failed = self._failed_topics
         if step is SearchStep.NONE:  # the message was the first, and leaves its place
@@ -90,7 +111,7 @@ class QueueSearch:
     def note_error(self, message: Message, step: SearchStep) -> None:
         """Note a server error, also outside a search."""
         self._accepted_in_a_row = 0
-        self.move_past(message, step)
+        self._move_past(message, step)
         if self.step is SearchStep.FIRST:
             self.step = SearchStep.UNTRIED
 
@@ -107,18 +128,15 @@ class QueueSearch:
 
     def blames(self, message: Message, now_ms: int) -> bool:
         """Return whether the endpoint was found working while the message waited."""
-        if message.failure and now_ms >= self._unstable_until_ms:
+        is_stable = now_ms >= self._unstable_until_ms
+        if message.attempts >= LATE_ATTEMPTS or (message.failure and is_stable):
             return message.created_ms <= self._answered_ms
         return message.due_ms <= self._worked_ms
-
-    def finish(self) -> None:
-        """End the search, because every message that is due has been tried."""
-        self.step = SearchStep.NONE
 
     def reset(self) -> None:
         """End the search early. Earlier errors may have come from an outage, so forget them."""
         self.step, self.has_new_messages = SearchStep.NONE, True
-        self.tried_through = (0, 0)
+        self.tried_through = FRONT
         self._failed_topics.clear()
 
 

@@ -41,7 +41,8 @@ from yarl import URL
 from broker_ext.access.client_tls import client_context
 from broker_ext.access.http_client import connection_failure, new_session, proxy_url
 from broker_ext.config.sinks import TlsSettings, WebhookSettings, read_secret
-from broker_ext.sinks.dispatcher import Outgoing, SendResult
+from broker_ext.sinks.dispatcher import Outgoing
+from broker_ext.sinks.policy import SendResult
 from broker_ext.wire import MalformedPacket, Property, read_forwarded
 from storage.api import RETAINED, Entry
 from storage.api.outbox import SAID_BYTES_MAX, Failure

@@ -9,8 +9,8 @@ import base64
 
 import pytest
 
+from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.config.sinks import read_secret, sinks_settings
-from broker_ext.sinks.dispatcher import REJECTIONS_MAX
 from broker_ext.sinks.webhook import sign
 from storage.api.outbox import Failure
 from tests.broker_ext.sinks.receiver import Answer, answering

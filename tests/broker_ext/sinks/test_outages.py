@@ -16,7 +16,7 @@ from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import sink as sink_module
 from storage.api.outbox import DAY_OF_RETRIES_MS, RETRY_DELAYS_MS
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import backlog, publish, run_for, sink
+from tests.broker_ext.sinks.steps import backlog, done, publish, run_for, sink
 from tests.broker_ext.sinks.webhooks import bodies, hook
 from tests.support.mqtt import Broker, running
 
@@ -78,7 +78,7 @@ async def test_a_bad_message_of_a_busy_webhook_ends_after_a_day_and_pauses_nothi
             await run_for(broker, 0)
             assert bodies(receiver).count(b"reading") == number + 1
             await run_for(broker, RETRY_S, step_s=RETRY_S)
-            assert not sink(broker).dispatcher.pauses.is_failing
+            assert not sink(broker).dispatcher.policy.is_failing
         assert (await backlog(broker)).dead == 1
         await run_for(broker, 1)
         assert not sink(broker).trouble
@@ -226,3 +226,28 @@ async def test_the_report_of_a_failing_message_returns_after_a_restart_and_ends_
         assert sink(broker).trouble == KEEP_FAILING
         await run_for(broker, 20 * 60, step_s=10 * 60)
         assert ((await backlog(broker)).expired, sink(broker).trouble) == (1, "")
+
+
+async def test_slow_retries_yield_to_a_new_message_and_speed_up_after_the_repair(backend):
+    retry = (1, 1, 1, 1, HOUR_S, HOUR_S, HOUR_S)
+    async with webhook(backend, workers=1, retry=retry) as (broker, receiver):
+        for _ in range(3):
+            await publish(broker, b"bad", b"bad", b"reading")
+        await run_for(broker, 10, step_s=2)
+
+        def fail_slowly(request):
+            if request.body != b"bad":
+                return Answer(204)
+            broker.clock.advance(ms=60_000)
+            return Answer(504)
+
+        receiver.decide = fail_slowly
+        receiver.requests.clear()
+        broker.clock.advance(ms=1000 * RETRY_S)
+        await publish(broker, b"fire")
+        await done(broker, 4)
+        assert bodies(receiver) == [b"bad", b"fire"]
+        receiver.decide = None
+        await run_for(broker, 240, step_s=240)
+        await done(broker, 9)
+        assert [request.attempt for request in receiver.requests[2:]] == [6] * 5

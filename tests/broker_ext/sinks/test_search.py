@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.sinks.dispatcher import ERRORS_BEFORE_PAUSE
+from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE
 from broker_ext.sinks.search import STABLE_AFTER_ACCEPTED, UNSTABLE_MS
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.steps import advance, backlog, message, publish, run_for, sink

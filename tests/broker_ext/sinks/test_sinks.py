@@ -19,7 +19,8 @@ import pytest
 
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.sinks import sink as sink_module
-from broker_ext.sinks.dispatcher import Outgoing, SendResult
+from broker_ext.sinks.dispatcher import Outgoing
+from broker_ext.sinks.policy import SendResult
 from broker_ext.sinks.sink import SINK_PREFIX
 from broker_ext.sinks.webhook import Webhook
 from storage.api import Entry
@@ -120,7 +121,7 @@ async def test_a_message_claimed_as_a_pause_begins_is_released(backend: Backend)
         broker.core.router.publish(b"alerts/a", b"2", 1)
         await asyncio.wait_for(held_up.reached.wait(), 20)
         gate.set()
-        await until(lambda: sink(broker).dispatcher.pauses.is_failing)
+        await until(lambda: sink(broker).dispatcher.policy.is_failing)
         held_up.release()
         await until(lambda: sink(broker).metrics.retried and sink(broker).metrics.released)
         await advance(broker, ms=60_000)
@@ -133,7 +134,7 @@ async def test_a_single_message_probes_the_endpoint_after_a_pause(backend: Backe
     await receiver.stop()
     async with running(backend, sinks=hook(receiver)) as broker:
         await publish(broker, *(b"%d" % n for n in range(9)))
-        await until(lambda: sink(broker).dispatcher.pauses.is_failing)
+        await until(lambda: sink(broker).dispatcher.policy.is_failing)
         gate = asyncio.Event()
         receiver.answers.append(Answer(stall=gate))
         await receiver.start()
@@ -156,7 +157,7 @@ async def test_retry_after_is_respected(backend: Backend, status: int) -> None:
         await until(lambda: sink(broker).metrics.retried == 1)
         until_ms = broker.clock.now_ms() + 600_000
         assert (await message(broker)).due_ms == until_ms
-        assert sink(broker).dispatcher.pauses.until_ms == until_ms, "for every message"
+        assert sink(broker).dispatcher.policy.paused_until_ms == until_ms, "for every message"
         await advance(broker, ms=599_999)
         await broker.turns(lambda: True)
         assert len(receiver.requests) == 1
@@ -178,7 +179,7 @@ async def test_a_retry_after_of_more_than_a_day_pauses_for_a_day(
     ):
         await publish(broker, b"1", b"2")
         await until(lambda: sink(broker).metrics.retried == 1)
-        assert sink(broker).dispatcher.pauses.until_ms == broker.clock.now_ms() + 86_400_000
+        assert sink(broker).dispatcher.policy.paused_until_ms == broker.clock.now_ms() + 86_400_000
         await advance(broker, ms=86_400_000)
         await done(broker, 2)
 
