@@ -62,6 +62,7 @@ class Outgoing(NamedTuple):
     event_id: the same for every attempt and reissue, so that a receiver recognises duplicates.
     attempt: the number of this attempt, starting at 1.
     created_ms: when the message was enqueued, by the wall clock.
+    sequence: rises in the order of arrival, and is the same for every attempt and reissue.
     """
 
     id: int
@@ -69,6 +70,7 @@ class Outgoing(NamedTuple):
     attempt: int
     created_ms: int
     message: Entry
+    sequence: int
 
     def __repr__(self) -> str:
         """Without the payload (P13)."""
@@ -363,10 +365,11 @@ class Dispatcher:
         assert body is not None, "a claimed message has a body"
         if 0 < body.expires_ms <= self._clock.now_ms():
             return SendResult(Failure.EXPIRED, "its deadline has passed")
-        number = message.offset or f"m{message.first_id or message.id}"
+        sequence = message.first_id or message.id
+        number = message.offset or f"m{sequence}"
         event_id = f"{message.generation}-{number}"
         created_ms = self._committer.timeline.date_of(message.created_ms)
-        outgoing = Outgoing(message.id, event_id, message.attempts + 1, created_ms, body)
+        outgoing = Outgoing(message.id, event_id, message.attempts + 1, created_ms, body, sequence)
         try:
             return await self._sender.send(outgoing)
         except Exception as error:  # noqa: BLE001 - a bug in a sender counts as a failed attempt

@@ -286,6 +286,7 @@ class Webhook:
             "webhook-timestamp": str(timestamp),
             "idempotency-key": outgoing.event_id,
             "amqtt-message-id": str(outgoing.id),
+            "amqtt-sequence": str(outgoing.sequence),
             "amqtt-attempt": str(outgoing.attempt),
             "amqtt-topic": quote(message.topic, safe="/"),
             "amqtt-qos": str(message.qos),

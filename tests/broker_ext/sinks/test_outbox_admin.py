@@ -18,7 +18,15 @@ from broker_ext.admin.errors import OperationRefused
 from storage.api import Advance
 from storage.api.outbox import DeadLetter, Failure
 from tests.broker_ext.sinks.receiver import Answer, Receiver, Request, answering
-from tests.broker_ext.sinks.steps import backlog, dead_letters, done, drained, publish, sink
+from tests.broker_ext.sinks.steps import (
+    backlog,
+    dead_letters,
+    done,
+    drained,
+    publish,
+    run_for,
+    sink,
+)
 from tests.broker_ext.sinks.webhooks import hook
 from tests.storage.harness import Backend
 from tests.support.mqtt import Broker, running
@@ -98,6 +106,28 @@ async def test_a_reissue_is_a_fresh_message_due_at_once_and_in_the_audit(backend
             (record,) = (await ask(broker, "outbox_audit"))["records"]
             assert (record["actor"], record["message_id"], record["new_id"]) == ("alice", 1, 2)
             assert record["at_ms"] == broker.clock.now_ms()
+
+
+async def test_time_and_sequence_give_the_order_of_arrival_despite_a_retry_and_a_reissue():
+    async with (
+        answering(Answer(400), Answer(500)) as receiver,
+        running(sinks=hook(receiver, workers=1, body="json", qos0=True)) as broker,
+    ):
+        await publish(broker, b"reissued", b"retried")
+        await publish(broker, b"unstored", qos=0)
+        await publish(broker, b"newest")
+        await done(broker, 2)
+        await broker.restart()
+        await run_for(broker, 6, step_s=6)
+        await ask(broker, "outbox_reissue", message_id=1, actor="operator")
+        await done(broker, 4)
+    accepted = {}
+    for request in receiver.requests[2:]:
+        body = json.loads(request.body)
+        accepted[body["payload"]] = body["time_ms"], int(request.headers["amqtt-sequence"])
+    assert list(accepted) == ["unstored", "newest", "retried", "reissued"]
+    assert len({time_ms for time_ms, _ in accepted.values()}) == 1
+    assert sorted(accepted, key=accepted.get) == ["reissued", "retried", "unstored", "newest"]
 
 
 async def test_an_unknown_message_or_an_invalid_page_cursor_is_refused(backend: Backend) -> None:

@@ -138,6 +138,7 @@ async def test_a_request_has_the_expected_headers_and_json_body() -> None:
         "webhook-timestamp": str(NOW_MS // 1000),
         "idempotency-key": "gen-7",
         "amqtt-message-id": "17",
+        "amqtt-sequence": "12",
         "amqtt-attempt": "3",
         "amqtt-topic": "alerts/k%C3%BCche%201",
         "amqtt-qos": "1",

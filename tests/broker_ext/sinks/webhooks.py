@@ -28,7 +28,7 @@ def bodies(receiver: Receiver) -> list[bytes]:
 def outgoing(payload: bytes = b"hot", **fields: Any) -> Outgoing:
     attempt = fields.pop("attempt", 1)
     entry = Entry(7, fields.pop("topic", b"alerts/a"), payload, fields.pop("qos", 1), **fields)
-    return Outgoing(17, "gen-7", attempt, NOW_MS - 5, entry)
+    return Outgoing(17, "gen-7", attempt, NOW_MS - 5, entry, 12)
 
 
 @asynccontextmanager
