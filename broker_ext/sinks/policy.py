@@ -17,7 +17,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from broker_ext.bridges.sending import REJECTIONS_MAX
-from broker_ext.sinks.retry_share import FRONT, Place, RetryShare
+from broker_ext.sinks.retry_share import FRONT, LateRetryShare, Place
 from broker_ext.sinks.search import QueueSearch, SearchStep
 from storage.api.outbox import Failure, Message
 
@@ -165,7 +165,7 @@ class SendPolicy:
         self.why = ""
         """The cause of the last pause."""
         self.search = QueueSearch(keeps_topic_order=workers == 1)
-        self.share = RetryShare(workers)
+        self.share = LateRetryShare(workers)
         self._shortest_ms, self._longest_ms = pause_ms
         self._is_ordered = is_ordered
         self._counts_probes = counts_probes

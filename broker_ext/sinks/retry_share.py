@@ -38,7 +38,7 @@ def place_of(message: Message) -> Place:
     return message.due_ms, message.id
 
 
-class RetryShare:
+class LateRetryShare:
     """The time that one webhook has for late retries.
 
     aside_through: the place of the last retry that is set aside, or FRONT if there is none.

@@ -10,7 +10,7 @@ from broker_ext.sinks.policy import (
     SendPolicy,
     SendResult,
 )
-from broker_ext.sinks.retry_share import LATE_ATTEMPTS, RetryShare, place_of
+from broker_ext.sinks.retry_share import LATE_ATTEMPTS, LateRetryShare, place_of
 from broker_ext.sinks.search import SearchStep
 from storage.api import Entry
 from storage.api.outbox import Failure, Message, State
@@ -102,14 +102,14 @@ def test_what_happens_to_the_message(policy, sent, sending, probing, searching):
 
 
 def test_late_retries_without_time_leave_one_worker_free():
-    share = RetryShare(4)
+    share = LateRetryShare(4)
     share.note_failure(LATE, 0, 60_000)
     assert [share.admit(LATE, busy, 60_000) for busy in range(4)] == [True, True, True, False]
     assert share.admit(NEW, 3, 60_000)
 
 
 def test_claims_do_not_skip_a_new_message_that_was_released_before_a_late_retry():
-    share = RetryShare(1)
+    share = LateRetryShare(1)
     share.note_failure(LATE, 0, 60_000)
     assert not share.admit(LATE, 0, 60_000)
     share.note_released(NEW)
