@@ -25,7 +25,7 @@ JWT = {
     },
 }
 
-pytestmark = pytest.mark.usefixtures("no_listeners")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("no_listeners")]
 
 
 def plugin_of(broker, path):

@@ -33,6 +33,7 @@ def pass_time(broker, seconds):
     broker.core.connection_set.check_deadlines(broker.clock.monotonic())
 
 
+@pytest.mark.thorough
 @pytest.mark.promise("P12")
 @pytest.mark.parametrize(("size", "count"), [(200_000, 1), (12_000, 10), (2000, 50)])
 async def test_a_burst_fits_into_memory_and_into_each_commit(size, count, monkeypatch, tmp_path):

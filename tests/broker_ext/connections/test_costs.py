@@ -13,7 +13,7 @@ from tests.support import mqtt
 from tests.support.amqtt_broker import ACL_PLUGIN, ANONYMOUS, SYS_PLUGIN, running
 from tests.support.costs import Steps
 
-pytestmark = pytest.mark.usefixtures("no_listeners")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("no_listeners")]
 
 
 class AllSteps(Steps):

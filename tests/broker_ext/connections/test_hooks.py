@@ -28,6 +28,7 @@ async def broker() -> AsyncIterator[Broker]:
         yield broker
 
 
+@pytest.mark.thorough
 async def test_permitted_messages_arrive_in_order_and_denied_messages_are_skipped(
     broker: Broker,
 ) -> None:
@@ -41,6 +42,7 @@ async def test_permitted_messages_arrive_in_order_and_denied_messages_are_skippe
     assert broker.is_idle(b"s")
 
 
+@pytest.mark.thorough
 async def test_a_backlog_arrives_in_order_without_its_denied_messages(
     broker: Broker,
 ) -> None:

@@ -13,6 +13,8 @@ from broker_ext.wire import ConnectWill, Disconnect, Properties, Publish, Pubrec
 from broker_ext.wire.properties import Property
 from tests.support.mqtt import Broker, Client
 
+pytestmark = pytest.mark.thorough
+
 clean_or_stored = pytest.mark.parametrize("clean", [True, False], ids=["clean", "stored"])
 
 
@@ -37,6 +39,7 @@ async def connect_publisher(broker: Broker) -> Client:
     return await broker.connect(b"talker", version=5, clean=True)
 
 
+@pytest.mark.main_path
 @clean_or_stored
 async def test_each_qos_arrives_as_it_was_sent(broker: Broker, clean: bool) -> None:
     subscriber = await connect_subscriber(broker, b"a/b", clean=clean)
@@ -47,6 +50,7 @@ async def test_each_qos_arrives_as_it_was_sent(broker: Broker, clean: bool) -> N
         assert (got.qos, got.payload, got.retain) == (qos, b"%d" % qos, False)
 
 
+@pytest.mark.main_path
 @clean_or_stored
 async def test_retained_messages_are_delivered_until_an_empty_payload_deletes_them(
     broker: Broker, clean: bool

@@ -18,6 +18,8 @@ from storage.disk.space import DiskSpace
 from tests.support.mqtt import running, will
 from tests.support.waiting import REPLY_TIMEOUT_S
 
+pytestmark = pytest.mark.thorough
+
 BUDGET = 100_000
 PICTURE = random.Random(1).randbytes(700_000)  # noqa: S311 - test data
 PACKET = encode(Publish(2, b"up", 1, PICTURE, None))

@@ -28,6 +28,8 @@ from broker_ext.wire import (
 )
 from tests.support.mqtt import running, will
 
+pytestmark = pytest.mark.thorough
+
 RATE = 50
 BURST = 2 * RATE + 1
 """A full bucket (two seconds of messages), plus the message that overdraws it."""
@@ -60,6 +62,7 @@ async def throttled_after(broker, published, client_id=b"meter"):
     return peer
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("qos", [0, 1, 2])
 async def test_messages_pass_at_the_rate_in_order_and_none_is_lost(qos, version):
@@ -83,6 +86,7 @@ async def test_messages_pass_at_the_rate_in_order_and_none_is_lost(qos, version)
         assert "50 messages a second" in problem["text"]
 
 
+@pytest.mark.main_path
 async def test_a_message_expires_while_it_waits():
     async with limited() as broker:
         watcher = await broker.connect(b"watcher")

@@ -222,6 +222,7 @@ async def test_a_client_that_never_reads_is_paused_and_then_disconnected(
     assert broker.ends == [(b"c", "answers not read")]
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("_small")
 async def test_a_client_that_reads_its_answers_late_gets_them_all(broker: Broker) -> None:
     client = await broker.connect(b"c", clean=True)

@@ -130,6 +130,7 @@ async def test_retained_messages_come_after_what_was_published_before_the_subscr
 # ----------------------------------------------------------------------- interrupted delivery
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("qos", [2, None])
 @pytest.mark.parametrize("how", ["cut", "disconnect", "takeover", "restart", "crash"])
 async def test_a_client_that_leaves_amid_retained_messages_gets_each_once(

@@ -280,6 +280,7 @@ async def test_an_expired_retained_message_is_not_delivered_and_is_deleted(
     assert [m.payload for m in await broker.store.inner.retained()] == [b"for ever"]
 
 
+@pytest.mark.thorough
 async def test_replacing_a_retained_message_does_not_accumulate_deadlines(broker: Broker) -> None:
     sender = await publisher(broker)
     for number in range(5_000):

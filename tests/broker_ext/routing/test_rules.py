@@ -390,6 +390,7 @@ async def test_attempts_count_whichever_member_had_the_message(
     assert "entry 1 was not acknowledged in 3 attempts" in caplog.text
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("stop", ["restart", "crash_and_restart"])
 async def test_attempts_of_a_group_are_counted_over_restarts(

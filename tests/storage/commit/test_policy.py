@@ -92,6 +92,7 @@ def test_independent_publishers_share_about_one_commit_per_interval(rate, interv
     simulate(scenario, interval_s)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("background", [0, 200])
 @pytest.mark.parametrize(
     ("clients", "window", "round_trip_s"),
@@ -109,6 +110,7 @@ def test_clients_that_wait_for_each_answer_are_not_slowed(
     assert simulate(scenario) > 0.94 * simulate(scenario, interval_s=0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("background", [0, 20])
 @pytest.mark.parametrize("round_trip_s", [0.0005, 0.004])
 def test_a_program_that_waits_on_many_connections_in_turn_is_hardly_slowed(
@@ -125,6 +127,7 @@ def test_a_program_that_waits_on_many_connections_in_turn_is_hardly_slowed(
     assert simulate(scenario) > 0.9 * simulate(scenario, interval_s=0)
 
 
+@pytest.mark.thorough
 def test_independent_publishers_share_commits_again_after_wasted_waits():
     async def scenario(rig):
         await rig.publish_loop([rig.idle_client() for _ in range(300)], 0.004)
