@@ -26,6 +26,8 @@ from broker_ext.admin.metrics import _nodes
 from tests.broker_ext.shards.served import served
 from tests.support.processes import Process, run, serving
 
+pytestmark = pytest.mark.thorough
+
 DEPLOY: Final = Path(__file__).parent / "deploy"
 NAME: Final = re.compile(r"amqtt_durable_\w+")
 

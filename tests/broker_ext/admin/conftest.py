@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
 
 import pytest
-from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
-from selenium.webdriver.remote.webdriver import WebDriver
 
 from tests.broker_ext.conftest import broker, disk, durable_broker
 
@@ -17,8 +13,9 @@ __all__ = ["broker", "chromium", "disk", "durable_broker"]
 
 
 @pytest.fixture(scope="session")
-def chromium() -> Iterator[WebDriver]:
+def chromium():
     """A headless Chromium."""
+    webdriver = pytest.importorskip("selenium.webdriver")
     browser, driver = shutil.which("chromium") or shutil.which("google-chrome"), "chromedriver"
     if not (browser and shutil.which(driver)):
         pytest.skip("chromium and chromedriver are not on PATH")
@@ -29,6 +26,6 @@ def chromium() -> Iterator[WebDriver]:
         options.add_argument(argument)
     if os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # its sandbox does not work for root
-    started = webdriver.Chrome(options, Service(shutil.which(driver)))
+    started = webdriver.Chrome(options, webdriver.ChromeService(shutil.which(driver)))
     yield started
     started.quit()

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from urllib.parse import quote
 
+import pytest
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
@@ -17,6 +18,8 @@ from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import admin_listener_of
 from tests.broker_ext.admin.steps import dead_letter
 from tests.support.mqtt import Broker, running
+
+pytestmark = pytest.mark.campaign
 
 
 async def test_the_dashboard_shows_backlogs_and_traces_a_message(

@@ -14,6 +14,8 @@ from tests.broker_ext.admin.dashboard import opened
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
 
+pytestmark = pytest.mark.campaign
+
 SESSIONS = "section:has(#sessions)"
 
 
@@ -29,7 +31,6 @@ async def test_a_looping_client_leaves_room_for_the_events_of_others(broker):
     ]
 
 
-@pytest.mark.campaign
 async def test_sorting_includes_the_sessions_that_are_not_shown(broker, tmp_path, chromium):
     for number in range(120):
         await broker.offline_session(b"device-%d" % number, b"a")
@@ -49,7 +50,6 @@ async def test_sorting_includes_the_sessions_that_are_not_shown(broker, tmp_path
         await asyncio.to_thread(look)
 
 
-@pytest.mark.campaign
 async def test_payloads_are_shown_with_the_token(broker, tmp_path, chromium):
     await broker.offline_session(b"device-7", b"cmd/#")
     publisher = await broker.connect(b"p", clean=True)

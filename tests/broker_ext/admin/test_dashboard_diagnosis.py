@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import socket
 
+import pytest
 from selenium.webdriver.common.by import By
 
 from tests.broker_ext.admin.dashboard import EVIL, opened
 from tests.broker_ext.admin.steps import refused
 from tests.broker_ext.bridges.steps import bridged
 from tests.support.mqtt import running
+
+pytestmark = pytest.mark.campaign
 
 
 async def test_a_locked_out_device_is_shown_as_locked_out(broker, tmp_path, chromium):

@@ -83,6 +83,7 @@ async def test_the_dashboard_names_a_follower_with_a_gap(tmp_path, chromium):
             await asyncio.to_thread(page.shows, "r\tonline\t0", "section:has(#followers)")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("limit", [{"max_messages": 100}, {"max_bytes": 2_000_000}])
 @pytest.mark.parametrize(("devices", "is_at_risk"), [(1, False), (30, True)])
 async def test_only_what_sessions_are_owed_puts_them_at_risk(

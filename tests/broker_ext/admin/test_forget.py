@@ -83,6 +83,7 @@ async def test_an_unclear_choice_deletes_nothing(fleet, tmp_path):
     assert await deleted(fleet) == set()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("words", [["forget"], ["assign", "--to", "bob"]])
 @pytest.mark.parametrize("choice", ["--all", "ann-offline", "clean", "gone", "nobody"])
 async def test_a_dry_run_changes_nothing_and_predicts_the_change(

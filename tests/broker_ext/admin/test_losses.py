@@ -28,6 +28,8 @@ from tests.support.mqtt import running
 from tests.support.retention import run_retention
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(params=BACKENDS)
 def backend(request, tmp_path):
@@ -53,6 +55,7 @@ async def stop_counting(broker, monkeypatch):
     monkeypatch.setattr(broker.core.retention, "urgent", lambda: asyncio.sleep(0, counted))
 
 
+@pytest.mark.main_path
 async def test_a_backlog_near_its_limit_is_reported_before_a_larger_one(backend, tmp_path):
     async with running(backend, max_held_messages=100) as broker, controlled(broker, tmp_path):
         await broker.offline_session(b"camera", b"big")
@@ -68,6 +71,7 @@ async def test_a_backlog_near_its_limit_is_reported_before_a_larger_one(backend,
         assert (await samples(broker))["session_limit_ratio",] == 0.99
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize(
     ("limit", "maximum"), [("max_held_bytes", 10**6), ("max_bytes", 1 << 20), ("max_messages", 10)]
 )

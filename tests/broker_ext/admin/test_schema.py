@@ -14,6 +14,7 @@ from tests.broker_ext.admin.http_api import ARGUMENTS, admin_listener_of
 from tests.broker_ext.admin.steps import dead_letter
 
 
+@pytest.mark.thorough
 async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_path):
     await broker.offline_session(b"offline", b"a")
     await broker.subscriber(b"online", b"a", b"$share/g/a")

@@ -30,6 +30,8 @@ from tests.broker_ext.admin.dashboard import Page
 from tests.support.processes import run, serving
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.campaign
+
 HEALTHY: Final = 9_997
 TOGETHER: Final = 2_500
 HELD_MAX: Final = 5_000
@@ -99,7 +101,6 @@ def asked() -> Iterator[ServedFleet]:
             yield ServedFleet(data, broker.line.split()[-1], token)
 
 
-@pytest.mark.campaign
 def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None:
     data = asked.data
     # Who has lost messages, or will lose messages soon?
@@ -135,7 +136,6 @@ def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None
     assert all(one in top for one in (lost.partition(" ago")[0][:18], "meter", "1 dead letter"))
 
 
-@pytest.mark.campaign
 def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: WebDriver) -> None:
     page = Page(chromium)
     chromium.get(asked.url)

@@ -38,6 +38,7 @@ async def refusal(name, **arguments):
     return refused.value
 
 
+@pytest.mark.thorough
 async def test_a_new_password_works_at_once_and_appears_in_no_file_or_log(caplog):
     caplog.set_level(logging.INFO)
     async with deployed(access=ACCESS) as broker:

@@ -13,6 +13,8 @@ from broker_ext.wire import Connect, Subscribe, SubscribeFilter, encode
 from tests.support.manual import blocks, sh
 from tests.support.processes import run, serving
 
+pytestmark = pytest.mark.thorough
+
 DEVICE = "f81d4fae-7dec-11d0-a765-00a0c91e6bf6"
 
 

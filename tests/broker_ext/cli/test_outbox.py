@@ -96,6 +96,7 @@ def test_dead_letters_are_seen_and_reissued_with_a_broker_and_without(  # noqa: 
     assert json.loads(purged.out) == {"messages": 6}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("content", [None, b"", b"whsec_???", b"short"])
 def test_an_unusable_secret_file_is_reported_in_one_line(
     tmp_path: Path, content: bytes | None
@@ -132,6 +133,7 @@ def test_a_missing_data_directory_and_invalid_arguments_are_refused(tmp_path: Pa
     assert run("outbox", "show", "0", "--data", str(tmp_path)).code == 2
 
 
+@pytest.mark.thorough
 def test_an_unknown_queue_is_named_in_the_error(tmp_path: Path) -> None:
     with serving("--data", str(tmp_path), "--bind", "127.0.0.1:0"):
         pass
@@ -141,6 +143,7 @@ def test_an_unknown_queue_is_named_in_the_error(tmp_path: Path) -> None:
         assert ended.err == "amqtt-durable: there is no queue 'alrts'; there is none\n"
 
 
+@pytest.mark.thorough
 def test_a_backup_is_not_opened(tmp_path: Path) -> None:
     data, backup = str(tmp_path / "data"), str(tmp_path / "backup")
     with serving("--data", data, "--bind", "127.0.0.1:0"):

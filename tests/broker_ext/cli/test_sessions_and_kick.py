@@ -14,6 +14,8 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoAnswer
 from tests.support.processes import COMMAND, run, serving
 
+pytestmark = pytest.mark.thorough
+
 CONNECT = b"\x10\x19\x00\x04MQTT\x04\x00\x00\x3c\x00\x0dthermometer-1"
 CONNACK = b"\x20\x02\x00\x00"
 
@@ -23,6 +25,7 @@ def connected(client: socket.socket) -> None:
     assert client.recv(4) == CONNACK
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 def test_sessions_are_listed_and_kicked(tmp_path: Path, store: str) -> None:
     data = ("--data", str(tmp_path / "data"))

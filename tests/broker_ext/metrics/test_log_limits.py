@@ -63,6 +63,7 @@ def test_traceback_lines_are_indented_to_prevent_forged_log_lines(
     assert FORGED not in lines
 
 
+@pytest.mark.thorough
 async def test_malformed_packets_are_logged_up_to_a_limit(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

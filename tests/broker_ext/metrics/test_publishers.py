@@ -68,6 +68,7 @@ async def test_a_loss_names_the_publishers_of_its_backlog_even_after_a_restart(
         ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic_filter", [b"meters/#", b"$share/g/meters/#"])
 async def test_a_loss_names_a_publisher_of_another_shard(tmp_path, topic_filter):
     async with sharded(tmp_path, max_messages=50) as shards:

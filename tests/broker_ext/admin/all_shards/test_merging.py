@@ -23,6 +23,8 @@ from tests.broker_ext.admin.steps import dead_letter, refused
 from tests.broker_ext.inline.programs import publish
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 QUERIES = [{}, {"state": "online"}, {"state": "offline"}, {"search": "1"}, {"search": "none"}]
 
 

@@ -18,6 +18,8 @@ from tests.broker_ext.admin.all_shards.fleet import COUNT, control_of, id_on
 from tests.broker_ext.admin.control_socket import command
 from tests.broker_ext.admin.dashboard import Page
 
+pytestmark = pytest.mark.thorough
+
 MERGED = {
     "sessions": {},
     "session_counts": {},

@@ -15,6 +15,8 @@ from tests.broker_ext.shards.served import client_id_on, served
 from tests.support.device import Device
 from tests.support.ports import HOST
 
+pytestmark = pytest.mark.campaign
+
 COUNT = 2
 GROUP = "$share/workers/jobs/#"
 
@@ -34,7 +36,6 @@ def get(url):
             return refusal.code, refusal.read().decode()
 
 
-@pytest.mark.campaign
 def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
     data, keys = tmp_path / "data", str(tmp_path / "keys")
 

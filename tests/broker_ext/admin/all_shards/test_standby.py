@@ -19,6 +19,8 @@ from tests.broker_ext.admin.control_socket import command
 from tests.broker_ext.admin.fake_cluster import OWNER, STANDBY, FakeCluster
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 
 @asynccontextmanager
 async def owned_elsewhere(fleet, shard):

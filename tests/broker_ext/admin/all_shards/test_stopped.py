@@ -14,6 +14,8 @@ from tests.broker_ext.admin.steps import dead_letter
 from tests.storage.harness import OnDisk
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 
 class InDirectory(OnDisk):
     def __init__(self, directory, keyring):
