@@ -292,6 +292,15 @@ class GroupRecord(Record):
         super().__init__(committer, metrics, incarnation)
         self.client_id = GROUP
 
+    def claim(self, inflight: InFlightMessage) -> None:
+        """Store a delivery with the next write, behind all deliveries that were claimed before.
+
+        A delivery can return and be reassigned within one batch. The later claim decides its place,
+        because a restarted broker resends in the stored order (P6).
+        """
+        self.claiming.pop(inflight, None)
+        Record.claim(self, inflight)
+
     def _new_rows(self, inflights: list[InFlightMessage], member: int = 0) -> list[ClaimRow]:
         """Create separate claims for each member. Unassigned deliveries get the member id 0."""
         by_member: dict[int, list[InFlightMessage]] = {}

@@ -24,7 +24,7 @@ from tests.storage.harness import Backend
 from tests.storage.model.memory import MemoryStore
 from tests.support.mqtt import Broker, Client, running
 from tests.support.retention import run_retention
-from tests.support.waiting import REPLY_TIMEOUT_S
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 JOBS = b"$share/g/t"
 
@@ -559,6 +559,35 @@ async def test_qos_1_is_resent_to_the_only_member_with_its_packet_id_and_dup(
     first.send(*(Puback(p.packet_id) for p in got))
     await wait_until_settled(broker)
     await first.quiet()
+
+
+@pytest.mark.promise("P6")
+async def test_reassigned_deliveries_are_resent_in_their_order_after_a_crash(durable_broker):
+    """During a slow commit, the first member leaves with one sent and two unsent deliveries."""
+    broker = durable_broker
+    (first,) = await members(broker, 1, version=5)
+    publisher = await broker.connect(b"pub")
+    await publisher.deliver(b"t", b"0", qos=2)
+    await first.publishes(1, ack=False)
+    group = broker.core.groups.groups[JOBS]
+    (member,) = group.members
+    broker.core.router.publish(b"t", b"1", 1)
+    broker.core.router.publish(b"t", b"2", 2)
+    member.client.peer.congested = True
+    second = await broker.subscriber(b"second", (JOBS, 2), version=5)
+    slow_commit = broker.store.hang_submit()
+    broker.core.router.publish(b"other", b"state", 1, retain=True)
+    await asyncio.wait_for(slow_commit.reached.wait(), REPLY_TIMEOUT_S)
+    first.send(Disconnect())
+    await until(lambda: member not in group.members and group.in_flight == 3)
+    slow_commit.release()
+    got = await second.publishes(3, ack=False)
+    assert [(p.payload, p.qos) for p in got] == [(b"0", 2), (b"1", 1), (b"2", 2)]
+    await second.cut()
+    await broker.crash_and_restart()
+    second = await broker.connect(b"second", version=4)
+    again = await second.publishes(3, ack=False)
+    assert [(p.payload, p.packet_id) for p in again] == [(p.payload, p.packet_id) for p in got]
 
 
 @pytest.mark.parametrize("restart", [False, True])
