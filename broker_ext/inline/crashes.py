@@ -11,7 +11,8 @@ write, so the search narrows down over three crashes:
 
 Any end of a call removes its marks, so neither a normal stop nor a kill between calls counts. The
 marks are stored in ``Delivery.attempts``. A retry needs no marks: the outbox records each lease
-that a crash has ended, and leases such a message alone from then on.
+that a crash has ended, and leases such a message alone from then on. Only if two handlers have
+suspects among their retries can a crash count against the retry that waits for its turn.
 """
 
 from __future__ import annotations
@@ -50,6 +51,11 @@ def crashes_of(stored: InFlightMessage | Message) -> int:
     return len(list(takewhile(lambda one: one.failure is Failure.LAPSED, newest_first)))
 
 
+def is_suspect(stored: InFlightMessage | Message) -> bool:
+    """Return whether one more crash makes a dead letter of a redelivery or a retry."""
+    return crashes_of(stored) >= CRASHES_MAX - 1
+
+
 class CrashMarks:
     """Marks the redeliveries of one handler.
 
@@ -68,13 +74,12 @@ class CrashMarks:
     @asynccontextmanager
     async def watching(self, stored: InFlightMessage | Message) -> AsyncIterator[None]:
         """Surround the call of a redelivery or a retry, so that a crash counts against it."""
-        is_suspect = crashes_of(stored) >= CRASHES_MAX - 1
-        if isinstance(stored, InFlightMessage) and stored in self._ahead:
-            is_suspect = False
-        is_alone = is_suspect and await self._wait_until_alone()
+        is_marked_here = isinstance(stored, InFlightMessage) and stored in self._ahead
+        suspected = is_suspect(stored) and not is_marked_here
+        is_alone = suspected and await self._wait_until_alone()
         try:
             if isinstance(stored, InFlightMessage):
-                await (self._mark_suspect(stored) if is_suspect else self._mark_group(stored))
+                await (self._mark_suspect(stored) if suspected else self._mark_group(stored))
             yield
         finally:
             if isinstance(stored, InFlightMessage):

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 from broker_ext.history.arrival import arrived_ms, dated
+from broker_ext.inline.crashes import is_suspect
 from broker_ext.inline.envelope import RetryEnvelope
 from broker_ext.inline.message import InlineMessage
 from broker_ext.metrics.counters import DropReason
@@ -104,6 +105,7 @@ class Retries:
         # A cluster node of release 0.7.0 would refuse ``ClaimNext.is_early``.
         self._swept = (0, 0) if sweeps and not self._committer.is_replicated else None
         """The due time and id of the last message that was swept, or None after the sweep."""
+        self._suspect_id = 0
         self._untaken: deque[Message] = deque()
         self._leased: dict[int, Message] = {}
         """The claimed messages that are not settled, taken or not, by their ids."""
@@ -228,6 +230,8 @@ class Retries:
     def _claim(self) -> None:
         if self._is_claiming or not self.has_due:
             return
+        if self._suspect_id in self._leased:
+            return  # a crash would also count against the next suspect
         op = ClaimNext(self.queue, self._committer.clock.now_ms(), FOREVER_MS, CLAIM_MAX)
         if not self._is_due and self._swept is not None:
             op = replace(op, after=self._swept, is_early=True)
@@ -246,6 +250,8 @@ class Retries:
             self._swept = None
         elif outcome.messages:
             self._swept = outcome.messages[-1].due_ms, outcome.messages[-1].id
+        if outcome.messages and is_suspect(outcome.messages[0]):  # a suspect is claimed alone
+            self._suspect_id = outcome.messages[0].id
         self._untaken += outcome.messages
         self._leased |= {one.id: one for one in outcome.messages}
         if self._is_closed:

@@ -137,3 +137,24 @@ async def test_kills_during_an_outage_do_not_count_against_a_retry(broker, progr
     await add(broker, program.store)
     await idle(broker)
     assert sorted(program.stored) == list(range(30))
+
+
+async def test_retries_beside_the_culprit_are_not_blamed(broker, program, monkeypatch):
+    await fail_all(broker, program, monkeypatch)
+    running = []
+
+    async def hang(message):
+        running.append(message)
+        await asyncio.Event().wait()
+
+    for calls in (3, 6, 7):
+        await add(broker, hang, concurrency=3)
+        await look(broker)
+        await until(lambda calls=calls: len(running) == calls)
+        for _ in range(3):
+            await broker.settled()
+        await crash_and_restart(broker)
+    program.payload = None
+    await add(broker, program.store)
+    await idle(broker)
+    assert [one.message.payload for one in await dead_letters(broker)] == [running[-1].payload]
