@@ -9,8 +9,10 @@ import pytest
 from selenium.webdriver.common.by import By
 
 from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.handler_steps import Application
 from tests.broker_ext.admin.steps import refused
 from tests.broker_ext.bridges.steps import bridged
+from tests.broker_ext.inline import programs
 from tests.support.mqtt import running
 
 pytestmark = pytest.mark.campaign
@@ -103,3 +105,25 @@ async def test_a_bridge_that_is_down_shows_its_backlog_and_the_cause(tmp_path, c
                     assert state.endswith(broker.core.bridges.bridges[0].trouble)
 
                 await asyncio.to_thread(look)
+
+
+async def test_the_dashboard_lists_handlers_and_shows_commands_as_code(broker, tmp_path, chromium):
+    program = await Application(broker).start(EVIL)
+    await programs.publish(broker, 1, 2, 3, "bad", "bad", "n/a")
+    await program.idle()
+    async with opened(broker, tmp_path, chromium) as (page, _):
+
+        def look():
+            page.shows("outbox show 3", "section:has(#problems) code")
+            assert "`" not in page.text("body")
+            page.click("Delivery")
+            page.shows("Dead letters", "#letters")
+            rows = page.rows("section:has(#handlers)")
+            assert rows == [[EVIL, "working, with retries", "3", "1", "1", "2"]]
+            assert page.text("#sinks") == ""
+            page.click("Messages")
+            page.type("what", "s/1")
+            page.shows("retry queued", "section:has(#message)")
+            assert "`" not in page.text("body")
+
+        await asyncio.to_thread(look)

@@ -1,6 +1,5 @@
 """The backlog, the state and the dead letters of a handler, as operators see them."""
 
-import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +12,6 @@ from storage.api import Entry
 from storage.api.outbox import Failure
 from storage.commit.queues import Producer, Worker
 from tests.broker_ext.admin.control_socket import command, controlled
-from tests.broker_ext.admin.dashboard import EVIL, opened
 from tests.broker_ext.admin.handler_steps import APP, Application
 from tests.broker_ext.admin.steps import outcomes, samples, traced
 from tests.broker_ext.inline.programs import publish
@@ -143,26 +141,3 @@ async def test_other_queues_also_keep_the_order_through_several_reissues(broker,
         await fail_newest_first()
         await command(tmp_path, "outbox", "reissue", "--all", "erp")
     assert [one.message.payload for one in (await worker.claim()).messages] == payloads
-
-
-@pytest.mark.campaign
-async def test_the_dashboard_lists_handlers_and_shows_commands_as_code(broker, tmp_path, chromium):
-    program = await Application(broker).start(EVIL)
-    await publish(broker, 1, 2, 3, "bad", "bad", "n/a")
-    await program.idle()
-    async with opened(broker, tmp_path, chromium) as (page, _):
-
-        def look():
-            page.shows("outbox show 3", "section:has(#problems) code")
-            assert "`" not in page.text("body")
-            page.click("Delivery")
-            page.shows("Dead letters", "#letters")
-            rows = page.rows("section:has(#handlers)")
-            assert rows == [[EVIL, "working, with retries", "3", "1", "1", "2"]]
-            assert page.text("#sinks") == ""
-            page.click("Messages")
-            page.type("what", "s/1")
-            page.shows("retry queued", "section:has(#message)")
-            assert "`" not in page.text("body")
-
-        await asyncio.to_thread(look)
