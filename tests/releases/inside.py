@@ -103,7 +103,7 @@ def _arguments(name, function):
         parameters = inspect.signature(function).parameters.values()
         for place, one in enumerate(one for one in parameters if one.name != "self"):
             yield f"python {name}({one.name})"
-            if one.kind is not one.KEYWORD_ONLY:
+            if one.kind not in (one.KEYWORD_ONLY, one.VAR_KEYWORD):
                 yield f"python {name}({one.name}) at {place}"
             if one.default is not one.empty:
                 yield f"python {name}({one.name}) optional"
