@@ -220,9 +220,12 @@ class Client:
         names = tuple(name.encode() for name in filters)
         self._queue(lambda _: Unsubscribe(self._new_id(), names))
 
-    def publish(self, topic, qos=1, count=1, size=0, expiry_s=0, *, retain=False, empty=False):
+    def publish(
+        self, topic, qos=1, count=1, size=0, expiry_s=0, *, retain=False, empty=False, flaw=""
+    ):
+        """Publish. ``flaw`` is a word in the payload that troubles a handler."""
         for _ in range(count):
-            message = topic, qos, size, expiry_s, retain, empty
+            message = topic, qos, size, expiry_s, retain, empty, flaw
             self._queue(lambda link, message=message: self._publish(link, *message))
 
     def pace(self, pace):
@@ -291,12 +294,12 @@ class Client:
         entries = (SubscribeFilter(name.encode(), options & mask) for name, options in filters)
         return Subscribe(self._new_id(), tuple(entries))
 
-    def _publish(self, link, topic, qos, size, expiry_s, retain, empty):
+    def _publish(self, link, topic, qos, size, expiry_s, retain, empty, flaw):
         key = b"m%d" % next(self.world.serials)
         limits = link.limits or Properties(())
         qos = min(qos, limits.get(Property.MAXIMUM_QOS, 2))
         retain = retain and bool(limits.get(Property.RETAIN_AVAILABLE, 1))
-        payload = b"" if empty else (key + b" " + SECRET).ljust(size)
+        payload = b"" if empty else b" ".join([key, SECRET, *flaw.encode().split()]).ljust(size)
         properties = _properties(correlation_data=key, message_expiry_interval=expiry_s)
         return Publish(
             qos << 1 | retain,

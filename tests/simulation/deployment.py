@@ -160,6 +160,7 @@ class Node:
 
     options: those of a plan. The next start uses them.
     process: the latest one.
+    before_start: is called with the plugin of each new process.
     """
 
     def __init__(self, world, name, options):
@@ -172,6 +173,7 @@ class Node:
         self.acl_file = self.machine.directory / "acl"
         self.key_file = self.machine.directory / "keys"
         self.process = self.plugin = self._amqtt = None
+        self.before_start = lambda _: None
         self.is_up = False
         self.write_acl(())
         self.logins = LoginFiles(self.machine.directory)
@@ -211,6 +213,7 @@ class Node:
         async def serve():
             self._amqtt = AmqttBroker(self.configuration())
             self.plugin = DurableSessionPlugin.of(self._amqtt)
+            self.before_start(self.plugin)
             try:
                 await self._amqtt.start()
             except Exception as error:  # noqa: BLE001 - the process ends, whatever it is

@@ -200,6 +200,33 @@ class Outcome(NamedTuple):
     in_flight: bool
 
 
+class Called(NamedTuple):
+    """A handler's function is called. The fields after ``key`` are those of its message."""
+
+    at: float
+    call: int
+    handler: str
+    key: str
+    topic: str
+    qos: int
+    id: str
+    publisher: str
+    sequence: int
+    dup: bool
+
+
+class CallEnded(NamedTuple):
+    """A call has ended. A call that a kill interrupts has no such fact.
+
+    result: "handled", "rejected" by ``reject()``, "fatal" for the process, "cancelled" by a stop,
+        or the name of an exception.
+    """
+
+    at: float
+    call: int
+    result: str
+
+
 class Noted(NamedTuple):
     """A remark for the trace, which the oracle ignores."""
 

@@ -74,6 +74,14 @@ def _retain_without_waiting(keep, *args, **named):
     return False
 
 
+def _route_later(route_message, *args):
+    asyncio.get_running_loop().call_later(1, route_message, *args)
+
+
+async def _ignore_the_outbox(_real, _broker, _client_id, _offset, of_session):
+    return of_session
+
+
 MUTATIONS = {
     "suback-precedes-its-commit": Mutation(
         "broker_ext.sessions.subscriptions.Subscriptions._save",
@@ -115,6 +123,21 @@ MUTATIONS = {
         lambda *_: None,
         "needless-reset wrong-count",
         "max_history,no_local",
+    ),
+    "handler-acknowledges-before-its-output": Mutation(
+        "broker_ext.plugin.publish.route_message", _route_later, "lost-output", "kills", "handlers"
+    ),
+    "handler-forgets-a-failed-message": Mutation(
+        "broker_ext.inline.retries.Retries.add", lambda *_: None, "lost", kind="handlers"
+    ),
+    "handler-retries-instead-of-waiting": Mutation(
+        "broker_ext.inline.runner.decide",
+        lambda real, handler, *args, **named: real(replace(handler, wait_on=()), *args, **named),
+        "out-of-order",
+        kind="handlers",
+    ),
+    "trace-ignores-the-retry-queue": Mutation(
+        "broker_ext.admin.trace.handler_outcome", _ignore_the_outbox, "false-trace", kind="handlers"
     ),
     "backup-keeps-released-packet-ids": Mutation(
         "broker_ext.sessions.publisher.Publisher.forget_packet_ids",

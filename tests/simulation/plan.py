@@ -35,6 +35,7 @@ class Plan:
     constants: of the broker's modules, by their full names.
     speeds: ``commit_s`` of the disks and ``delay_s`` of the network.
     clients: name -> traits (``Client``).
+    handlers: name -> traits (``handlers.program``).
     """
 
     kind: str
@@ -45,6 +46,7 @@ class Plan:
     speeds: dict = field(default_factory=dict)
     clients: dict = field(default_factory=dict)
     steps: list = field(default_factory=list)
+    handlers: dict = field(default_factory=dict)
 
     def chance(self, purpose):
         """Return a seeded random generator that is independent of those for other purposes."""

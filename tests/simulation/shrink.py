@@ -46,6 +46,8 @@ class _Shrinker:
                 self.tries(constants=_without(self.plan.constants, name))
         for name in self.plan.options:
             self.tries(options=_without(self.plan.options, name))
+        for name in self.plan.handlers:
+            self.tries(handlers=_without(self.plan.handlers, name))
         acting = {step.who for step in self.plan.steps}
         self.tries(clients={name: one for name, one in self.plan.clients.items() if name in acting})
         for name, traits in self.plan.clients.items():

@@ -224,6 +224,15 @@ BUDGETS = {
 """The constants of the feature ``budgets``: a world's tiny messages count as large uploads, and a
 few of them fill a commit."""
 
+OF_HANDLERS = {
+    "broker_ext.inline.pause.FAILURES_BEFORE_PAUSE": [1, 3],
+    "broker_ext.inline.retries.CLAIM_MAX": [1, 2],
+    "broker_ext.inline.retries.RETRYING_MAX": [2, 5],
+    "broker_ext.plugin.publish.TURN_MESSAGES": [2],
+    "storage.outbox.reads.SEARCH_STEP": [3],
+}
+"""The constants that only the kind ``handlers`` draws."""
+
 THEMES = (
     (),
     (),

@@ -80,6 +80,11 @@ def _sentence(fact, links):
         kinds.Admitted: lambda: "the password file has all users again",
         kinds.Commanded: lambda: f"the commander stores {fact.key} for {fact.device}",
         kinds.Outcome: lambda: f"the commander says: {fact.key} is {fact.state} {fact.reason}",
+        kinds.Called: lambda: (
+            f"call {fact.call}: {fact.handler} gets {fact.key} {fact.topic} (QoS {fact.qos}, "
+            f"{'DUP, ' if fact.dup else ''}id {fact.id}, sequence {fact.sequence})"
+        ),
+        kinds.CallEnded: lambda: f"call {fact.call}: {fact.result}",
         kinds.Noted: lambda: fact.text,
         kinds.Ended: lambda: "the end",
     }.get(type(fact), lambda: str(fact))()
@@ -111,6 +116,7 @@ def format_trace(world, *, with_log=False):
     lines += (f"  {name}: {json.dumps(value)}" for name, value in plan.options.items())
     lines += (f"  {name} = {value}" for name, value in plan.constants.items())
     lines += (f"  client {name}: {json.dumps(traits)}" for name, traits in plan.clients.items())
+    lines += (f"  handler {name}: {json.dumps(traits)}" for name, traits in plan.handlers.items())
     lines += ["steps:", *(f"  {step}" for step in plan.steps), "what happened:"]
     lines += happenings(world.facts, world.findings, world.log if with_log else ())
     return "\n".join(lines)

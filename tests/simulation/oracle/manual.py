@@ -1,10 +1,8 @@
-"""The sentences that allow the oracle's exemptions. A test finds each sentence in its source."""
+"""The sentences that allow the oracle's exemptions."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
-
-SENTENCES = []
 
 
 class Sentence(NamedTuple):
@@ -21,8 +19,7 @@ class Sentence(NamedTuple):
 
 
 def cite(name, source, text):
-    SENTENCES.append(Sentence(name, source, text))
-    return SENTENCES[-1]
+    return Sentence(name, source, text)
 
 
 # Why a message does not arrive. The name is the reason in its receipt.

@@ -1,0 +1,98 @@
+"""Groups the recorded calls of one handler for the oracle's rules."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from math import inf
+from typing import NamedTuple
+
+from tests.simulation.facts import Called, CallEnded
+from tests.simulation.oracle.evidence import Finding
+from tests.simulation.oracle.timeline import GRACE_S
+
+
+def offset_of(message_id):
+    """Return the offset by which the admin API knows a QoS 1 or 2 message."""
+    return int(message_id.rpartition("-")[2])
+
+
+class Call(NamedTuple):
+    """One call of a handler's function.
+
+    got: the fact of its beginning.
+    ended: when the call or its process ended.
+    result: as in ``CallEnded``, or "killed".
+    meaning: the result, with "waits", "rejected" or "failed" in place of an exception.
+    """
+
+    got: Called
+    ended: float
+    result: str
+    meaning: str
+
+
+class HandlerCalls:
+    """What one handler was called with, and what the operator did to the handler.
+
+    by_id, by_key: the calls of each message. A message that its publisher resent has several ids.
+    letters: the QoS 1 and 2 dead letters at the end, by offset.
+    """
+
+    def __init__(self, evidence, name, traits):
+        self.name = name
+        self.traits = traits
+        self.client_id = f"$inline/{name}"
+        self._evidence = evidence
+        self._ends = {one.call: one for one in evidence.of(CallEnded)}
+        self.calls = [self._call(one) for one in evidence.of(Called) if one.handler == name]
+        self.by_id, self.by_key = defaultdict(list), defaultdict(list)
+        for call in self.calls:
+            self.by_id[call.got.id].append(call)
+            self.by_key[call.got.key].append(call)
+        self.letters = {}
+        for answer in self.answers("outbox_dead_letters", queue=self.client_id):
+            if answer.status == 200:
+                rows = answer.result["dead_letters"]
+                self.letters = {row["offset"]: row for row in rows if row["qos"]}
+
+    def _call(self, got):
+        if (end := self._ends.get(got.call)) is None:
+            downs = self._evidence.time.downs
+            kills = (one.at for one in downs if one.how == "killed" and one.at > got.at)
+            return Call(got, next(kills, inf), "killed", "killed")
+        if end.result in ("handled", "rejected", "fatal", "cancelled"):
+            meaning = end.result
+        elif end.result in self.traits["wait_on"]:
+            meaning = "waits"
+        else:
+            meaning = "rejected" if end.result in self.traits["reject_on"] else "failed"
+        return Call(got, end.at, end.result, meaning)
+
+    def finding(self, rule, text, at):
+        return Finding(rule, f"handler {self.name}: {text}", at, self.client_id)
+
+    def answers(self, name, **arguments):
+        return [
+            one
+            for one in self._evidence.answers
+            if one.name == name and arguments.items() <= one.arguments.items()
+        ]
+
+    def may_be_reissued(self, begin, end):
+        return any(one.at > begin and one.since < end for one in self.answers("outbox_reissue"))
+
+    def may_have_reopened(self, begin, end):
+        """Whether the handler's session may have ended between two times, in a running broker."""
+        time, kicks = self._evidence.time, self.answers("kick", client_id=self.client_id)
+        is_kicked = any(one.at > begin and one.since < end for one in kicks)
+        return is_kicked or time.has_fault(begin - GRACE_S, end)
+
+    def may_be_forgotten(self, call):
+        """Whether the result of a call may never have been stored."""
+        time = self._evidence.time
+        stored, sent = time.by(call.ended), self._evidence.messages[call.got.key].sent
+        return bool(
+            time.crashes(call.got.at, stored)
+            or time.restores_in(call.ended, inf)
+            or self.may_have_reopened(sent, stored)
+        )

@@ -1,0 +1,196 @@
+"""Checks which messages a handler gets, in which order, and that its outputs arrive."""
+
+from __future__ import annotations
+
+from itertools import combinations, pairwise
+from math import inf
+
+from tests.simulation.facts import Called
+from tests.simulation.handlers.calls import offset_of
+from tests.simulation.handlers.program import COLLECTOR
+from tests.simulation.oracle import manual
+from tests.simulation.oracle.timeline import matches
+
+CRASHES_MAX = 3
+"""A message that ends the process this often becomes a dead letter."""
+STATES = (
+    *(f"call after one that {what}" for what in ("failed", "waits", "killed", "handled")),
+    *(f"output with wait={wait}" for wait in (True, False)),
+    "order after a wait",
+    "order by topic",
+    "QoS 0 through a restart",
+)
+
+
+def findings(evidence, handler):
+    yield from _attributes(evidence, handler)
+    yield from _concurrent(handler)
+    for calls in handler.by_id.values():
+        yield from _repetitions(evidence, handler, calls)
+        yield from _attempts(evidence, handler, calls)
+    called = [one for one in evidence.messages.values() if one.key in handler.by_key]
+    for earlier, later in combinations(called, 2):
+        if _arrived_before(earlier, later):
+            yield from _sequence(handler, earlier, later)
+            yield from _order(evidence, handler, earlier, later)
+    if evidence.time.ended < inf:
+        yield from _conserved(evidence, handler)
+
+
+def of_collector(handler):
+    for got in (call.got for call in handler.calls if call.got.publisher):
+        yield handler.finding("wrong-publisher", f"an output is from {got.publisher}", got.at)
+
+
+def _takes(handler, message):
+    return any(matches(name, message.topic) for name in handler.traits["filters"])
+
+
+def _attributes(evidence, handler):
+    for got in (call.got for call in handler.calls):
+        message, first = evidence.messages[got.key], handler.by_id[got.id][0].got
+        if (got.topic, got.qos) != (message.topic, min(message.qos, 1)):
+            yield handler.finding("altered", f"{message} has another topic or QoS", got.at)
+        if message.is_refused or not _takes(handler, message):
+            yield handler.finding("not-subscribed", f"{message} is not for it", got.at)
+        if got.publisher != message.publisher:
+            yield handler.finding("wrong-publisher", f"{message} is from {got.publisher!r}", got.at)
+        if got.key != first.key:
+            yield handler.finding("wrong-id", f"{message} has the id of {first.key}", got.at)
+    for key, calls in handler.by_key.items():
+        message, ids, at = evidence.messages[key], {one.got.id for one in calls}, calls[-1].got.at
+        if len(ids) > message.copies and not evidence.time.restores_in(message.sent, at):
+            yield handler.finding("wrong-id", f"{message} has {len(ids)} ids", at)
+
+
+# ------------------------------------------------------------------------------------ conservation
+
+
+def _conserved(evidence, handler):
+    """Each acknowledged message is a dead letter, or is handled and has its output."""
+    time, output = evidence.time, handler.traits["output"]
+    collected = {(one.topic, one.key) for one in evidence.of(Called) if one.handler == COLLECTOR}
+    for message in evidence.messages.values():
+        if not _takes(handler, message) or _exemption(evidence, message):
+            continue
+        calls = handler.by_key.get(message.key, [])
+        if not message.qos:
+            if _is_owed_qos0(evidence, handler, message) and not calls:
+                yield handler.finding("lost-qos0", f"never got {message}", time.ended)
+            continue
+        is_dead = any(offset_of(one.got.id) in handler.letters for one in calls)
+        if is_dead or (message.accepted == inf and not calls):
+            continue
+        if not any(one.meaning == "handled" for one in calls):
+            yield handler.finding("lost", f"{message} is not handled, nor dead", time.ended)
+        elif output:
+            evidence.reached[f"output with wait={output['wait']}"] += 1
+            if (f"out/{handler.name}", message.key) not in collected:
+                yield handler.finding("lost-output", f"{message} has no output", time.ended)
+
+
+def _exemption(evidence, message):
+    if evidence.time.restores_in(message.sent, inf):
+        return manual.UNCHECKED
+    return manual.EXPIRED if evidence.lifetime_s(message)[0] < inf else None
+
+
+def _is_owed_qos0(evidence, handler, message):
+    """QoS 0 is kept while the broker runs, and through restarts while the handler waits."""
+    time = evidence.time
+    if message.link.alive < message.routed or handler.may_have_reopened(message.sent, inf):
+        return False
+    if "commit_bytes_max" in time.options()[0] or False in time.values("queue_qos0"):
+        return False
+    if time.next_down(message.sent) == inf:
+        return True
+    if len([one for one in time.downs if one.at > message.sent]) > 1:
+        return False
+    down = time.next_down(message.sent)
+    before = [one for one in handler.calls if one.ended < message.sent][-1:]
+    during = [one for one in handler.calls if one.ended > message.sent and one.got.at < down]
+    waits = bool(before) and all(one.meaning == "waits" for one in before + during)
+    evidence.reached["QoS 0 through a restart"] += waits
+    return waits
+
+
+# ------------------------------------------------------------------------------------- repetitions
+
+
+def _repetitions(evidence, handler, calls):
+    """A settled message does not come again, and any other repetition but a wait has ``dup``."""
+    for call, following in pairwise(calls):
+        got = following.got
+        evidence.reached[f"call after one that {call.meaning}"] += 1
+        if call.meaning != "waits" and not got.dup:
+            yield handler.finding("no-dup", f"{got.key} comes again without dup", got.at)
+        is_dead = call.meaning == "rejected" and not handler.may_be_reissued(call.ended, got.at)
+        if (call.meaning == "handled" or is_dead) and not handler.may_be_forgotten(call):
+            yield handler.finding("twice", f"{got.key} was {call.meaning} before", got.at)
+
+
+def _attempts(evidence, handler, calls):
+    """A message fails no more often than ``retry`` allows, and ends at most three processes."""
+    first, last = calls[0].got, calls[-1]
+    if handler.may_be_reissued(first.at, last.ended) or evidence.time.restores:
+        return
+    crashes = sum(one.meaning == "fatal" for one in calls)
+    if crashes > CRASHES_MAX and not handler.may_have_reopened(first.at, last.ended):
+        yield handler.finding("crash-loop", f"{first.key} ends {crashes} processes", last.ended)
+    failures = sum(one.meaning == "failed" and not handler.may_be_forgotten(one) for one in calls)
+    # With reject_on, a full retry queue gets an additional attempt after each start.
+    starts = sum(first.at < one.at for one in evidence.time.ups)
+    if failures > 1 + len(handler.traits["retry"]) + (starts if handler.traits["reject_on"] else 0):
+        yield handler.finding("twice", f"{first.key} has failed {failures} times", last.ended)
+
+
+# ------------------------------------------------------------------------------------------- order
+
+
+def _concurrent(handler):
+    running = []
+    for call in handler.calls:
+        got = call.got
+        running = [one for one in running if one.ended > got.at]
+        if len(running) >= handler.traits["concurrency"]:
+            yield handler.finding("beyond-window", f"{len(running) + 1} calls run", got.at)
+        if handler.traits["by_topic"] and any(one.got.topic == got.topic for one in running):
+            yield handler.finding("out-of-order", f"two calls for {got.topic} run", got.at)
+        running.append(call)
+
+
+def _arrived_before(earlier, later):
+    """Whether the broker certainly got all copies of a message before a message sent later."""
+    on_one_link = earlier.last_link is earlier.link is later.link
+    return on_one_link or earlier.routed < later.sent
+
+
+def _sequence(handler, earlier, later):
+    highest = max((one.got for one in handler.by_key[earlier.key]), key=lambda got: got.sequence)
+    lowest = min((one.got for one in handler.by_key[later.key]), key=lambda got: got.sequence)
+    if highest.sequence >= lowest.sequence:
+        text = f"{later} has no higher sequence than {earlier}"
+        yield handler.finding("wrong-sequence", text, max(highest.at, lowest.at))
+
+
+def _order(evidence, handler, earlier, later):
+    """Only a message that has moved to the outbox may be handled after a newer message.
+
+    A redelivery repeats both messages, so the first and the last calls are compared.
+    """
+    is_serial = handler.traits["concurrency"] == 1
+    if not (is_serial or (handler.traits["by_topic"] and earlier.topic == later.topic)):
+        return
+    old, new = handler.by_key[earlier.key], handler.by_key[later.key]
+    if any(one.meaning in ("failed", "rejected", "fatal") for one in old):
+        return
+    if evidence.time.restores or handler.may_be_reissued(old[0].got.at, old[-1].got.at):
+        return
+    evidence.reached["order by topic"] += not is_serial
+    evidence.reached["order after a wait"] += old[0].meaning == "waits"
+    old, new = ([one.ended for one in calls if one.meaning == "handled"] for calls in (old, new))
+    if not (old and new):
+        return
+    is_redelivered = later.qos and not _exemption(evidence, later)
+    if old[0] > new[0] or (is_redelivered and old[-1] > new[-1]):
+        yield handler.finding("out-of-order", f"{earlier} is handled after {later}", old[-1])

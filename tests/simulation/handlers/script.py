@@ -1,0 +1,108 @@
+"""Draws a plan with handlers, which share their topics with the devices of an ordinary script."""
+
+from __future__ import annotations
+
+from tests.simulation import swarm
+from tests.simulation.script import SENDER, Script
+
+FEATURES = {
+    *("retain_for", "windows", "pacing", "budgets", "groups", "encryption", "restore"),
+    *("clock", "expiry", "qos0", "no_local", "slow_clients", "clean_sessions", "operators"),
+}
+"""The features of ``swarm.FEATURES`` that these worlds may have, apart from FAULTS. A webhook is
+left out, because the many crashes would use up its few attempts."""
+FAULTS = {"kills": 0.6, "stops": 0.4, "disk_faults": 0.35}
+"""The share of the seeds that have each fault."""
+FLAWS = ("bad", "bad", "unwanted", "flaky", "flaky", "slow", "fatal", "flaky fatal")
+TRAITS = {
+    "filters": [["cmd/#", "dash/#"], ["cmd/#", "dash/#"], ["cmd/+", "cmd/a", "+/t"]],
+    "retry": [[], [0.1], [1, 1], [0.5, 2, 3]],
+    "concurrency": [1, 1, 2, 8],
+    "by_topic": [False, True],
+    "timeout": [None, 0.5, 2],
+    "reject_on": [[], ["ValueError"], ["ValueError", "ConnectionError", "TimeoutError"]],
+    "wait_on": [[], ["ConnectionError"], ["ConnectionError", "StoreUnavailable", "TimeoutError"]],
+    "call_s": [0, 0, 0.003, 0.1],
+    "output": [None, {"wait": True}, {"wait": False}, {"wait": False, "qos": 2}],
+}
+
+
+class HandlerScript(Script):
+    """Adds the moves that trouble handlers."""
+
+    def __init__(self, plan):
+        super().__init__(plan)
+        for topic, names in self.filters.items():  # no device subscribes to the outputs
+            self.filters[topic] = [topic if name == "#" else name for name in names]
+        self.flaws = self.chance.sample(FLAWS, self.chance.choice([1, 2, 4]))
+
+    def write(self):
+        chance, clients = self.chance, self.plan.clients
+        clients[SENDER] = {"version": chance.choice([4, 5])}
+        clients |= {name: self.traits(name) for name in self.devices}
+        self.begin_episode()
+        moves = [self.burst, self.burst, self.outage, self.outage, self.reissue, self.kick]
+        for _ in range(chance.choice([2, 4, 6])):
+            chance.choice(moves)()
+            if self.maybe(0.5):
+                self.add("operator", "trace", count=3)
+            if self.maybe(0.5):
+                chance.choices(list(self.moves), list(self.moves.values()))[0]()
+        if self.maybe(0.7, "qos0"):
+            self.restart_in_outage()
+
+    def restart_in_outage(self):
+        """QoS 0 arrives while a handler may be waiting, and then the program ends."""
+        self.add("operator", "outage", 3, seconds=6)
+        self.add(SENDER, "publish", 0, topic=self.topic)
+        self.add(SENDER, "publish", 0.5, topic=self.topic, qos=0, count=3)
+        self.add("operator", self.chance.choice(["kill", "stop"]), 2.5)
+
+    def burst(self):
+        """Good and flawed messages arrive together, and a fault may interrupt their calls."""
+        chance = self.chance
+        for _ in range(chance.choice([1, 2, 3])):
+            if self.maybe(0.6):
+                flaw = chance.choice(self.flaws)
+                self.add(
+                    SENDER,
+                    "publish",
+                    self.within_a_commit(),
+                    topic=chance.choice(self.topics),
+                    qos=0 if self.maybe(0.2, "qos0") else chance.choice([1, 2]),
+                    count=chance.choice(self.counts) if flaw in ("bad", "flaky") else 1,
+                    flaw=flaw,
+                )
+            self.publish(after_s=self.within_a_commit())
+        faults = {"kills": self.kill, "stops": self.stop, "disk_faults": self.disk}
+        for feature in chance.choices(list(faults), k=chance.choice([0, 1, 2, 4])):
+            if self.has(feature):
+                faults[feature]()
+
+    def outage(self):
+        self.add("operator", "outage", seconds=self.chance.choice([0.1, 1, 4, 10]))
+        self.publish()
+        self.burst()
+
+    def reissue(self):
+        self.burst()
+        self.add("operator", "reissue", self.chance.choice([0.2, 3]), repairs=self.maybe(0.5))
+
+    def kick(self):
+        """A handler's session may have to open again while its calls are running."""
+        self.burst()
+        if self.has("operators"):
+            name = self.chance.choice(list(self.plan.handlers))
+            self.add("operator", "ask", name="kick", client_id=f"$inline/{name}")
+
+
+def draw(plan):
+    swarm.draw(plan, without=swarm.FEATURES.keys() - FEATURES)
+    chance = plan.chance("handlers")
+    plan.features += (name for name, share in FAULTS.items() if chance.random() < share)
+    for name in ("first", "second")[: chance.choice([1, 1, 2])]:
+        plan.handlers[name] = {trait: chance.choice(values) for trait, values in TRAITS.items()}
+    for constant, values in swarm.OF_HANDLERS.items():
+        if chance.random() < 0.3:
+            plan.constants[constant] = chance.choice(values)
+    HandlerScript(plan).write()
