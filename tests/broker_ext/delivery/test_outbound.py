@@ -220,6 +220,7 @@ def test_the_counter_wraps_past_packet_ids_that_are_in_flight() -> None:
     assert [d.packet_id for c in window.collect().claims for d in c.deliveries] == [65534, 3, 4]
 
 
+@pytest.mark.thorough
 @pytest.mark.case("HK-22")
 def test_with_every_packet_id_in_use_the_queue_waits() -> None:
     window = Outbound(PACKET_IDS, 1000)
@@ -713,6 +714,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.head = 3
 
 
+@pytest.mark.thorough
 def test_random_operations_lose_no_delivery_and_keep_packet_ids_unique(long: bool) -> None:
     run_state_machine_as_test(
         DeliveryMachine,

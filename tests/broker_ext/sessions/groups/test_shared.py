@@ -208,6 +208,7 @@ async def test_a_slow_member_holds_no_more_than_its_window(broker: Broker, versi
     await slow.quiet()
 
 
+@pytest.mark.thorough
 async def test_a_backlog_beyond_the_send_quota_stays_in_the_store_and_arrives_in_order(
     durable_broker: Broker, version: int
 ) -> None:
@@ -237,6 +238,7 @@ async def test_a_member_whose_own_messages_fill_its_window_is_the_last_choice(
     assert [p.payload for p in await other.publishes(90, ack=False)] == numbered(90)
 
 
+@pytest.mark.thorough
 async def test_own_and_shared_deliveries_take_turns_in_a_full_window(broker: Broker) -> None:
     client = await broker.connect(b"dev")
     await client.subscribe((JOBS, 1), (b"own", 1))
@@ -250,6 +252,7 @@ async def test_own_and_shared_deliveries_take_turns_in_a_full_window(broker: Bro
     await client.quiet()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("clean", [False, True], ids=["durable", "transient"])
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("waited", [False, True], ids=["live", "waited"])
