@@ -26,4 +26,5 @@ async def main():
             save(message.position)
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -17,12 +17,13 @@ def on_connect(client, _userdata, flags, reason, properties):
         client.publish("devices/7/resync", qos=1)  # ask the backend for the full state
 
 
-client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "device-7", protocol=mqtt.MQTTv5)
-client.on_connect = on_connect
-client.on_message = lambda _c, _u, message: print(
-    message.payload.decode(errors="replace"), flush=True
-)
-session = Properties(PacketTypes.CONNECT)
-session.SessionExpiryInterval = 30 * 86_400
-client.connect("127.0.0.1", 1883, clean_start=False, properties=session)
-client.loop_forever()
+if __name__ == "__main__":
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "device-7", protocol=mqtt.MQTTv5)
+    client.on_connect = on_connect
+    client.on_message = lambda _c, _u, message: print(
+        message.payload.decode(errors="replace"), flush=True
+    )
+    session = Properties(PacketTypes.CONNECT)
+    session.SessionExpiryInterval = 30 * 86_400
+    client.connect("127.0.0.1", 1883, clean_start=False, properties=session)
+    client.loop_forever()

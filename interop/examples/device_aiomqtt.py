@@ -28,4 +28,5 @@ async def main():
             print(message.payload.decode(errors="replace"), flush=True)
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

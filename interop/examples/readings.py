@@ -86,4 +86,5 @@ async def main(port, database):
                 await asyncio.sleep(0.1)
 
 
-asyncio.run(main(int(sys.argv[1]), sys.argv[2]))
+if __name__ == "__main__":
+    asyncio.run(main(int(sys.argv[1]), sys.argv[2]))

@@ -31,13 +31,14 @@ def on_message(client, _userdata, command):
         client.publish(command.properties.ResponseTopic, payload, qos=1, properties=reply)
 
 
-client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, NAME, protocol=mqtt.MQTTv5)
-if "MQTT_PASSWORD" in os.environ:
-    client.username_pw_set(NAME, os.environ["MQTT_PASSWORD"])
-client.on_connect = on_connect
-client.on_subscribe = lambda *_: print("subscribed", flush=True)
-client.on_message = on_message
-session = Properties(PacketTypes.CONNECT)
-session.SessionExpiryInterval = 7 * 24 * 3600
-client.connect("127.0.0.1", PORT, clean_start=False, properties=session)
-client.loop_forever()
+if __name__ == "__main__":
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, NAME, protocol=mqtt.MQTTv5)
+    if "MQTT_PASSWORD" in os.environ:
+        client.username_pw_set(NAME, os.environ["MQTT_PASSWORD"])
+    client.on_connect = on_connect
+    client.on_subscribe = lambda *_: print("subscribed", flush=True)
+    client.on_message = on_message
+    session = Properties(PacketTypes.CONNECT)
+    session.SessionExpiryInterval = 7 * 24 * 3600
+    client.connect("127.0.0.1", PORT, clean_start=False, properties=session)
+    client.loop_forever()

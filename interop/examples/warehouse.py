@@ -17,6 +17,7 @@ from amqtt.plugins.base import BasePlugin
 from broker_ext import DurableSessionPlugin, Position
 
 TABLES = """
+    PRAGMA journal_mode = WAL;
     CREATE TABLE IF NOT EXISTS readings (topic TEXT, payload BLOB);
     CREATE TABLE IF NOT EXISTS position (id INTEGER PRIMARY KEY, generation TEXT, offset INTEGER);
 """

@@ -21,6 +21,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 secret = Webhook(Path(sys.argv[1]).read_text().strip())
 db = sqlite3.connect("alerts.db")
+db.execute("PRAGMA journal_mode = WAL")
 db.execute("CREATE TABLE IF NOT EXISTS alerts (id TEXT PRIMARY KEY, topic TEXT, payload TEXT)")
 
 
@@ -39,4 +40,5 @@ class Receiver(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-HTTPServer(("127.0.0.1", 8000), Receiver).serve_forever()
+if __name__ == "__main__":
+    HTTPServer(("127.0.0.1", 8000), Receiver).serve_forever()
