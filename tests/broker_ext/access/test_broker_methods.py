@@ -74,6 +74,7 @@ async def test_an_override_of_the_teardown_causes_only_a_warning(caplog):
         assert caplog.text.count(f"overrides Broker.{name}()") == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "name", sorted({*REPLACED, *DISABLED, "stream_connected", "_matches"} - {*TEARDOWN})
 )
@@ -159,6 +160,7 @@ class NotBob(Broker):
         return session.username != "bob" and await super()._authenticate(session, listener)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "access", "plugins", "expected"),
     [

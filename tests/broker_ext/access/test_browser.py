@@ -11,6 +11,8 @@ from selenium.webdriver.chrome.service import Service
 from broker_ext.wire import Connack, Connect, encode
 from tests.broker_ext.access.deployment import TLS, deployed, output_of, program, write
 
+pytestmark = pytest.mark.campaign
+
 CONNECT = """
 const [url, connect, done] = arguments;
 const socket = new WebSocket(url, "mqtt");
@@ -49,7 +51,6 @@ def browser(ca):
         yield started
 
 
-@pytest.mark.campaign
 async def test_chromium_connects_unless_the_listener_asks_for_a_certificate(browser):
     listeners = {"default": TLS | {"type": "ws"}, "asking": TLS | {"type": "ws"}}
     access = {"allow_anonymous": True, "listeners": {"asking": {"request_certificate": True}}}

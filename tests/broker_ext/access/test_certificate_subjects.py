@@ -42,6 +42,7 @@ def by_openssl(der):
     return output_of("openssl", *words.split()).removeprefix("subject=").removesuffix("\n")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_random_subjects_equal_those_of_openssl(seed):
     chance = random.Random(seed)  # noqa: S311

@@ -13,6 +13,8 @@ from broker_ext.wire import Reason
 from tests.broker_ext.access.deployment import write
 from tests.broker_ext.access.host_program import hosting, make
 
+pytestmark = pytest.mark.thorough
+
 FILE_AUTH = "amqtt.plugins.authentication.FileAuthPlugin"
 TABOO = {"amqtt.plugins.topic_checking.TopicTabooPlugin": {}}
 ACL_FILE = {"broker_ext.plugin.file_plugins.AclFilePlugin": {"acl_file": "acl"}}

@@ -129,6 +129,7 @@ async def test_an_old_auth_section_beside_plugins_stops_an_embedded_broker(tmp_p
         await started(configuration(tmp_path, auth={"password-file": "passwd"})).__aenter__()
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("ca")
 @pytest.mark.parametrize(
     "command",

@@ -89,6 +89,7 @@ def test_a_file_beyond_the_limit_is_refused(monkeypatch):
 WORDS = ["user ", "topic ", "pattern ", "deny ", "%u", "a", "#", "+", "/", ":", "\n", users("a")]
 
 
+@pytest.mark.thorough
 @seed(1)
 @settings(max_examples=200, database=None)
 @given(st.lists(st.sampled_from(WORDS).map(str.encode) | st.binary(max_size=2), max_size=12))

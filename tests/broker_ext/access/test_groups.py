@@ -12,6 +12,8 @@ import sys
 import pytest
 import trustme
 
+pytestmark = pytest.mark.thorough
+
 CONFIGURATION = """\
 openssl_conf = init
 [init]

@@ -27,6 +27,8 @@ from tests.broker_ext.access.deployment import (
 )
 from tests.broker_ext.access.tls import by_openssl, lenient, listening, openssl, refusal
 
+pytestmark = pytest.mark.thorough
+
 READER = {f"{__name__}.CertificateReader": {}}
 SPIFFE = {"amqtt.contrib.cert.UserAuthCertPlugin": {"uri_domain": "fleet"}}
 SYS = {"amqtt.plugins.sys.broker.BrokerSysPlugin": {"sys_interval": 0}}

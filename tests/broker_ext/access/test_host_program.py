@@ -5,6 +5,7 @@ import logging
 import threading
 from pathlib import Path
 
+import pytest
 from amqtt.broker import Broker
 from amqtt.contrib.persistence import (
     RetainedMessage,
@@ -22,6 +23,8 @@ from broker_ext.plugin.requires import PATCHES
 from tests.broker_ext.access.deployment import ARGON2, MTLS, TCP, TLS, deployed, users, write
 from tests.support.amqtt_broker import configuration
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
 
 OPEN = {"allow_anonymous": True}
 

@@ -104,6 +104,7 @@ def test_an_invalid_client_ids_option_is_refused(given):
         access_settings({"client_ids": given})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("typed", ["a, b", "a b", "user a", "A", "a*", "a:pw", "its-client-id"])
 async def test_a_reload_and_a_check_flag_a_name_that_denies_nobody(typed, caplog):
     write("passwd", users("a", "b"))

@@ -19,6 +19,8 @@ from tests.broker_ext.access.deployment import (
 )
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.thorough
+
 NAMES = ["a", "b", "a b", "a/b", "+", "%c"]
 CLIENTS = [
     (None, "a"),

@@ -141,6 +141,7 @@ async def cell(broker, listener):
     return "".join([await outcome(broker, listener, *client) for client in clients])
 
 
+@pytest.mark.thorough
 @pytest.mark.promise("P14")
 @pytest.mark.parametrize("leftover", LEFTOVERS)
 @pytest.mark.parametrize("plugin", PLUGINS)

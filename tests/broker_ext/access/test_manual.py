@@ -29,6 +29,8 @@ from tests.support.ports import free_port
 from tests.support.processes import COMMAND, serving
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 ACL = blocks("acl", "text")[0]
 
 

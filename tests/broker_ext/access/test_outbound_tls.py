@@ -10,6 +10,8 @@ from tests.broker_ext.access.deployment import deployed
 from tests.broker_ext.access.tls import by_openssl, lenient, listening
 from tests.support.waiting import REPLY_TIMEOUT_S
 
+pytestmark = pytest.mark.thorough
+
 TRUST = {"ca_file": "ca.crt"}
 
 

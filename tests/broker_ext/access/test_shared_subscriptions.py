@@ -14,11 +14,14 @@ from tests.broker_ext.access.deployment import TCP, deployed, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 JOBS = b"$share/workers/jobs/#"
 WORKER = "user worker\ntopic readwrite jobs/#\n"
 ACCESS = {"acl_file": "acl", "password_file": "passwd"}
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize(
     ("rules", "topic_filter", "reads"),
     [
@@ -51,6 +54,7 @@ def test_joining_needs_read_access_to_some_topics_or_with_shards_to_all(
     assert permissions.may_subscribe(topic_filter)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("was_member", [False, True])
 async def test_a_client_without_read_access_leaves_the_backlog_alone(was_member):
     write("passwd", users("worker", "sensor"))
@@ -111,6 +115,7 @@ async def test_messages_that_no_member_may_read_do_not_stop_the_group(
         assert await worker.payloads(1) == [b"1"]
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P15")
 @pytest.mark.parametrize("offline_user", [b"worker", b"other"])
 async def test_a_denied_message_waits_for_a_member_with_other_rights(

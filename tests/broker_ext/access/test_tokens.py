@@ -35,6 +35,8 @@ from tests.broker_ext.access.tokens import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 async def login(broker, password, client_id=b"meter", **options):
     options = {"version": 5} | options
@@ -50,6 +52,7 @@ def _no_pause(monkeypatch):
     monkeypatch.setattr(signing_keys, "PAUSE_S", 0)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("form", [pem, jwks])
 async def test_each_algorithm_is_verified_and_the_claim_is_the_user(form):
     write("keys", form(*_GENERATORS))
@@ -64,6 +67,7 @@ async def test_each_algorithm_is_verified_and_the_claim_is_the_user(form):
         assert not await broker.admits(b"meter")
 
 
+@pytest.mark.main_path
 async def test_one_fleet_has_tokens_and_passwords_under_one_acl():
     write("keys", pem("ES256"))
     write("passwd", users("backend", "meter") + users("odd", password=b"eva.maria.1990"))
@@ -85,6 +89,7 @@ async def test_one_fleet_has_tokens_and_passwords_under_one_acl():
         assert not await broker.admits(b"meter", "local", password=token())
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P13")
 async def test_a_bad_token_is_refused_with_its_reason(caplog):
     caplog.set_level(logging.DEBUG)

@@ -17,7 +17,7 @@ from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, 
 from tests.broker_ext.access.tokens import FROM_FILE, pem
 from tests.support.mqtt import will
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.thorough, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 CERTIFICATES = {"amqtt.contrib.cert.UserAuthCertPlugin": {"uri_domain": "fleet"}}
 NEEDS_NAME = {ANONYMOUS: {"allow_anonymous": False}}
