@@ -5,13 +5,7 @@ Each has a plan of its name in ``plans/open``. A test fails when that plan passe
 
 from __future__ import annotations
 
-
-def _is_blamed_for_its_lease(finding, _evidence):
-    """A retry is leased while it awaits its turn, so another retry's crashes count against it."""
-    return finding.rule == "false-dead-letter" and "ProcessEnded, after 3 lapsed" in finding.text
-
-
-KNOWN = {"retry-is-blamed-for-its-neighbour": _is_blamed_for_its_lease}
+KNOWN = {}
 """Name -> whether the fault explains a finding, given the evidence or the plan of a crowd."""
 
 

@@ -7,6 +7,7 @@ from math import inf
 from tests.simulation.facts import Called, CallEnded
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.rules import CRASHES_MAX
+from tests.simulation.oracle import manual
 
 STATES = (
     *(f"dead letter: {why}" for why in ("reject()", "ValueError", "TimeoutError", "ProcessEnded")),
@@ -28,8 +29,6 @@ def findings(evidence, handler):
         evidence.reached[f"dead letter: {said}"] += 1
         if (letter["failure"], said) not in _reasons(evidence, handler, by_offset.get(offset, [])):
             text = f"the message at {offset} is a dead letter as {letter['failure']}, for {said}"
-            if lapses := sum(one["failure"] == "lapsed" for one in letter["failed_attempts"]):
-                text += f", after {lapses} lapsed leases"
             yield handler.finding("false-dead-letter", text, time.last)
     for answer in handler.answers("trace"):
         if answer.status == 200 and (calls := by_offset.get(answer.arguments["offset"])):
@@ -65,7 +64,11 @@ def _may_be_blamed(evidence, calls):
     fatal = {one.call for one in evidence.of(CallEnded) if one.result == "fatal" and one.at > sent}
     culprits = {(one.handler, one.id) for one in evidence.of(Called) if one.call in fatal}
     has_other_cause = len(culprits) > 1 or len(time.crashes(sent, inf)) > len(fatal)
-    return has_other_cause or (got.handler, got.id) in culprits
+    if has_other_cause or (got.handler, got.id) in culprits:
+        return True
+    is_retry = any(one.meaning in ("failed", "rejected") for one in calls)
+    is_of_other_handler = any(name != got.handler for name, _ in culprits)
+    return evidence.grants(manual.RETRY_BLAMED if is_retry and is_of_other_handler else None)
 
 
 def _true_outcomes(evidence, handler, calls, answer):

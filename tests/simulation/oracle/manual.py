@@ -67,6 +67,13 @@ MEMBER_CONGESTED = cite(
     "member congested", "broker_ext/sessions/README.md", "is skipped while its send buffer is full"
 )
 
+# Why a good message becomes a handler's dead letter
+RETRY_BLAMED = cite(
+    "retry blamed for another handler",
+    "broker_ext/inline/crashes.py",
+    "can a crash count against the retry that waits for its turn",
+)
+
 # Why a CONNACK gives no reason
 REPORTS_END = cite("reports end", "guarantees", "if it loses three CONNACKs in a row")
 SESSION_MISSING = cite(
