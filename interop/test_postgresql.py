@@ -105,7 +105,6 @@ def test_readings_received_just_before_a_gap_are_stored(tmp_path, capfd):
         assert len(stored()) + sum(int(floor) - int(position) for position, floor in gaps) == 1001
 
 
-@pytest.mark.campaign
 def test_a_handler_with_a_pool_keeps_the_order_across_a_restart_of_the_database(
     tmp_path, monkeypatch
 ):
@@ -113,6 +112,7 @@ def test_a_handler_with_a_pool_keeps_the_order_across_a_restart_of_the_database(
         rows = database.rows("SELECT value FROM readings ORDER BY xmin::text::bigint")
         return [value for (value,) in rows]
 
+    pytest.importorskip("psycopg_pool")
     port, log = free_port(), tmp_path / "log"
     text = EXAMPLE.with_name("pool_readings.py").read_text().replace("1883", str(port))
     with postgresql() as database, log.open("w") as stderr:

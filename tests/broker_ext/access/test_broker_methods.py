@@ -246,9 +246,10 @@ async def test_a_check_or_a_restart_does_not_count_as_a_changed_override():
 async def test_a_python_that_cannot_outlive_its_main_thread_gets_advice(monkeypatch):
     old_python = SimpleNamespace(**vars(sys) | {"version_info": (3, 12, 1)})
     returned = SimpleNamespace(is_alive=lambda: False)
-    threading = SimpleNamespace(current_thread=object, main_thread=lambda: returned)
+    threading = SimpleNamespace(main_thread=lambda: returned)
     broker = make()
     monkeypatch.setattr("broker_ext.plugin.process.threading", threading)
+    monkeypatch.setattr("broker_ext.plugin.process.is_main_thread", lambda: False)
     monkeypatch.setattr("broker_ext.plugin.process.sys", old_python)
     with pytest.raises(BrokerError, match="keep the main thread alive"):
         await broker.start()
