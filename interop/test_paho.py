@@ -152,6 +152,7 @@ def test_qos_2_is_exactly_once_over_kill_9(broker: BrokerProcess, devices: Devic
     assert sensor.session_present_flags == [False, True]
 
 
+@pytest.mark.thorough
 def test_a_backlog_of_a_thousand_messages_survives_kill_9_in_order(
     broker: BrokerProcess, devices: Devices
 ) -> None:
@@ -168,6 +169,7 @@ def test_a_backlog_of_a_thousand_messages_survives_kill_9_in_order(
     assert not any(got.dup or got.retain for got in device.received)
 
 
+@pytest.mark.thorough
 def test_retained_messages_survive(broker: BrokerProcess, devices: Devices) -> None:
     sensor = devices("sensor").connect()
     kept = [sensor.publish(devices.topic(name), b"x", 1, retain=True) for name in "abc"]

@@ -25,6 +25,13 @@ KILLS_FEW = 4
 KILLS_LONG = 200
 
 
+@pytest.mark.parametrize("store", ["lmdb", "sqlite"])
+@pytest.mark.promise("P1", "P5", "P6", "P9")
+async def test_no_promise_is_broken_by_two_kills(store: Kind, tmp_path: Path, seed: int) -> None:
+    await campaign(store, tmp_path, seed + 1, kills=2)  # other crash points than in the next test
+
+
+@pytest.mark.campaign
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("store", ["lmdb", "sqlite"])
 @pytest.mark.promise("P1", "P5", "P6", "P9")

@@ -70,7 +70,13 @@ def test_each_earlier_format_has_fixtures_and_a_reader():
     assert {int(name.partition("-")[0]) for name in ALL} - {FORMAT} == readable
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name.endswith("sealed") else pytest.mark.thorough)
+        for name in ALL
+    ],
+)
 async def test_the_upgrade_keeps_all_recorded_content(tmp_path, name):
     """If this fails for the current format, a layout has changed: see storage/upgrade."""
     deployment = RecordedDeployment(tmp_path, name)

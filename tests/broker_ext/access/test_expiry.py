@@ -24,6 +24,7 @@ async def states():
     return by_name["listeners"], by_name["certificates"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["certificate", "CRL"])
 @pytest.mark.parametrize(("days", "listeners"), [(13, "ok"), (-1, "warning")])
 async def test_an_expiry_is_reported_until_a_renewal_is_loaded(ca, caplog, kind, days, listeners):

@@ -13,6 +13,7 @@ from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, 
 from tests.broker_ext.access.tokens import FROM_FILE, pem, token
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("credential", ["token", "password", "certificate"])
 async def test_a_denied_user_is_disconnected_and_refused_and_keeps_its_session(credential, ca):
     write("keys", pem("ES256"))

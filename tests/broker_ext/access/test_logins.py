@@ -164,6 +164,7 @@ async def test_who_is_admitted(plugin, leftover, ca, caplog):
         assert await outcome(broker, "mtls", b"bob", token(), tls=ca.issue("alice")) == "U"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("leftover", LEFTOVERS)
 async def test_who_is_admitted_if_no_listener_verifies_users(leftover):
     async with started(configured(ALLOW, leftover=leftover)) as broker:

@@ -31,6 +31,8 @@ from tests.broker_ext.bridges.steps import (
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 CLIENT_TLS = {"ca_file": "ca.crt", "cert_file": "edge.crt", "key_file": "edge.key"}
 
 
@@ -42,6 +44,7 @@ def certificates(tmp_path, monkeypatch):
     authority.issue("edge")
 
 
+@pytest.mark.main_path
 async def test_the_bridge_requests_a_persistent_session_with_a_stable_client_id(remote, disk):
     async with gateway(remote, backend=disk) as edge:
         end = await remote.accept()
@@ -116,7 +119,6 @@ async def test_messages_cross_every_transport(scheme):
             assert (await until(lambda: hub.core.retained.get(b"out/a"))).payload == large
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("step", [1, 7, 1000, 100_000])
 def test_each_part_of_a_websocket_frame_is_passed_on_at_once(step):
     address = bridged(1, addresses=["ws://hub"])[0].addresses[0]

@@ -19,6 +19,8 @@ from tests.broker_ext.bridges.steps import (
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 BOTH = {"pattern": "#", "direction": "both", "qos": 2, "remote_prefix": "site/"}
 VERSIONS = pytest.mark.parametrize("version", [3, 4, 5])
 
@@ -28,6 +30,7 @@ def hub(broker):
     return broker
 
 
+@pytest.mark.main_path
 @VERSIONS
 @pytest.mark.parametrize("qos", [0, 1, 2])
 async def test_messages_cross_both_ways_once_and_do_not_come_back(hub, version, qos):
@@ -158,7 +161,6 @@ async def test_removed_patterns_are_unsubscribed_on_both_brokers(hub):
         assert [one.filter for one in stored if one.qos] == [b"other"]
 
 
-@pytest.mark.thorough
 async def test_a_bridge_that_leaves_the_configuration_keeps_its_backlog_for_a_week(hub):
     async with gateway(hub) as edge:
         await edge.restart(bridges=())

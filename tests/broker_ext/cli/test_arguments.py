@@ -27,6 +27,7 @@ def run(*arguments: str, columns: int = 80) -> Result:
     return CliRunner(env={"COLUMNS": str(columns)}).invoke(app, arguments)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", [[], *commands()], ids=" ".join)
 @pytest.mark.parametrize("columns", [40, 80])
 def test_help_has_no_truncation_or_escape_codes(command: list[str], columns: int) -> None:

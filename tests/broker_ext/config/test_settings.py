@@ -76,6 +76,7 @@ async def test_a_value_outside_the_choices_is_refused(tmp_path: Path, name: str)
         read_settings({name: word})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", NUMBERS)
 async def test_a_number_out_of_range_is_refused(tmp_path: Path, name: str) -> None:
     low, high = NUMBERS[name]
@@ -100,11 +101,13 @@ async def test_nan_and_infinity_are_refused_as_times(
     assert str(refused(tmp_path, **{name: value})).startswith(f"{name} is {value}; it must be ")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", NUMBERS)
 async def test_a_boolean_is_refused_as_a_number(tmp_path: Path, name: str) -> None:
     assert str(refused(tmp_path, **{name: True})).startswith(f"{name} is True; it must be ")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", OPTIONS)
 async def test_a_wrong_type_is_refused(tmp_path: Path, name: str) -> None:
     wrong = {"a": "m4p"} if name != "history_filters" else 1
@@ -191,6 +194,7 @@ async def test_options_that_are_no_mapping_are_refused(tmp_path: Path) -> None:
         Broker(config)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", SECONDS)
 async def test_seconds_may_be_given_as_an_integer(tmp_path: Path, name: str) -> None:
     async with running(tmp_path, options={name: 1}):

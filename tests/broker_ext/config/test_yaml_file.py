@@ -36,6 +36,7 @@ TOO_LARGE = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("text", "problem"), TOO_LARGE.values(), ids=TOO_LARGE)
 def test_deep_nesting_and_multiplying_aliases_are_refused_with_their_line(tmp_path, text, problem):
     file = tmp_path / "broker.yaml"

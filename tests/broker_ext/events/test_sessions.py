@@ -24,6 +24,8 @@ from tests.broker_ext.events.backend import OPTIONS, heard, listen, receipts, se
 from tests.support.mqtt import running, will
 from tests.support.retention import run_retention
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 async def broker(files):
@@ -36,6 +38,7 @@ def kinds(events):
     return [(event["event"], event.get("reason") or event.get("session")) for event in events]
 
 
+@pytest.mark.main_path
 async def test_a_connection_has_two_events_with_one_id(broker):
     device = await broker.connect(b"dev", user=b"ann", version=5)
     await device.disconnect()
@@ -50,6 +53,7 @@ async def test_a_connection_has_two_events_with_one_id(broker):
     assert disconnected["connection"] == connected["connection"]
 
 
+@pytest.mark.main_path
 async def test_a_takeover_ends_the_older_connection_first(broker):
     await broker.connect(b"dev")
     await broker.connect(b"dev")
@@ -62,6 +66,7 @@ async def test_a_takeover_ends_the_older_connection_first(broker):
     assert events[0]["connection"] == events[1]["connection"] != events[2]["connection"]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("clean", [False, True])
 async def test_after_a_crash_each_connected_has_one_disconnected(disk, clean):
     async with running(disk, **OPTIONS) as broker:
@@ -83,6 +88,7 @@ async def test_after_a_crash_each_connected_has_one_disconnected(disk, clean):
         assert broker.core.metrics.wills == 1
 
 
+@pytest.mark.main_path
 async def test_the_journal_of_connections_stays_short_and_complete(broker, monkeypatch):
     monkeypatch.setattr(presence, "ROWS_MIN", 4)
     for number in range(12):
@@ -230,7 +236,6 @@ async def test_a_clean_start_ends_the_session(broker):
     assert kinds(await heard(broker))[2:] == [("ended", "clean-start"), ("connected", "transient")]
 
 
-@pytest.mark.thorough
 async def test_a_session_that_is_deleted_while_the_broker_is_down_is_published_at_start(disk):
     async with running(disk, **OPTIONS) as broker:
         await listen(broker)
@@ -270,7 +275,6 @@ def test_a_level_decodes_to_its_name(name):
     assert not set(level) & set(b"/+#")
 
 
-@pytest.mark.thorough
 def test_long_names_have_short_levels_that_differ():
     one, other = level_of(b"/" * 65_534 + b"a"), level_of(b"/" * 65_534 + b"b")
     assert one != other

@@ -12,9 +12,12 @@ from storage.engine import batch
 from tests.resume.steps import backend, prune, publish, resumes  # noqa: F401
 from tests.support.mqtt import running
 
+pytestmark = pytest.mark.thorough
+
 # ruff: noqa: F811 - the fixture is imported
 
 
+@pytest.mark.main_path
 async def test_traffic_of_many_times_max_bytes_resets_nobody(backend, monkeypatch):
     monkeypatch.setattr(compaction, "STEP_BYTES_MIN", 10_000)
     async with running(backend, max_bytes=100_000, prune_interval_s=3600) as broker:
@@ -73,6 +76,7 @@ async def test_a_session_that_caught_up_since_it_was_counted_is_not_reset(backen
         assert await resumes(broker, b"backend", 0)
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P1")
 async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(backend, monkeypatch):
     retried = asyncio.Event()
@@ -89,7 +93,6 @@ async def test_a_retained_message_is_not_acknowledged_while_its_write_fails(back
         assert [one.payload for one in await broker.store.retained()] == [b"on"]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("ending", ["caught up", "too long", "near the limit"])
 @pytest.mark.parametrize("many", ["RETURNING_MIN", "RETURNING_FILTERS_MIN"])
 async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypatch, ending, many):

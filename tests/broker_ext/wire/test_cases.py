@@ -72,6 +72,7 @@ def test_a_malformed_packet_reports_its_clause_and_reason_code(row: Malformed) -
     assert (reader.error.clause, reader.error.reason_code) == (row.clause, row.reason_code)
 
 
+@pytest.mark.thorough
 @each_malformed
 def test_a_malformed_packet_gives_the_same_error_byte_by_byte(row: Malformed) -> None:
     reader = decoder(row)
@@ -81,6 +82,7 @@ def test_a_malformed_packet_gives_the_same_error_byte_by_byte(row: Malformed) ->
     assert (reader.error.clause, reader.error.reason_code) == (row.clause, row.reason_code)
 
 
+@pytest.mark.thorough
 @each_malformed
 def test_decoding_stops_at_a_malformed_packet_and_keeps_earlier_packets(row: Malformed) -> None:
     raw, good = trailer(row)

@@ -52,6 +52,7 @@ def test_client_packets_round_trip(packets: list[Packet]) -> None:
     assert reader.pending_bytes == 0
 
 
+@pytest.mark.thorough
 @given(answers)
 def test_server_packets_round_trip(said: tuple[int, list[Packet]]) -> None:
     version, packets = said

@@ -137,6 +137,7 @@ async def test_one_advance_can_settle_and_claim(db: Database, consumer_id: int) 
 # ---------------------------------------------------------------------------- ClaimNotHeld
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("fields", "number"),
     [
@@ -223,6 +224,7 @@ async def test_the_cursor_may_go_back(db: Database, consumer_id: int) -> None:
     assert (await db.snapshot()).consumer.cursor == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "fields",
     [

@@ -33,6 +33,8 @@ from storage.api.errors import Fenced
 from tests.storage.conformance.steps import someone
 from tests.storage.harness import NOW_MS, A, B, C, Database, message
 
+pytestmark = pytest.mark.thorough
+
 Make: TypeAlias = Callable[[int, bytes], Op]
 
 FENCED: dict[str, Make] = {
@@ -68,6 +70,7 @@ def make(request: pytest.FixtureRequest) -> Make:
     return FENCED[request.param]
 
 
+@pytest.mark.main_path
 @pytest.mark.case("HK-18")
 @pytest.mark.parametrize("detached", [False, True], ids=["attached", "detached"])
 async def test_an_older_incarnation_changes_nothing(

@@ -45,6 +45,8 @@ from storage.api.outbox import (
 from tests.storage.harness import NOW_MS, A, B, Database, message
 from tests.storage.outbox.harness import HOOK, Outbox
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def outbox(db: Database) -> Outbox:
@@ -59,6 +61,7 @@ def ids(claimed: Claimed) -> list[int]:
 # ------------------------------------------------------------------------------- enqueuing
 
 
+@pytest.mark.main_path
 async def test_a_message_comes_back_as_it_was_enqueued(outbox: Outbox) -> None:
     body = message(
         b"a/b",
@@ -84,6 +87,7 @@ async def test_a_message_comes_back_as_it_was_enqueued(outbox: Outbox) -> None:
     assert await outbox.counts() == Backlog(HOOK, waiting=1, oldest_due_ms=NOW_MS)
 
 
+@pytest.mark.main_path
 async def test_a_known_key_prevents_a_duplicate_even_after_failed_attempts(outbox: Outbox) -> None:
     first = await outbox.enqueue(key=b"k")
     for verdict in (None, Failure.UNAVAILABLE, Failure.REJECTED):
@@ -100,6 +104,7 @@ async def test_a_known_key_prevents_a_duplicate_even_after_failed_attempts(outbo
     assert other == Enqueued(first.id + 1, is_new=True)
 
 
+@pytest.mark.main_path
 async def test_a_key_is_free_again_when_its_message_is_purged(outbox: Outbox) -> None:
     first = await outbox.enqueue(key=b"k")
     await outbox.settle(await outbox.claim_one())
@@ -109,6 +114,7 @@ async def test_a_key_is_free_again_when_its_message_is_purged(outbox: Outbox) ->
     assert again.id > first.id
 
 
+@pytest.mark.main_path
 async def test_a_message_cannot_be_claimed_before_its_not_before_time(outbox: Outbox) -> None:
     await outbox.enqueue(not_before_ms=NOW_MS + 10)
     await outbox.enqueue(not_before_ms=NOW_MS - 10)
@@ -120,6 +126,7 @@ async def test_a_message_cannot_be_claimed_before_its_not_before_time(outbox: Ou
     assert ids(await outbox.claim()) == [1]
 
 
+@pytest.mark.main_path
 async def test_a_newer_message_supersedes_a_waiting_message_with_the_same_key(
     outbox: Outbox,
 ) -> None:
@@ -134,6 +141,7 @@ async def test_a_newer_message_supersedes_a_waiting_message_with_the_same_key(
     assert await outbox.counts() == Backlog(HOOK, claimed=2, superseded=1)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("is_settled_first", [False, True])
 async def test_a_claimed_message_is_superseded_unless_it_was_settled_before(
     outbox: Outbox, *, is_settled_first: bool

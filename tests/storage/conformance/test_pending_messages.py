@@ -35,7 +35,10 @@ from storage.engine.indexing import index
 from tests.storage.conformance.steps import compact, latest, offline_session, offsets
 from tests.storage.harness import NOW_MS, A, Database, Memory, matching, message
 
+pytestmark = pytest.mark.thorough
 
+
+@pytest.mark.main_path
 @pytest.mark.parametrize("stage", ["new", "indexed", "cleaned"])
 async def test_each_owed_message_counts_once(db, stage):
     await offline_session(db, b"dev", b"a/#", b"+/1", b"a/1")
@@ -52,7 +55,6 @@ async def test_each_owed_message_counts_once(db, stage):
     assert await db.store.backlog(b"dev", NOW_MS) == (3, 20 + 15 + 16, 1, 15, 1)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("every", [1, 3])
 @pytest.mark.parametrize("qos0_after", [0, 200, 600])
 async def test_queued_qos0_counts_from_where_the_session_left(db, every, qos0_after):
@@ -69,6 +71,7 @@ async def test_queued_qos0_counts_from_where_the_session_left(db, every, qos0_af
     assert await db.store.backlog(b"dev") == (len(owed), sizes[0], len(qos0), sizes[1], oldest)
 
 
+@pytest.mark.main_path
 async def test_own_messages_under_no_local_are_not_owed(db):
     consumer = (await db.acquire(b"bridge")).consumer
     await db.do(Subscribe(consumer.id, A, (Subscription(b"#", 1, 0, NO_LOCAL),)))
@@ -249,7 +252,6 @@ async def test_the_search_for_large_backlogs_finds_long_queues_many_filters_and_
 FILTERS = (b"a/1", b"a/2", b"a/+", b"+/2", b"b/#", b"#")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 async def test_backlogs_match_the_model_under_random_compaction(db, seed, monkeypatch):
     """The model is compacted only at the end, and must then have the same messages left."""

@@ -31,6 +31,8 @@ from storage.api import (
 from storage.api.errors import EntryGone, Fenced
 from tests.storage.harness import NOW_MS, A, B, Database, everything, matching, message
 
+pytestmark = pytest.mark.thorough
+
 LATER_MS = NOW_MS + 1
 """A before_ms that keeps nothing that was stored at NOW_MS."""
 
@@ -47,10 +49,12 @@ async def append_ten(db: Database, topic: bytes = b"t") -> None:
 # ------------------------------------------------------------------------- what nobody needs
 
 
+@pytest.mark.main_path
 async def test_an_empty_history_has_nothing_to_prune(db: Database) -> None:
     assert await db.prune(through=10, before_ms=LATER_MS) == Pruned(0, 0, more=False)
 
 
+@pytest.mark.main_path
 async def test_what_nobody_subscribes_to_is_pruned(db: Database) -> None:
     await append_ten(db)
     pruned = await db.prune(before_ms=LATER_MS)
@@ -58,6 +62,7 @@ async def test_what_nobody_subscribes_to_is_pruned(db: Database) -> None:
     assert await db.history() == []
 
 
+@pytest.mark.main_path
 async def test_messages_are_kept_until_the_slowest_consumer_has_passed_them(db: Database) -> None:
     slow = await db.subscriber(b"slow", b"t")
     fast = await db.subscriber(b"fast", b"t")
@@ -74,6 +79,7 @@ async def test_messages_are_kept_until_the_slowest_consumer_has_passed_them(db: 
     assert await loss(db, b"fast") is None
 
 
+@pytest.mark.main_path
 async def test_messages_are_kept_for_an_offline_consumer(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await append_ten(db)
@@ -84,6 +90,7 @@ async def test_messages_are_kept_for_an_offline_consumer(db: Database) -> None:
     assert (await db.prune(before_ms=LATER_MS)).floor == 3
 
 
+@pytest.mark.main_path
 async def test_detach_is_a_checkpoint(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await append_ten(db)
@@ -91,6 +98,7 @@ async def test_detach_is_a_checkpoint(db: Database) -> None:
     assert (await db.prune(before_ms=LATER_MS)).floor == 7
 
 
+@pytest.mark.main_path
 async def test_an_unsettled_delivery_holds_history_though_the_cursor_is_past_it(
     db: Database,
 ) -> None:

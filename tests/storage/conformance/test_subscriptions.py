@@ -79,6 +79,7 @@ async def test_subscribing_again_replaces_what_was_granted(db: Database, consume
     assert (await db.snapshot()).subscriptions == (Subscription(b"a", 2, 5, 4, 0),)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("before", "again", "after"),
     [

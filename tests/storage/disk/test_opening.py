@@ -47,6 +47,7 @@ async def test_what_is_no_database_is_refused_and_left_alone(files: Files, conte
     await refused(files)
 
 
+@pytest.mark.thorough
 async def test_a_file_that_was_cut_short_is_refused(files: Files) -> None:
     await create_store(files, entries=300)
     with files.file.open("r+b") as file:
