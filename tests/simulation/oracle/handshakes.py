@@ -51,11 +51,27 @@ class _Session:
                 self._turns.clear()
             self._open = {key: one for key, one in self._open.items() if one.completed == inf}
             since = link.opened
+            yield from self._resends_of_groups(link)
             yield from self._of_link(link)
         if time.ended < inf and not time.restores_in(since, inf):
             for one in self._open.values():
                 if one.completed == inf and one.at < time.ended and not self._is_over(one):
                     yield "unfinished", one, "and could never complete it"
+
+    def _resends_of_groups(self, link):
+        """Each group resends the QoS 2 deliveries of an earlier connection in their order."""
+        latest = {}
+        for arrival in (one for one in link.arrivals if one.packet.dup and one.packet.qos == 2):
+            before = self._open.get(arrival.packet.packet_id)
+            if before is None or before.message is not arrival.message:
+                continue
+            subscriptions = self._evidence.subscriptions_of(self._client, 0, arrival.at)
+            groups = {one.group for one in subscriptions if one.takes(arrival.message)}
+            if len(groups) == 1 and all(groups):
+                key, turn = (*groups, before.link.opened), before.link.arrivals.index(before)
+                if turn < latest.get(key, 0):
+                    yield "retransmission", arrival, "again, and not in its group's first order"
+                latest[key] = turn
 
     def _of_link(self, link):
         due = {key: one for key, one in self._open.items() if one.answered == inf}
