@@ -26,6 +26,8 @@ from tests.support.mqtt import Broker, Client, running
 from tests.support.retention import run_retention
 from tests.support.waiting import REPLY_TIMEOUT_S, until
 
+pytestmark = pytest.mark.thorough
+
 JOBS = b"$share/g/t"
 
 
@@ -129,6 +131,7 @@ async def members(broker: Broker, count: int, qos: int = 1, **options: Any) -> l
 # ---------------------------------------------------------------------------------- balancing
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.promise("P15")
@@ -144,6 +147,7 @@ async def test_each_message_goes_to_one_member_and_members_get_equal_shares(
         assert all(got == sorted(got, key=int) for got in recipients.got.values())
 
 
+@pytest.mark.main_path
 async def test_durable_and_clean_members_share_stored_messages(
     durable_broker: Broker, version: int
 ) -> None:
@@ -159,6 +163,7 @@ async def test_durable_and_clean_members_share_stored_messages(
     await wait_until_settled(broker)
 
 
+@pytest.mark.main_path
 async def test_groups_and_ordinary_subscriptions_are_separate(broker: Broker, version: int) -> None:
     both = await broker.connect(b"both", version=version)
     await both.subscribe((JOBS, 1), (b"$share/other/t", 1), (b"t", 2), (b"#", 1))
@@ -172,6 +177,7 @@ async def test_groups_and_ordinary_subscriptions_are_separate(broker: Broker, ve
     await wait_until_settled(broker)
 
 
+@pytest.mark.main_path
 async def test_delivered_qos_is_the_lower_of_published_and_that_of_the_member(
     broker: Broker, version: int
 ) -> None:
@@ -185,6 +191,7 @@ async def test_delivered_qos_is_the_lower_of_published_and_that_of_the_member(
         assert (got.qos, got.dup, got.retain) == (qos, False, False)
 
 
+@pytest.mark.main_path
 async def test_a_qos_0_member_gets_only_its_equal_share(broker: Broker) -> None:
     quick, slow = await members(broker, 2)
     passing = await broker.connect(b"passing")
@@ -197,6 +204,7 @@ async def test_a_qos_0_member_gets_only_its_equal_share(broker: Broker) -> None:
         assert [len(got) for got in recipients.got.values()] == [10, 10]
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P15")
 async def test_a_slow_member_holds_no_more_than_its_window(broker: Broker, version: int) -> None:
     slow, quick = await members(broker, 2, version=version)
@@ -208,7 +216,6 @@ async def test_a_slow_member_holds_no_more_than_its_window(broker: Broker, versi
     await slow.quiet()
 
 
-@pytest.mark.thorough
 async def test_a_backlog_beyond_the_send_quota_stays_in_the_store_and_arrives_in_order(
     durable_broker: Broker, version: int
 ) -> None:
@@ -225,6 +232,7 @@ async def test_a_backlog_beyond_the_send_quota_stays_in_the_store_and_arrives_in
     assert got == numbered(2000)
 
 
+@pytest.mark.main_path
 async def test_a_member_whose_own_messages_fill_its_window_is_the_last_choice(
     broker: Broker,
 ) -> None:
@@ -238,7 +246,6 @@ async def test_a_member_whose_own_messages_fill_its_window_is_the_last_choice(
     assert [p.payload for p in await other.publishes(90, ack=False)] == numbered(90)
 
 
-@pytest.mark.thorough
 async def test_own_and_shared_deliveries_take_turns_in_a_full_window(broker: Broker) -> None:
     client = await broker.connect(b"dev")
     await client.subscribe((JOBS, 1), (b"own", 1))
@@ -252,7 +259,6 @@ async def test_own_and_shared_deliveries_take_turns_in_a_full_window(broker: Bro
     await client.quiet()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("clean", [False, True], ids=["durable", "transient"])
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("waited", [False, True], ids=["live", "waited"])
@@ -284,6 +290,7 @@ async def test_a_window_of_1_is_shared_by_own_and_shared_deliveries(
             assert got.index(b"0") < got.index(b"own2"), got
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("clean", [False, True], ids=["durable", "transient"])
 async def test_expired_messages_do_not_block_a_window_of_1(disk: Backend, clean: bool) -> None:
     async with running(disk, max_inflight=1) as broker:
@@ -301,6 +308,7 @@ async def test_expired_messages_do_not_block_a_window_of_1(disk: Backend, clean:
         assert await client.payloads(6) == numbered(6)
 
 
+@pytest.mark.main_path
 async def test_the_group_waits_while_its_member_has_no_free_packet_id(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -317,6 +325,7 @@ async def test_the_group_waits_while_its_member_has_no_free_packet_id(
     assert await client.payloads(3) == numbered(3, 3)
 
 
+@pytest.mark.main_path
 async def test_a_new_group_gets_no_earlier_or_retained_messages(
     broker: Broker, version: int
 ) -> None:
@@ -499,6 +508,7 @@ async def test_a_message_that_is_too_large_for_one_member_goes_to_another(broker
 # ------------------------------------------------------------------------------ members leave
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("leaves", ["cut", "disconnect", "clean start", "taken over"])
 @pytest.mark.promise("P15")
 async def test_qos_1_that_was_not_acknowledged_goes_to_another_member_at_once(
@@ -564,6 +574,7 @@ async def test_qos_1_is_resent_to_the_only_member_with_its_packet_id_and_dup(
     await first.quiet()
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P6")
 async def test_reassigned_deliveries_are_resent_in_their_order_after_a_crash(durable_broker):
     """During a slow commit, the first member leaves with one sent and two unsent deliveries."""
@@ -593,6 +604,7 @@ async def test_reassigned_deliveries_are_resent_in_their_order_after_a_crash(dur
     assert [(p.payload, p.packet_id) for p in again] == [(p.payload, p.packet_id) for p in got]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.promise("P15")
 async def test_qos_2_that_was_sent_waits_for_its_member(
@@ -630,6 +642,7 @@ async def test_qos_2_that_was_sent_waits_for_its_member(
     await wait_until_settled(broker)
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("ends", ["clean start", "expires", "transient", "restart"])
 @pytest.mark.promise("P15")
 async def test_qos_2_in_flight_is_not_reassigned_when_its_session_ends(
@@ -721,6 +734,7 @@ async def test_the_record_stays_until_the_last_member_completes_its_deliveries(
     assert await broker.history() in (numbered(2), [])
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P15")
 async def test_qos_2_that_was_claimed_but_not_sent_is_reassigned(
     durable_broker: Broker,
@@ -771,6 +785,7 @@ async def test_a_message_that_a_member_rejects_is_not_reassigned(broker: Broker,
 # --------------------------------------------------------------------------------- durability
 
 
+@pytest.mark.main_path
 @pytest.mark.promise("P15")
 async def test_a_group_survives_with_nobody_connected(disk: Backend, version: int) -> None:
     async with running(disk) as broker:
