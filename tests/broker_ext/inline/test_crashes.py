@@ -1,6 +1,7 @@
 """A message that keeps ending the process becomes a dead letter, and no other message does."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -117,10 +118,11 @@ async def test_fast_redeliveries_share_their_commits(broker, program):
     await program.run_until_reached(broker)
     await crash_and_restart(broker)
     program.payload = None
-    await add(broker, program.store)
-    before = broker.core.committer.batches
-    await until(lambda: len(program.stored) == 100)
-    assert broker.core.committer.batches - before < 50
+    committer = broker.core.committer
+    with patch.object(committer, "barrier", wraps=committer.barrier) as waits:
+        await add(broker, program.store)
+        await until(lambda: len(program.stored) == 100)
+    assert 0 < waits.call_count < 10
 
 
 async def test_kills_during_an_outage_do_not_count_against_a_retry(broker, program, monkeypatch):
