@@ -83,6 +83,8 @@ class Health:
         if self._broker.is_loaded:
             serving = [self._listeners(), self._store(), await self._sessions(), self._sinks()]
             checks = [*serving, *self._handlers(), *checks]
+        if self._broker.events.problems.has_login_queue(self._broker.clock.now_ms()):
+            checks.append(Check("logins", "warning", "`problems` lists login_queue"))
         if self._validities():
             checks.append(self._certificates())
         if self._signing_keys:

@@ -407,9 +407,13 @@ class ClientProblems:
         """Take note of a message that has to wait for its client's rate limit."""
         self._throttled.add(client_id, rate, now_ms)
 
+    def has_login_queue(self, now_ms: int) -> bool:
+        """Return whether logins have recently waited for a slow login check."""
+        return self._login_queue.has(b"", now_ms)
+
     def logins_queued(self, length: int, now_ms: int) -> None:
         """Take note of the number of logins that wait for a slow login check."""
-        if self._login_queue.has(b"", now_ms):
+        if self.has_login_queue(now_ms):
             length = max(length, self._login_queue[b""].last)
         else:
             self._login_queue.clear()

@@ -21,12 +21,15 @@ CREATE TABLE IF NOT EXISTS readings (id text PRIMARY KEY, topic text, value floa
 INSERT = "INSERT INTO readings VALUES (%s, %s, %s, %s) ON CONFLICT DO NOTHING"
 
 broker = DurableBroker("data", bind="127.0.0.1:1883")
-# The pool doubles its delay until reconnect_timeout, so short timeouts notice a recovery sooner.
-pool = AsyncConnectionPool(os.environ["DATABASE_URL"], open=False, timeout=5, reconnect_timeout=10)
+pool: AsyncConnectionPool
 
 
 @broker.resource
 async def database() -> AsyncIterator[None]:
+    global pool  # noqa: PLW0603 - a closed pool cannot be opened again, so each start needs its own
+    # The pool doubles its delay until reconnect_timeout, so short timeouts speed up a recovery.
+    url = os.environ["DATABASE_URL"]
+    pool = AsyncConnectionPool(url, open=False, timeout=5, reconnect_timeout=10)
     async with pool:
         async with pool.connection() as db:
             await db.execute(TABLE)

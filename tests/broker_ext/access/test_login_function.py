@@ -11,6 +11,7 @@ import pytest
 
 from broker_ext import DurableBroker
 from broker_ext.access import login_queue
+from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems
 from broker_ext.hosting.broker import checked_config
 from broker_ext.plugin import login_function
@@ -119,7 +120,7 @@ async def test_logins_that_skip_the_function_are_announced(ca, caplog):
     assert "'tls' does not ask the login function about clients with a certificate" in caplog.text
 
 
-async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch):
+async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch, tmp_path):
     monkeypatch.setattr(login_function, "ASYNC_CALLS_MAX", 1)
     for name, seconds in {"REVIEW_S": 0.01, "REPORT_S": 0, "HANGING_S": 600}.items():
         monkeypatch.setattr(login_queue, name, seconds)
@@ -139,6 +140,9 @@ async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch)
         (row,) = (await problems(broker.core))["problems"]
         assert row["kind"] == "login_queue"
         assert "up to 1 at a time" in row["text"]
+        is_ready, report = await Health(broker.core, tmp_path, lambda: True).ready()
+        assert is_ready
+        assert {one["name"]: one["state"] for one in report["checks"]}["logins"] == "warning"
         leaving.cancel()
         broker.clients[-1].abort()
         await until(lambda: len(broker.core.connection_set.connections) == 1)
