@@ -27,6 +27,8 @@ class Action(Enum):
     """The message awaits its next attempt in the outbox, or is a dead letter after the last."""
     WAIT = auto()
     """The message keeps its place, and the call is repeated."""
+    EXPIRE = auto()
+    """The message has expired during an outage, so the call is not repeated."""
     LEAVE = auto()
     """The function has raised after its own ``ack`` or ``reject``, which stays in force."""
 
@@ -49,6 +51,7 @@ def decide(
     *,
     is_retry: bool = False,
     is_settled: bool = False,
+    has_expired: bool = False,
     waited_s: float = 0.0,
 ) -> Decision:
     """Return what follows a call.
@@ -57,6 +60,7 @@ def decide(
     error: what the function has raised, or None.
     is_retry: the message comes from the outbox.
     is_settled: the function has acknowledged or rejected the message itself.
+    has_expired: the message has expired.
     waited_s: the delay before this call, if the call was a repetition.
     """
     if error is None:
@@ -65,7 +69,8 @@ def decide(
     if isinstance(error, ProcessEnded):
         return Decision(Action.REJECT)
     if any(_matches(error, handler.wait_on)):
-        decision = Decision(Action.WAIT, min(2 * waited_s or WAIT_S_MIN, WAIT_S_MAX))
+        delay_s = min(2 * waited_s or WAIT_S_MIN, WAIT_S_MAX)
+        decision = Decision(Action.EXPIRE) if has_expired else Decision(Action.WAIT, delay_s)
     elif all(_matches(error, handler.reject_on)):
         decision = Decision(Action.REJECT)
     elif is_retry:  # a few bad messages fail again and again, which must not cause a pause

@@ -170,6 +170,11 @@ def arrival_ms(message: InlineMessage) -> int:
     return arrived_ms(message._entry)  # noqa: SLF001
 
 
+def has_expired(message: InlineMessage, now_ms: int) -> bool:
+    """Return whether a message has an expiry that has passed."""
+    return 0 < message._entry.expires_ms <= now_ms  # noqa: SLF001
+
+
 def result_of(message: InlineMessage) -> Failure | None:
     """Return how a message was settled, or None if the message is not settled."""
     return message._result  # noqa: SLF001

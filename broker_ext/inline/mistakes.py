@@ -30,6 +30,18 @@ def warn_of_idle_filters(handler: Handler, settings: Settings) -> None:
             log.warning("handler %r has the filter %r, but %s", handler.name, topic_filter, reason)
 
 
+def warn_of_idle_rejects(handler: Handler) -> None:
+    """Log each class of ``reject_on`` that ``wait_on`` includes."""
+    for one in handler.reject_on if isinstance(handler.reject_on, tuple) else (handler.reject_on,):
+        if issubclass(one, handler.wait_on):
+            log.warning(
+                "handler %r never rejects on %s, because wait_on matches too: one such message "
+                "stops the handler",
+                handler.name,
+                one.__name__,
+            )
+
+
 def _why_idle(levels: list[str], settings: Settings) -> str | None:
     for level in levels:
         if _PLACEHOLDER.fullmatch(level):

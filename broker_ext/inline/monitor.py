@@ -29,6 +29,7 @@ _CONSEQUENCES: Final = {
     Action.RETRY: "the message and the exception's text move to the outbox (see `problems`)",
     Action.REJECT: "the message becomes a dead letter, with the exception's text",
     Action.WAIT: "the handler waits and repeats the call",
+    Action.EXPIRE: "the message has expired",
     Action.LEAVE: "the message is not retried after its ack() or reject()",
 }
 
@@ -85,14 +86,15 @@ class HandlerMonitor:
             self._failures.ended_the_process(self._client.client_id, self._last_failure)
             self._report_failing(is_new=True)
             return
-        level = logging.WARNING if action in {Action.REJECT, Action.WAIT} else logging.ERROR
+        is_unexpected = action in {Action.RETRY, Action.LEAVE}
+        level = logging.ERROR if is_unexpected else logging.WARNING
         self._failures.call_failed(
             self._client.client_id, topic, error, _CONSEQUENCES[action], level
         )
         sentence = f"The handler has raised {type(error).__name__} for a message to {topic!r}."
         if action is Action.WAIT:
             self._last_outage = sentence
-        elif action is not Action.REJECT:
+        elif is_unexpected:
             self._last_failure = sentence
             self._report_failing(is_new=True)
 
@@ -104,7 +106,7 @@ class HandlerMonitor:
         applies = {
             HandlerState.FULL: retries.is_full,
             HandlerState.WAITING: self._is_waiting,
-            HandlerState.HUNG: self._longest_call_s >= self._hang_s,
+            HandlerState.HUNG: self.longest_call_s >= self._hang_s,
             HandlerState.PAUSED: self._pause.pause_s > 0 and self._client.peer.has_backlog,
             HandlerState.REJECTING: self._is_rejecting,
             HandlerState.BEHIND: self._is_behind,
@@ -112,9 +114,8 @@ class HandlerMonitor:
             HandlerState.WORKING: True,
         }
         state = next(state for state in HandlerState if applies[state])
-        dead_letters = retries.exhausted + retries.rejected
         return HandlerStatus(
-            self._name, state, self._handled, dead_letters, retries.count, self._behind_s
+            self._name, state, self._handled, retries.dead_letters, retries.count, self._behind_s
         )
 
     @property
@@ -122,7 +123,8 @@ class HandlerMonitor:
         return any(worker.waited_s for worker in self._workers)
 
     @property
-    def _longest_call_s(self) -> float:
+    def longest_call_s(self) -> float:
+        """For how long the oldest running call has run."""
         now_s = self._clock.monotonic()
         began = (worker.began_s for worker in self._workers if worker.began_s is not None)
         return now_s - min(began, default=now_s)
@@ -192,7 +194,7 @@ class HandlerMonitor:
         )
 
     def _hanging_text(self) -> str | None:
-        if (running_s := self._longest_call_s) < self._hang_s:
+        if (running_s := self.longest_call_s) < self._hang_s:
             return None
         return (
             f"A call has not returned for {running_s // 60:,.0f} min. "
@@ -213,7 +215,7 @@ class HandlerMonitor:
             return None
         text = f"The handler is {self._behind_s // 60:,.0f} min behind."
         if self.status().state is HandlerState.BEHIND:  # else another problem has the cause
-            text += " If the delay grows, raise concurrency or use batches."
+            text += " If the delay grows, make the calls faster, or run more calls at a time."
         return text
 
     def _report_failing(self, *, is_new: bool) -> None:
@@ -231,7 +233,7 @@ class HandlerMonitor:
         elif retries.count:
             sentences.append(f"{waiting} a retry.")
         if retries.exhausted:
-            sentences.append(f"Dead letters since the start: {retries.exhausted:,}.")
+            sentences.append(f"Dead letters since the start: {retries.dead_letters:,}.")
         if retries.last_failed_id:
             command = f"outbox show {retries.last_failed_id}"
             sentences.append(f"`{command}` prints the text of the exception.")

@@ -123,6 +123,11 @@ class Retries:
         return self._live.messages
 
     @property
+    def dead_letters(self) -> int:
+        """How many messages have become dead letters since the opening."""
+        return self.exhausted + self.rejected
+
+    @property
     def is_full(self) -> bool:
         """Whether no new message may be handled, because it could not be added if it failed."""
         return self._live.messages >= RETRYING_MAX or self._live.bytes >= self._bytes_max
@@ -173,6 +178,8 @@ class Retries:
             self.rejected += 1
             if not entry.qos:  # the session counts the other messages
                 self._metrics.drop(DropReason.REJECTED)
+        elif failure is Failure.EXPIRED:
+            self._metrics.drop(DropReason.EXPIRED)
         elif self._attempts_max == 1:
             self._count_exhausted(body.offset)
         else:
@@ -186,7 +193,7 @@ class Retries:
     def _note_id(self, failure: Failure, message_id: int) -> None:
         if failure is Failure.REJECTED:
             self.last_rejected_id = message_id
-        elif failure:
+        elif failure is Failure.UNEXPECTED:
             self.last_failed_id = message_id
 
     def _count_exhausted(self, offset: int) -> None:
@@ -282,6 +289,8 @@ class Retries:
             self._metrics.drop(DropReason.REJECTED)
         elif outcome is State.DEAD:
             self._count_exhausted(offset)
+        elif outcome is State.EXPIRED:
+            self._metrics.drop(DropReason.EXPIRED)
         if isinstance(outcome, State) and outcome not in LIVE:
             self._live.remove(size)
             self._changed.set()

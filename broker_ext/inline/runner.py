@@ -14,7 +14,14 @@ from broker_ext.inline.decision import WAIT_S_MAX, Action, Decision, decide
 from broker_ext.inline.errors import MessagesLost
 from broker_ext.inline.failures import exception_text
 from broker_ext.inline.handlers import Handler
-from broker_ext.inline.message import InlineMessage, fail, is_retry, result_of, stored_as
+from broker_ext.inline.message import (
+    InlineMessage,
+    fail,
+    has_expired,
+    is_retry,
+    result_of,
+    stored_as,
+)
 from broker_ext.inline.mistakes import CHAIN
 from broker_ext.inline.monitor import HandlerMonitor
 from broker_ext.inline.pause import FailurePause
@@ -28,8 +35,15 @@ STOP_S: Final = 5.0
 """How long a stop waits for the running calls. Their messages are then delivered again later."""
 CANCEL_S: Final = 1.0
 """How long a stop waits for a cancelled function to clean up."""
+SLOW_S: Final = 1.0
+"""An outage often begins with a call that runs into a timeout. So a handler with ``wait_on`` has
+its QoS 0 messages stored as soon as a call takes this long."""
 
-_FAILURES: Final = {Action.REJECT: Failure.REJECTED, Action.RETRY: Failure.UNEXPECTED}
+_FAILURES: Final = {
+    Action.REJECT: Failure.REJECTED,
+    Action.RETRY: Failure.UNEXPECTED,
+    Action.EXPIRE: Failure.EXPIRED,
+}
 
 
 class HandlerRunner:
@@ -174,6 +188,7 @@ class HandlerRunner:
             error,
             is_retry=is_retry(message),
             is_settled=result_of(message) is not None,
+            has_expired=has_expired(message, self._clock.now_ms()),
             waited_s=worker.waited_s,
         )
 
@@ -185,7 +200,8 @@ class HandlerRunner:
         else:
             self._no_outage.set()
         is_held_up = waits or self._pause.pause_s > 0 or self._retries.is_full
-        self.client.peer.hold_up(is_held_up)
+        may_be_outage = bool(self._handler.wait_on) and self._monitor.longest_call_s >= SLOW_S
+        self.client.peer.hold_up(is_held_up or may_be_outage)
         if is_held_up:
             self.client.retry_share.forfeit()
             self._marks.unmark_ahead()

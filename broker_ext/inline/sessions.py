@@ -12,7 +12,7 @@ from broker_ext.delivery.window import PACKET_IDS
 from broker_ext.inline.client import InlineClient
 from broker_ext.inline.failures import Failures
 from broker_ext.inline.handlers import Handler
-from broker_ext.inline.mistakes import Feedback, warn_of_idle_filters
+from broker_ext.inline.mistakes import Feedback, warn_of_idle_filters, warn_of_idle_rejects
 from broker_ext.inline.runner import HandlerRunner
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.inline.unopened import UnopenedSubscriptions
@@ -92,6 +92,7 @@ class InlineSessions:
         if not self.registry.is_home(INLINE):
             return
         warn_of_idle_filters(handler, settings)
+        warn_of_idle_rejects(handler)
         max_inflight = max(settings.max_inflight, 2 * handler.concurrency)
         client = InlineClient(self, handler.name, filters, max_inflight, handler)
         client.begin(insists=self._runs_handlers)

@@ -14,7 +14,7 @@ const SHOWN = 6;
 const PROBLEMS = {
   follower_gap: { label: "follower gap", one: "could not resume from its position", many: "could not resume from their positions", tone: "loss" },
   handler_gap: { label: "handler gap", one: "may have missed messages", many: "may have missed messages", tone: "loss" },
-  handler_fails: { label: "handler fails", one: "fails to handle messages", many: "fail to handle messages" },
+  handler_fails: { label: "handler fails", one: "has failed to handle messages", many: "have failed to handle messages" },
   handler_hangs: { label: "handler hangs", one: "hangs in a call", many: "hang in a call" },
   handler_waits: { label: "handler waits", one: "waits for the end of an outage", many: "wait for the end of an outage" },
   handler_rejects: { label: "handler rejects", one: "rejects most messages", many: "reject most messages" },

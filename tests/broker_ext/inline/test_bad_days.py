@@ -101,6 +101,36 @@ async def test_qos0_is_stored_during_an_outage(durable_broker, readings, monkeyp
     assert sorted(readings.stored) == list(range(60))
 
 
+@pytest.mark.parametrize(("wait_on", "stored"), [(ConnectionError, [0, 1, 2]), ((), [0])])
+async def test_a_slow_call_stores_qos0_only_with_wait_on(broker, readings, wait_on, stored):
+    async def connect(message):
+        readings.calls.append(message)
+        await asyncio.Event().wait()
+
+    await add(broker, connect, wait_on=wait_on)
+    await idle(broker)
+    await publish(broker, 0)
+    await until(lambda: readings.calls)
+    await look(broker, after_ms=1500)
+    await publish(broker, 1, 2, qos=0)
+    await broker.restart()
+    await add(broker, readings.store)
+    await idle(broker)
+    assert readings.stored == stored
+
+
+async def test_a_handler_stops_waiting_with_an_expired_message(broker, readings):
+    readings.is_down = True
+    await add(broker, readings.store, wait_on=ConnectionError, retry=[])
+    broker.core.router.publish(b"s/1", b"1", 1, expires_ms=broker.clock.now_ms() + 4000)
+    await until(lambda: readings.calls)
+    await idle(broker, after_ms=5000)
+    readings.is_down = False
+    await idle(broker, after_ms=HOUR_MS)
+    assert (readings.stored, (await queue(broker)).expired) == ([], 1)
+    assert (broker.core.metrics.dropped_expired, problems(broker)) == (1, {})
+
+
 async def test_qos0_is_no_longer_stored_after_an_outage(broker, readings):
     readings.is_down = True
     await add(broker, readings.store, wait_on=ConnectionError)

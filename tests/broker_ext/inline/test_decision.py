@@ -36,6 +36,7 @@ def group(*errors):
         (DECLARED, ConnectionError(), {"waited_s": 0.2}, 0, Action.WAIT, 0.4),
         (DECLARED, ConnectionError(), {"waited_s": 0.8, "is_retry": True}, 0, Action.WAIT, 1),
         (DECLARED, ConnectionError(), {"is_settled": True}, 0, Action.LEAVE, 0.05),
+        (DECLARED, ConnectionError(), {"has_expired": True}, 0, Action.EXPIRE, 0),
         ({"reject_on": Exception, "wait_on": OSError}, OSError(), {}, 0, Action.WAIT, 0.05),
         (DECLARED, group(KeyError(), group(ConnectionError())), {}, 0, Action.WAIT, 0.05),
         (DECLARED, group(KeyError(), ValueError()), {}, 0, Action.REJECT, 0),

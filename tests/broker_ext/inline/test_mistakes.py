@@ -66,6 +66,13 @@ async def test_a_handler_may_receive_what_it_derives(app, caplog):
     assert (len(derived), "feed" in caplog.text) == (60, False)
 
 
+async def test_wait_on_must_not_hide_reject_on(app, caplog):
+    app.handler("narrow", "s/#", reject_on=Exception, wait_on=OSError)(print)
+    app.handler("wide", "s/#", reject_on=ValueError, wait_on=Exception)(print)
+    assert "'wide' never rejects on ValueError" in caplog.text
+    assert "narrow" not in caplog.text
+
+
 async def test_a_test_logs_the_text_of_an_exception(app, caplog):
     app.handler("app", "s/#")(lambda message: float(message.payload))
     await app.publish("s/1", "2,5")
