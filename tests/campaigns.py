@@ -19,6 +19,11 @@ def runs_whole_project(config):
     return config.args_source == config.ArgsSource.TESTPATHS
 
 
+def thorough_tests_are_campaigns(config):
+    """They are, except in the usual run of named folders. So ``-m campaign FOLDER`` finds them."""
+    return runs_whole_project(config) or config.option.markexpr != LEFT_OUT
+
+
 def pytest_ignore_collect(collection_path, config):
     """Do not import a module whose tests are all left out. It may need the extra `campaigns`."""
     if config.option.markexpr != LEFT_OUT or not collection_path.match("test_*.py"):
@@ -29,7 +34,7 @@ def pytest_ignore_collect(collection_path, config):
         return re.search(rf"^pytestmark = (\[[^\]]*)?pytest\.mark\.{marker}\b", text, re.MULTILINE)
 
     is_thorough = module_has("thorough") and "mark.main_path" not in text
-    if module_has("campaign") or (is_thorough and runs_whole_project(config)):
+    if module_has("campaign") or (is_thorough and thorough_tests_are_campaigns(config)):
         return True
     return None
 
@@ -66,6 +71,6 @@ def pytest_collection_modifyitems(config, items):
         if (
             item.get_closest_marker("nightly")
             or "chromium" in item.fixturenames
-            or (is_thorough and runs_whole_project(config))
+            or (is_thorough and thorough_tests_are_campaigns(config))
         ):
             item.add_marker(pytest.mark.campaign)
