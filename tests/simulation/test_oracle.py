@@ -50,6 +50,7 @@ MESSAGES = {
     "new2": ("state", 4 | RETAIN),
     "job": ("g/1", 2),
     "job2": ("g/1", 4),
+    "task2": ("g/1", 4),
     **dict.fromkeys(("will1", "will2"), ("t/will", 2)),
 }
 
@@ -246,6 +247,10 @@ BROKEN = {
         "send a; arrive a; connect sub; deliver a",
         "send a; arrive a; send b; arrive b; connect sub; deliver b dup; deliver a dup",
         f"subscribe {GROUP}; send job; arrive job; connect sub; deliver job",
+        (
+            f"subscribe {GROUP}; send job2; arrive job2; send task2; arrive task2; connect sub; "
+            "deliver task2 dup; deliver job2 dup"
+        ),
     ],
     "id-in-use": ["send q2; arrive q2 id=9; answer q2 id=9; send a; connect sub; deliver a id=9"],
     "beyond-window": ["send a; arrive a id=9; send b; deliver b id=9"],
