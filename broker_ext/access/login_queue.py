@@ -49,11 +49,13 @@ class PendingLogin(NamedTuple):
 
     is_awaited: returns whether the client still needs an answer.
     report_queue: tells the client's broker how many logins are queued.
+    has_hung_up: returns whether the client has left, and only its messages await the answer.
     """
 
     client_id: bytes
     is_awaited: Callable[[], bool]
     report_queue: Callable[[int], None]
+    has_hung_up: Callable[[], bool] = lambda: False
 
 
 class _CallLimit:
@@ -87,6 +89,7 @@ class LoginQueue:
 
     The newest client goes first, because the oldest client is about to give up. Logins with the
     same client id keep their order, or a stale connection would take over from its successor.
+    Clients that have published and left also keep their order, or an old value would arrive last.
 
     calls_max: the limit on concurrent calls while the check is not overloaded.
     """
@@ -132,12 +135,19 @@ class LoginQueue:
 
     def _begin_calls(self, limit: float, now_s: float) -> None:
         while self._waiting and len(self._running) + 1 <= limit:
-            logins = next(reversed(self._waiting.values()))
-            turn, login = next(iter(logins.items()))
+            turn, login = self._next()
             may_begin = not turn.cancelled() and login.is_awaited()
             if may_begin:
                 self._running[turn] = self._last_call_s = now_s
             self._remove(turn, login, may_begin=may_begin)
+
+    def _next(self) -> tuple[_Turn, PendingLogin]:
+        newest = next(reversed(self._waiting.values()))
+        if all(login.has_hung_up() for login in newest.values()):
+            for logins in self._waiting.values():
+                if all(login.has_hung_up() for login in logins.values()):
+                    return next(iter(logins.items()))
+        return next(iter(newest.items()))
 
     def _remove(self, turn: _Turn, login: PendingLogin, *, may_begin: bool) -> None:
         logins = self._waiting[login.client_id]

@@ -92,7 +92,10 @@ class AmqttHooks:
         view = self.view
         view.password_bytes = connect.password
         view.pending_login = PendingLogin(
-            connect.client_id, partial(self._is_awaited, connect), self._report_queue
+            connect.client_id,
+            partial(self._is_awaited, connect),
+            self._report_queue,
+            self._has_hung_up,
         )
         try:
             user = await self._logins.authenticate(view)
@@ -183,6 +186,9 @@ class AmqttHooks:
             return False
         is_limited = connection.connection_set.failures.are_too_many(connection.address, connect)
         return not is_limited or self.remembers(connect)
+
+    def _has_hung_up(self) -> bool:
+        return self._connection is not None and self._connection.has_hung_up
 
     def _report_queue(self, length: int) -> None:
         """Tell ``problems`` how many logins wait for a slow check."""

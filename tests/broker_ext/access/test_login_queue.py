@@ -128,3 +128,20 @@ def test_the_newest_client_goes_first_and_one_client_id_keeps_its_order(run):
     fleet = Fleet(0.5, calls_max=1)
     run(fleet.attempts((b"a", 10), (b"b", 11), (b"c", 12), (b"b", 13), (b"leaves", 0.1)))
     assert fleet.asked == [(b"a", 10), (b"b", 11), (b"b", 13), (b"c", 12)]
+
+
+def test_clients_that_have_published_and_left_keep_their_order(run):
+    queue, asked = LoginQueue(1), []
+
+    async def log_in(name):
+        async def check():
+            asked.append(name)
+            await asyncio.sleep(0.1)
+
+        await queue.ask(PendingLogin(name, lambda: True, print, name.isdigit), check)
+
+    async def scenario():
+        await asyncio.gather(*map(log_in, (b"0", b"1", b"2", b"3", b"waits")))
+
+    run(scenario())
+    assert asked == [b"0", b"waits", b"1", b"2", b"3"]
