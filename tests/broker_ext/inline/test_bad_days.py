@@ -119,8 +119,8 @@ async def test_a_slow_call_stores_qos0_only_with_wait_on(broker, readings, wait_
     assert readings.stored == stored
 
 
-async def test_a_handler_stops_waiting_with_an_expired_message(broker, readings):
-    readings.is_down = True
+async def test_a_handler_stops_waiting_with_an_expired_message(durable_broker, readings):
+    broker, readings.is_down = durable_broker, True
     await add(broker, readings.store, wait_on=ConnectionError, retry=[])
     broker.core.router.publish(b"s/1", b"1", 1, expires_ms=broker.clock.now_ms() + 4000)
     await until(lambda: readings.calls)

@@ -160,7 +160,9 @@ class OutboxModel:
             due_ms=max(op.now_ms, op.not_before_ms),
         )
         self._put(self._of().messages, message.id, Kept(message, op.key, op.supersede_key))
-        if op.failure:
+        if op.failure is Failure.EXPIRED:
+            self._end(message, State.EXPIRED, op.now_ms, failure=op.failure)
+        elif op.failure:
             self._fail(message, op.now_ms, message.due_ms, op.failure, op.said)
         return Enqueued(message.id, is_new=True, superseded=superseded)
 
