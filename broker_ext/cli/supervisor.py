@@ -104,7 +104,7 @@ class Supervisor:
             # Validate the last shard, which has the longest name and the highest port.
             shard_config(config, shards.count - 1)
             check_layout(self._data, shards.count, is_replica=self._is_replica)
-            review_options(self._settings)
+            review_options(self._settings, config["listeners"])
         except (StoreError, ValueError) as error:
             raise _cannot_start(error) from error
 
@@ -122,7 +122,7 @@ class Supervisor:
         with ExitStack() as held:
             try:
                 manifest = self._claim(held)
-                remember_protections(self._settings)
+                remember_protections(self._settings, self._config["listeners"])
                 ports = SharedPorts.bind(self._listeners, self._count, held)
                 servers = [] if self._is_replica else [self._prepare_nats(held)]
             except (StoreError, OSError) as error:

@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from broker_ext.config.review import OptionReview
+from broker_ext.config.review import ListenerOptions, OptionReview
 from broker_ext.config.settings import Settings
 from storage.disk.ownership import open_own, open_regular
 from storage.system.files import write_file
@@ -33,11 +33,11 @@ log = logging.getLogger("amqtt_durable")
 RECORD: Final = "protections.json"
 
 
-def review_options(settings: Settings) -> None:
+def review_options(settings: Settings, listeners: ListenerOptions) -> None:
     """Warn about doubtful values. Raises ValueError if a protecting option has become empty."""
     if _is_shard(settings):
         return
-    review, data = OptionReview(settings), Path(settings.data).expanduser()
+    review, data = OptionReview(settings, listeners), Path(settings.data).expanduser()
     earlier = _read(data) if review.empty or review.exempting else set()
     if emptied := [path for path in review.empty if _was_on(path, earlier)]:
         verb = "is" if len(emptied) == 1 else "are"
@@ -57,10 +57,10 @@ def review_options(settings: Settings) -> None:
         log.warning("%s", warning)
 
 
-def remember_protections(settings: Settings) -> None:
+def remember_protections(settings: Settings, listeners: ListenerOptions) -> None:
     """Record the protections that are on. Call this before the first client is accepted."""
     if not _is_shard(settings):
-        _write(Path(settings.data).expanduser(), OptionReview(settings).protecting)
+        _write(Path(settings.data).expanduser(), OptionReview(settings, listeners).protecting)
 
 
 def copy_protections(source: Path, target: Path) -> None:

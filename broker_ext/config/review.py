@@ -7,9 +7,10 @@ such as ``sinks.cloud.tls``.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from broker_ext.config import environment
 from broker_ext.config.access import JwtOptions, ListenerAccess
@@ -20,6 +21,15 @@ from broker_ext.config.settings import AdminSettings, Settings
 from broker_ext.config.sinks import SINK_TYPES, TlsSettings
 from broker_ext.config.validation import Unit, unquoted
 
+ListenerOptions: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""amqtt's options of each listener, by name. Inherited values may be filled in or missing."""
+
+_CA_OPTIONS: Final = ("cafile", "capath", "cadata")
+_LISTENER_MARKS: Final = {
+    "ssl": ProtectingOption(),
+    **dict.fromkeys(_CA_OPTIONS, ProtectingOption(alternatives=_CA_OPTIONS)),
+}
+_CREDENTIAL_HEADER: Final = re.compile("authorization|key|secret|token", re.IGNORECASE)
 _EXPIRE_AFTER: Final = DeletingLimit(Unit.SECONDS, 59)
 """Messages are often meant to expire after a minute or a few minutes."""
 _SUBSECTIONS: Final = {"access", "listeners", "jwt", "tls"}
@@ -50,14 +60,14 @@ class OptionReview:
     warnings: one sentence for each doubtful value.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, listeners: ListenerOptions) -> None:
         self.protecting: set[str] = set()
         self.empty: list[str] = []
         self.exempting: list[str] = []
         self.warnings: list[str] = []
         written = settings.written or {}
         self._unset = written.get(environment.UNSET, ())
-        for section in _sections(written):
+        for section in (*_sections(written, self._unset), *_listener_sections(listeners)):
             for name, mark in section.marks.items():
                 if isinstance(mark, ProtectingOption):
                     self._review_protection(section, name, mark)
@@ -69,8 +79,12 @@ class OptionReview:
     ) -> None:
         path, value = section.prefix + name, section.values.get(name)
         is_inherited = not _is_empty(name, section.inherited.get(name))
-        if name not in section.values and (is_inherited or path not in self._unset):
-            return
+        if name not in section.values:
+            if path not in self._unset:
+                return
+            if is_inherited:
+                self._review_fallback(path, unquoted(section.inherited[name]), mark)
+                return
         in_force = {**section.inherited, **section.values}
         if not _is_empty(name, value):
             if mark.is_remembered and unquoted(value) is not mark.off:
@@ -85,6 +99,16 @@ class OptionReview:
                 f"{path} is empty, so it protects nothing: give the option a value, or remove its "
                 "line if you do not need this protection"
             )
+
+    def _review_fallback(self, path: str, inherited: object, mark: ProtectingOption) -> None:
+        """Review a listener's option that inherits a value because its variable is unset."""
+        if isinstance(inherited, bool) and inherited is not mark.off:
+            return  # the listener's own value cannot have been stricter
+        self.empty.append(path)
+        self.warnings.append(
+            f"{path} is empty, so the listener inherits a value that may allow more: give the "
+            "option a value, or remove its line"
+        )
 
     def _review_limit(self, path: str, value: object, mark: DeletingLimit) -> None:
         number = unquoted(value)
@@ -104,10 +128,10 @@ class OptionReview:
 def _is_empty(name: str, value: object) -> bool:
     if value is False or (value == {} and name in _SUBSECTIONS):
         return False
-    return not value
+    return not (value.strip() if isinstance(value, str) else value)
 
 
-def _sections(written: Mapping[str, Any]) -> Iterator[_WrittenSection]:
+def _sections(written: Mapping[str, Any], unset: Sequence[str]) -> Iterator[_WrittenSection]:
     """Yield each section that has marked options."""
     yield _WrittenSection("", _marks(Settings), written)
     yield _WrittenSection("admin.", _marks(AdminSettings), _within(written, "admin"))
@@ -115,6 +139,7 @@ def _sections(written: Mapping[str, Any]) -> Iterator[_WrittenSection]:
     yield from _access_sections(_within(written, "access"))
     for name, sink in _within(written, "sinks").items():
         yield from _with_tls(f"sinks.{name}.", SINK_TYPES[str(sink["type"])], sink)
+        yield from _header_sections(f"sinks.{name}.", sink, unset)
     for name, bridge in _within(written, "bridges").items():
         yield from _with_tls(f"bridges.{name}.", BridgeOptions, bridge)
     for name, rule in _within(written, "filters").items():
@@ -131,6 +156,39 @@ def _access_sections(access: Mapping[str, Any]) -> Iterator[_WrittenSection]:
         yield section
         jwt = _within(section.values, "jwt")
         yield _WrittenSection(f"{section.prefix}jwt.", _marks(JwtOptions), jwt)
+
+
+def _listener_sections(listeners: ListenerOptions) -> Iterator[_WrittenSection]:
+    """Yield amqtt's listeners, without the values that amqtt may have filled in.
+
+    An inherited ``ssl`` stays, so that the record names every listener that has TLS.
+    """
+    for name, listener in listeners.items():
+        inherited = {} if name == "default" else listeners["default"]
+        values = {
+            option: listener[option]
+            for option in _CA_OPTIONS
+            if listener.get(option) not in (None, inherited.get(option))
+        }
+        if (ssl := listener.get("ssl", inherited.get("ssl", False))) is not False:
+            values["ssl"] = ssl
+        inherited_cas = {option: inherited.get(option) for option in _CA_OPTIONS}
+        yield _WrittenSection(f"listeners.{name}.", _LISTENER_MARKS, values, inherited_cas)
+
+
+def _header_sections(
+    sink_prefix: str, sink: Mapping[str, Any], unset: Sequence[str]
+) -> Iterator[_WrittenSection]:
+    """Yield a webhook's headers. A header from a file, or named like a credential, protects."""
+    for option in ("header_files", "headers"):
+        prefix, values = f"{sink_prefix}{option}.", _within(sink, option)
+        left_out = [path.removeprefix(prefix) for path in unset if path.startswith(prefix)]
+        marks = {
+            name: ProtectingOption()
+            for name in (*values, *left_out)
+            if option == "header_files" or _CREDENTIAL_HEADER.search(name)
+        }
+        yield _WrittenSection(prefix, marks, values)
 
 
 def _with_tls(prefix: str, declared: type, values: Mapping[str, Any]) -> Iterator[_WrittenSection]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import Field, dataclass, field, fields, replace
+from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from broker_ext.config import environment
@@ -122,9 +123,15 @@ def _admin_settings(given: dict[str, Any] | bool | None) -> AdminSettings | None
     if given is None or isinstance(given, bool):
         return AdminSettings() if given else None
     try:
-        return AdminSettings(**read_values(option_types(AdminSettings), given))
+        admin = AdminSettings(**read_values(option_types(AdminSettings), given))
     except ValueError as error:
         raise ValueError(f"admin: {error}") from None
+    return replace(admin, token_file="") if _names_nothing(admin.token_file) else admin
+
+
+def _names_nothing(path: str) -> bool:
+    """Whether a path is empty or white space. What was once created under such a name is kept."""
+    return not path or (path.isspace() and not Path(path).exists())
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,7 +482,10 @@ class Settings:
 
     # Dashboard and admin API
     admin: AdminSection | None = _option(
-        None, "Dashboard, admin API, metrics and health checks, over HTTP.", read=_admin_settings
+        None,
+        "Dashboard, admin API, metrics and health checks, over HTTP. The default is `on` with "
+        "`serve`, and `off` otherwise.",
+        read=_admin_settings,
     )
 
     # The file itself
@@ -588,7 +598,7 @@ def _read_settings(given: object) -> Settings:
         raise ValueError(ONLY_SINGLE_BROKER)
     if options.get("expand_env") and given["expand_env"] is not True:  # nothing was expanded
         raise ValueError("expand_env must be true or false, without quotes")
-    if not options.get("data", "."):
+    if _names_nothing(options.get("data", ".")):
         raise ValueError("data is empty; it must name a directory")
     has_keys = options.get("seal_key_file") or options.get("seal_key_env")
     if options.get("seal_topics") and not has_keys:

@@ -92,9 +92,14 @@ def read_config(
     _Checker(file, is_expanded=True).check(root, "", checks_numbers=True)
     expanded: dict[str, Any] = reader.construct_document(root)
     our_options(expanded)[environment.OPTION] = False
-    if unset := list(_left_out(our_options(loaded), our_options(expanded))):
+    if unset := list(_left_out(_reviewed(loaded), _reviewed(expanded))):
         our_options(expanded)[environment.UNSET] = unset
     return expanded
+
+
+def _reviewed(config: dict[str, Any]) -> dict[str, Any]:
+    """Return the parts of a configuration that ``broker_ext.config.review`` examines."""
+    return our_options(config) | {"listeners": config.get("listeners")}
 
 
 def _left_out(written: dict[str, Any], expanded: dict[str, Any]) -> Iterator[str]:

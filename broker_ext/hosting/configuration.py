@@ -170,13 +170,18 @@ def _listeners(config: Mapping[str, Any], bind: BindAddress | None) -> dict[str,
     if bind is not None:
         default["bind"] = str(bind)
     inherited = default.get("bind", DEFAULT_BIND)  # amqtt's own default is every interface
-    for listener in listeners.values():
+    for name, listener in listeners.items():
+        has_own_bind = "bind" in listener
         if "type" in default:
             listener.setdefault("type", default["type"])  # amqtt inherits from `default`, too
         if listener.get("type") != "external":
             listener.setdefault("bind", inherited)
         if listener.get("bind") is not None:
-            listener["bind"] = parse_bind(str(listener["bind"])).for_amqtt()
+            try:
+                listener["bind"] = parse_bind(str(listener["bind"])).for_amqtt()
+            except ValueError as error:
+                source = name if has_own_bind else "default"
+                raise ValueError(f"listener {source!r}: bind: {error}") from None
     return listeners
 
 

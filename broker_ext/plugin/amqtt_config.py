@@ -42,6 +42,11 @@ def has_address(amqtt_broker: Any) -> dict[str, bool]:
     return {name: one.bind is not None for name, one in amqtt_broker.listeners_config.items()}
 
 
+def listener_options(amqtt_broker: Any) -> dict[str, dict[str, Any]]:
+    """Return the options that are in force on each listener, by listener name."""
+    return {name: vars(one) for name, one in amqtt_broker.listeners_config.items()}
+
+
 def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]]) -> None:
     """Restore the values that each listener's section in the configuration file sets explicitly.
 

@@ -54,6 +54,7 @@ from broker_ext.plugin.amqtt_config import (
     has_address,
     honour_listeners,
     inherited_transports,
+    listener_options,
     ports,
     unused_certificates,
 )
@@ -406,7 +407,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
 
     def _load(self) -> tuple[Plugins, AccessControl]:
         """Check the configuration, and read the files of access control."""
-        review_options(self.config)
+        review_options(self.config, listener_options(self._amqtt_broker))
         check_amqtt(self._amqtt_broker)
         check_overrides(self._amqtt_broker)
         plugins = Plugins(self._amqtt_broker, has_shards=self.config.shards is not None)
@@ -505,11 +506,12 @@ class DurableSessionPlugin(BasePlugin[Any]):
             if self._member is not None:
                 refuse_messages(self._amqtt_broker, starting)  # until this node is the owner
                 self._member.attach(starting)
-                remember_protections(config)  # a standby may never get past ``start``
+                # a standby may never get past ``start``
+                remember_protections(config, listener_options(self._amqtt_broker))
                 self._answer_operators(starting, access)  # a standby also serves the admin API
             await starting.start()
             broker = starting
-            remember_protections(config)
+            remember_protections(config, listener_options(self._amqtt_broker))
             if self._member is not None:
                 await self._reload_files(access)  # the files may have changed during standby
             self._take_over(broker, access)

@@ -8,6 +8,8 @@ import yaml
 from amqtt.errors import BrokerError
 
 from broker_ext import DurableBroker
+from broker_ext.config.settings import read_settings
+from tests.broker_ext.access.deployment import Authority, write
 from tests.support.amqtt_broker import DURABLE, running
 from tests.support.processes import run, serving
 
@@ -81,6 +83,53 @@ async def test_health_and_the_log_name_a_blank_bind(caplog):
         health = await asyncio.to_thread(run, "health", "--data", "data")
     assert "no port is open: the bind of 'default' is blank" in health.out
     assert "listener 'default' has a blank bind" in caplog.text
+
+
+TLS_FROM_A_VARIABLE = """
+listeners:
+  default:
+    bind: 127.0.0.1:0
+    ssl: ${TLS:-}
+    certfile: server.crt
+    keyfile: server.key
+plugins:
+  broker_ext.DurableSessionPlugin: {expand_env: true}
+"""
+
+
+async def test_a_listener_loses_tls_only_on_purpose(monkeypatch, caplog):
+    async def start(tls, text=TLS_FROM_A_VARIABLE):
+        monkeypatch.setenv("TLS", tls)
+        write("broker.yaml", text)
+        async with DurableBroker("data", config="broker.yaml"):
+            pass
+
+    Authority("ca").issue("server")
+    await start("true")
+    with pytest.raises(BrokerError, match=r"listeners\.default\.ssl is empty, but"):
+        await start("")
+    with pytest.raises(BrokerError, match="ssl"):
+        await start("", TLS_FROM_A_VARIABLE.replace("${TLS:-}", ""))
+    await start("false")
+    await start("")
+    assert "listeners.default.ssl is empty, so" in caplog.text
+
+
+@pytest.mark.linux("a file name that is a space")
+def test_a_path_of_white_space_is_empty_unless_it_exists():
+    admin = {"admin": {"token_file": " "}}
+    assert read_settings(admin).admin.token_file == ""
+    with pytest.raises(ValueError, match="data is empty"):
+        read_settings({"data": " "})
+    Path(" ").touch()
+    assert read_settings(admin).admin.token_file.isspace()
+    assert read_settings({"data": " "}).data == " "
+
+
+@pytest.mark.parametrize("name", ["default", "devices"])
+def test_an_invalid_bind_names_its_listener(name):
+    with pytest.raises(ValueError, match=f"listener '{name}': bind: an empty address"):
+        DurableBroker("data", listeners={"other": {}, name: {"bind": ""}})
 
 
 async def test_a_start_warns_of_a_short_session_expiry(caplog):

@@ -203,7 +203,7 @@ def outcome(path, name, value):
         settings = read_settings(options)
     except ValueError:
         return "refused"
-    if warnings := OptionReview(settings).warnings:
+    if warnings := OptionReview(settings, {}).warnings:
         assert [one.split()[0] for one in warnings] == [".".join([*path, name])]
         return "warned"
     return "accepted"

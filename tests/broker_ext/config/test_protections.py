@@ -11,6 +11,10 @@ from broker_ext.config.yaml_file import our_options, read_config
 
 SINK = "sinks: {s: {type: bridge, filters: [a], host: h, tls: %s}}"
 LISTENER = "access: {acl_file: acl, listeners: {default: {%s}}}"
+HOOK = "sinks:\n   s:\n    type: webhook\n    filters: [a]\n    url: http://h\n    %s:\n     %s"
+OVERRIDE = "access:\n   password_file: users\n   %s\n   listeners:\n    a:\n     %s"
+SECOND_PORT = "\nlisteners:\n default: {%s}\n a:\n  %s"
+UNSET = "${UNSET:-}"
 
 
 @pytest.fixture
@@ -22,9 +26,10 @@ def start(tmp_path):
         file.write_text(
             f"plugins:\n broker_ext.DurableSessionPlugin:\n  expand_env: true\n  {options}"
         )
-        settings = read_settings(our_options(read_config(file)) | {"data": tmp_path})
-        review_options(settings)
-        remember_protections(settings)
+        config = read_config(file)
+        settings = read_settings(our_options(config) | {"data": tmp_path})
+        review_options(settings, config.get("listeners", {}))
+        remember_protections(settings, config.get("listeners", {}))
 
     return start
 
@@ -39,6 +44,25 @@ def start(tmp_path):
         ("access: %s", "{acl_file: acl}", "", "access"),
         ("access: {listeners: %s}", "{a: {require_certificate: true}}", "", "access.listeners"),
         ("access: {listeners: {a: {acl_file: %s}}}", "acl", "''", "access.listeners.a.acl_file"),
+        ("admin: {token_file: %s}", "token", "' '", "admin.token_file"),
+        (
+            OVERRIDE % ("acl_file: wide", "acl_file: %s"),
+            "acl",
+            UNSET,
+            "access.listeners.a.acl_file",
+        ),
+        (OVERRIDE % ("", "password_file: %s"), "few", UNSET, "access.listeners.a.password_file"),
+        (
+            OVERRIDE % ("allow_anonymous: true", "allow_anonymous: %s"),
+            "false",
+            UNSET,
+            "access.listeners.a.allow_anonymous",
+        ),
+        (SECOND_PORT % ("", "ssl: %s"), "true", UNSET, "listeners.a.ssl"),
+        (SECOND_PORT % ("", "ssl: %s"), "true", "", "listeners.a.ssl"),
+        (SECOND_PORT % ("cafile: wide", "cafile: %s"), "ca", UNSET, "listeners.a.cafile"),
+        (HOOK % ("header_files", "Login: %s"), "file", UNSET, "sinks.s.header_files.Login"),
+        (HOOK % ("headers", "X-Api-Key: %s"), "k", UNSET, "sinks.s.headers.X-Api-Key"),
         (SINK, "true", "", "sinks.s.tls"),
         (SINK, "{}", "", "sinks.s.tls"),
         (SINK % "{ca_file: %s}", "ca", "''", "sinks.s.tls.ca_file"),
@@ -66,6 +90,13 @@ def test_an_empty_value_is_refused_only_after_a_run_with_a_value(
         (SINK % "{ca_file: ca, ca_path: ''}", SINK % "{ca_file: '', ca_path: cas}"),
         (LISTENER % "", LISTENER % "acl_file: ''"),
         ("seal_key_file: keys", "seal_key_file: ''\n  seal_key_env: KEYS"),
+        (SECOND_PORT % ("", "ssl: true"), SECOND_PORT % ("", "ssl: false")),
+        (SECOND_PORT % ("", "ssl: true"), SECOND_PORT % ("ssl: true", f"ssl: {UNSET}")),
+        (
+            OVERRIDE % ("", "allow_anonymous: false"),
+            OVERRIDE % ("allow_anonymous: false", f"allow_anonymous: {UNSET}"),
+        ),
+        (HOOK % ("headers", "Site: a"), HOOK % ("headers", f"Site: {UNSET}")),
         ("max_age: 7s", "max_age: 86400"),
         ("max_bytes: 0.01KB", "max_bytes: 0"),
     ],
