@@ -46,7 +46,7 @@ def test_the_image_is_built_from_every_file_that_the_wheel_includes():
     containerfile = (ROOT / "interop" / "deploy" / "Containerfile").read_text("utf-8")
     copied = " ".join(re.findall(r"^COPY (.*) \S+$", containerfile, re.MULTILINE)).split()
     assert {*wheel["packages"], *wheel["force-include"]} <= set(copied)
-    assert project["tool"]["hatch"]["metadata"]["hooks"]["custom"]["path"] in copied
+    assert project["tool"]["hatch"]["metadata"]["hooks"]["custom"]["path"].startswith(tuple(copied))
 
 
 def description_of(folder):
@@ -71,7 +71,7 @@ def description_of(folder):
 def test_the_description_for_pypi_has_no_relative_link(tmp_path, monkeypatch, repository, expected):
     monkeypatch.setenv("REPOSITORY_URL", repository)
     monkeypatch.setenv("REPOSITORY_COMMIT", "1f")
-    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copytree(ROOT / "interop" / "deploy", tmp_path / "interop" / "deploy")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     kept = "[site](https://example.org/) `calls[0](x)`\n```python\ncalls[0](x)\n```\n"
     relative = "[`TLS`](docs/tls.md#keys), [top](#top), ![page](page.png)"
