@@ -23,7 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import islice, takewhile
 from typing import Final
 
-from broker_ext.delivery.ledger import ROW_MAX, InFlightMessage
+from broker_ext.delivery.ledger import InFlightMessage
 from broker_ext.history.record import Record
 from storage.api.errors import StoreUnavailable
 from storage.api.outbox import Failure, Message
@@ -31,7 +31,10 @@ from storage.commit.committer import Committer
 
 CRASHES_MAX: Final = 3
 GROUP_S: Final = 0.05
-"""If a group of marked messages is handled within this time, the next group is twice as large."""
+"""If a group of marked messages is handled within this time, the next group is four times as
+large."""
+GROUP_MAX: Final = 64
+"""After a second crash, each message of the group costs a commit."""
 ALONE_S: Final = 30.0
 """How long a suspect waits for other suspects, whose calls may hang."""
 
@@ -78,15 +81,18 @@ class CrashMarks:
         suspected = is_suspect(stored) and not is_marked_here
         is_alone = suspected and await self._wait_until_alone()
         try:
-            if isinstance(stored, InFlightMessage):
-                await (self._mark_suspect(stored) if suspected else self._mark_group(stored))
+            if suspected:
+                await self._mark_suspect(stored)
+            elif isinstance(stored, InFlightMessage):
+                await self._mark_group(stored)
             yield
         finally:
             if isinstance(stored, InFlightMessage):
                 _set_marks(stored, 0)
+            if suspected:
+                self._committer.request_commit()
             if is_alone:
-                # The next suspect may end the process, so this call's end has to be stored first.
-                self._committer.after(self._suspects.release)
+                self._suspects.release()
 
     def unmark_ahead(self) -> None:
         """Remove the marks of calls that will not begin soon, at a pause or a stop."""
@@ -99,16 +105,17 @@ class CrashMarks:
                 return await self._suspects.acquire()
         return False
 
-    async def _mark_suspect(self, delivery: InFlightMessage) -> None:
-        _set_marks(delivery, delivery.attempts + 1)
-        await self._commit()
+    async def _mark_suspect(self, stored: InFlightMessage | Message) -> None:
+        if isinstance(stored, InFlightMessage):
+            _set_marks(stored, stored.attempts + 1)
+        await self._commit()  # also stores the end of the previous suspect's call
 
     async def _mark_group(self, first: InFlightMessage) -> None:
         clock = self._committer.clock
         async with self._marking:
             if first not in self._ahead:
                 is_fast = clock.monotonic() - self._marked_s < GROUP_S
-                self._group = min(2 * self._group, ROW_MAX) if is_fast else 1
+                self._group = min(4 * self._group, GROUP_MAX) if is_fast else 1
                 for delivery in (first, *_unmarked_after(first, self._group - 1)):
                     _set_marks(delivery, 1)
                     self._ahead.add(delivery)

@@ -174,7 +174,7 @@ class InlinePeer(LocalPeer):
 
     def hold_up(self, is_held_up: bool) -> None:
         """Say whether the program takes hardly any messages, so that QoS 0 has to wait on disk."""
-        if self.session is not None and is_held_up != self.is_held_up:
+        if self.session is not None and (is_held_up or self.is_held_up):
             self.is_held_up = is_held_up
             assert isinstance(self.session.subscriber, DatedSubscriber)
             self.session.subscriber.hold_up(is_held_up)
@@ -328,6 +328,8 @@ class InlinePeer(LocalPeer):
         if failure and failure is Failure.REJECTED:
             refusal = Puback(packet_id, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
             outcomes.acknowledged(session.client_id, window, refusal)
+        elif failure and failure is Failure.EXPIRED:
+            outcomes.dropped(session.client_id, window.inflights[packet_id], DropReason.EXPIRED)
         elif outcomes.receipts is not None:
             outcomes.acknowledged(session.client_id, window, Puback(packet_id))
         window.puback(packet_id)

@@ -179,7 +179,8 @@ class Retries:
             if not entry.qos:  # the session counts the other messages
                 self._metrics.drop(DropReason.REJECTED)
         elif failure is Failure.EXPIRED:
-            self._metrics.drop(DropReason.EXPIRED)
+            if not entry.qos:
+                self._metrics.drop(DropReason.EXPIRED)
         elif self._attempts_max == 1:
             self._count_exhausted(body.offset)
         else:

@@ -70,7 +70,7 @@ class HandlerRunner:
         self._no_outage = asyncio.Event()
         """Is set while no worker repeats a call because of ``wait_on``."""
         self._no_outage.set()
-        self._topics = TopicOrder(client.peer.receive_maximum)
+        self._topics = TopicOrder(client.peer.receive_maximum, handler.concurrency)
         self._pause = FailurePause()
         self._marks = CrashMarks(sessions.registry.committer, sessions.suspects)
         self._monitor = HandlerMonitor(handler, client, self._workers, self._pause)
@@ -110,7 +110,10 @@ class HandlerRunner:
     async def _handle_topic(self, worker: HandlerWorker, first: InlineMessage) -> None:
         topic, message = first.topic, self._topics.admit(first)
         while message is not None and not self._is_stopping:
-            await self._handle(worker, message)
+            if message is not first and has_expired(message, self._clock.now_ms()):
+                fail(message, Failure.EXPIRED, b"")
+            else:
+                await self._handle(worker, message)
             message = self._topics.after(topic)
 
     async def _handle(self, worker: HandlerWorker, message: InlineMessage) -> None:

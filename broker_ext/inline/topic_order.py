@@ -11,16 +11,18 @@ from broker_ext.inline.message import InlineMessage
 class TopicOrder:
     """Sets a message aside while its topic is busy, so that the worker is free for other topics.
 
-    limit: how many messages may be set aside. No window limits QoS 0 messages and retries.
+    limit: how many messages may be set aside. No window limits retries.
+    qos0_limit: the lower limit at a QoS 0 message, which a stop would lose.
     aside: how many messages are set aside now.
     has_room: is set while another message may be set aside.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, qos0_limit: int) -> None:
         self.aside = 0
         self.has_room = asyncio.Event()
         self.has_room.set()
         self._limit = limit
+        self._qos0_limit = qos0_limit
         self._busy: dict[str, deque[InlineMessage]] = {}
 
     def admit(self, message: InlineMessage) -> InlineMessage | None:
@@ -30,7 +32,7 @@ class TopicOrder:
             return message
         waiting.append(message)
         self.aside += 1
-        if self.aside >= self._limit:
+        if self.aside >= (self._limit if message.qos else self._qos0_limit):
             self.has_room.clear()
         return None
 

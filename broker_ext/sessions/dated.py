@@ -27,6 +27,12 @@ class DatedSubscriber(Subscriber):
         self._is_held_up = is_held_up
         if not (is_held_up or self.cursor.live):
             self.cursor.catches_up = True
+        window, record = self.window, self.client.record
+        has_read_ahead = window.qos0_bytes > window.live_qos0_bytes and self.sender.has_stored_qos0
+        if has_read_ahead and self._is_link_busy() and record is not None:
+            # A crash would lose the QoS 0 messages that the stored cursor has passed.
+            record.save_position(lazy=True)
+            self._claim_again()
 
     @property
     def catches_up(self) -> bool:

@@ -128,7 +128,38 @@ async def test_a_handler_stops_waiting_with_an_expired_message(durable_broker, r
     readings.is_down = False
     await idle(broker, after_ms=HOUR_MS)
     assert (readings.stored, (await queue(broker)).expired) == ([], 1)
-    assert (broker.core.metrics.dropped_expired, problems(broker)) == (1, {})
+    assert (broker.core.metrics.expired_messages, problems(broker)) == (1, {})
+
+
+async def test_a_message_that_by_topic_has_set_aside_can_expire(broker, readings):
+    may_return = asyncio.Event()
+
+    async def store(message):
+        await may_return.wait()
+        await readings.store(message)
+
+    await add(broker, store, concurrency=3, by_topic=True)
+    for n, expires_ms in enumerate((0, broker.clock.now_ms() + 4000, 0)):
+        broker.core.router.publish(b"s/1", b"%d" % n, 1, expires_ms=expires_ms)
+    await until(lambda: broker.core.inline.handlers[CLIENT_ID]._topics.aside)
+    may_return.set()
+    await idle(broker, after_ms=5000)
+    assert readings.stored == [0, 2]
+
+
+@pytest.mark.promise("P18")
+async def test_a_kill_during_a_wait_keeps_the_qos0_backlog(durable_broker, readings):
+    broker, readings.is_down = durable_broker, True
+    await create(broker)
+    await publish(broker, *range(50), qos=0)
+    await add(broker, readings.store, wait_on=ConnectionError)
+    await until(lambda: len(readings.calls) > 1)
+    await broker.settled()
+    await crash_and_restart(broker)
+    readings.is_down = False
+    await add(broker, readings.store)
+    await idle(broker)
+    assert readings.stored == list(range(1, 50))
 
 
 async def test_qos0_is_no_longer_stored_after_an_outage(broker, readings):
@@ -196,8 +227,10 @@ async def test_the_threads_that_a_timeout_abandons_are_limited(broker, monkeypat
     await until(lambda: len(threads) == 6)
 
 
-@pytest.mark.parametrize("qos", [0, 1])
-async def test_by_topic_keeps_order_and_a_slow_topic_occupies_one_worker(broker, readings, qos):
+@pytest.mark.parametrize(("qos", "limit"), [(0, 2), (1, 100)])
+async def test_by_topic_keeps_order_and_a_slow_topic_occupies_one_worker(
+    broker, readings, qos, limit
+):
     may_return = asyncio.Event()
 
     async def store(message):
@@ -206,11 +239,11 @@ async def test_by_topic_keeps_order_and_a_slow_topic_occupies_one_worker(broker,
         await readings.store(message)
 
     await add(broker, store, concurrency=2, by_topic=True)
-    await publish(broker, *range(50), qos=qos)
+    await publish(broker, *range(limit - 1), qos=qos)
     await publish(broker, -1, topic=b"s/other", qos=qos)
-    await publish(broker, *range(50, 300), qos=qos)
+    await publish(broker, *range(limit - 1, 300), qos=qos)
     await until(lambda: readings.stored == [-1])
-    assert broker.core.inline.handlers[CLIENT_ID]._topics.aside <= 100
+    assert broker.core.inline.handlers[CLIENT_ID]._topics.aside <= limit
     may_return.set()
     await idle(broker)
     assert readings.stored == list(range(-1, 300))
