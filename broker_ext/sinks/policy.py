@@ -17,7 +17,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from broker_ext.bridges.sending import REJECTIONS_MAX
-from broker_ext.sinks.retry_share import FRONT, LateRetryShare, Place
+from broker_ext.sinks.retry_share import LateRetryShare, Place
 from broker_ext.sinks.search import QueueSearch, SearchStep
 from storage.api.outbox import Failure, Message
 
@@ -211,8 +211,7 @@ class SendPolicy:
         step = self.search.step
         if step is SearchStep.NONE:
             return None
-        tried = self.search.tried_through if step is SearchStep.UNTRIED else FRONT
-        return ClaimPlan(1, max(tried, self.share.aside_through), step)
+        return ClaimPlan(1, max(self.search.place, self.share.aside_through), step)
 
     # ------------------------------------------------------------- what follows a result
 

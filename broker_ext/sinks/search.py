@@ -8,6 +8,8 @@ message that the endpoint accepts:
    so no newer message overtakes the backlog.
 2. Otherwise, the sink sends each message that it has not tried yet, one at a time and in order.
    Retries are skipped, because they probably fail again, and each may take a whole timeout.
+   Topics that have not failed in this search go first, so that one device's burst of slow failures
+   does not hide the other devices.
 
 A failed send of a search does not count as an attempt, and the message keeps its place. A search
 begins at most once a second, and only if there are new messages.
@@ -43,6 +45,8 @@ class SearchStep(Enum):
 
     NONE = auto()
     FIRST = auto()
+    OTHER_TOPIC = auto()
+    """Look ahead for an untried message whose topic has not failed in this search."""
     UNTRIED = auto()
 
 
@@ -62,6 +66,10 @@ class QueueSearch:
         self.step = SearchStep.NONE
         self.has_new_messages = True
         self.tried_through = FRONT
+        self._looked_through = FRONT
+        """How far the step OTHER_TOPIC has looked ahead."""
+        self._first_failures: dict[int, int] = {}
+        """By the hash of a topic, the id of the first message that failed in this search."""
         self._worked_ms = 0
         """When a search last found that the endpoint accepts other messages than the first."""
         self._answered_ms = 0
@@ -75,31 +83,46 @@ class QueueSearch:
             return
         if self.has_new_messages and self.step is SearchStep.NONE:
             self.step, self.has_new_messages = SearchStep.FIRST, False
+            self._first_failures.clear()
+
+    @property
+    def place(self) -> Place:
+        """The place in the queue behind which the next step begins."""
+        if self.step is SearchStep.OTHER_TOPIC:
+            return max(self.tried_through, self._looked_through)
+        return self.tried_through if self.step is SearchStep.UNTRIED else FRONT
 
     def admit(self, claimed: Claimed, step: SearchStep) -> bool:
         """Return whether to send the message of a search's claim. If not, the search moves on."""
         if not claimed.messages:
             if not claimed.more:
-                self.step = SearchStep.NONE
+                has_looked_ahead = self.step is SearchStep.OTHER_TOPIC
+                self.step = SearchStep.UNTRIED if has_looked_ahead else SearchStep.NONE
             return False
         (message,) = claimed.messages
-        if step is SearchStep.UNTRIED and self._must_skip(message):
+        if step is not SearchStep.FIRST and self._must_skip(message, step):
             self._move_past(message, step)
             return False
         return True
 
-    def _must_skip(self, message: Message) -> bool:
+    def _must_skip(self, message: Message, step: SearchStep) -> bool:
         """Return whether a message is probably bad, or could break the order of its topic."""
         if (
             message.failure is Failure.INDETERMINATE
             and message.attempts_max - message.attempts > FEW_ATTEMPTS
         ):
             return True
-        return _topic_hash(message) in self._failed_topics
+        topic = _topic_hash(message)
+        if step is SearchStep.OTHER_TOPIC:
+            return topic in self._first_failures
+        return topic in self._failed_topics or self._first_failures.get(topic) == message.id
 
     def _move_past(self, message: Message, step: SearchStep) -> None:
         """Continue the search behind the message."""
         place = place_of(message)
+        if step is SearchStep.OTHER_TOPIC:
+            self._looked_through = place
+            return
         self.tried_through = max(self.tried_through, place)
         failed = self._failed_topics
         if step is SearchStep.NONE:  # the message was the first, and leaves its place
@@ -112,8 +135,13 @@ class QueueSearch:
         """Note a server error, also outside a search."""
         self._accepted_in_a_row = 0
         self._move_past(message, step)
-        if self.step is SearchStep.FIRST:
+        if self.step is SearchStep.NONE:
+            return
+        if self.keeps_topic_order:  # such a search skips the failed topics anyway
             self.step = SearchStep.UNTRIED
+        else:
+            self.step = SearchStep.OTHER_TOPIC
+            self._first_failures.setdefault(_topic_hash(message), message.id)
 
     def note_answer(self, message: Message, step: SearchStep, now_ms: int) -> None:
         """Note that the endpoint has accepted or rejected a message, also outside a search."""
@@ -123,7 +151,7 @@ class QueueSearch:
             self._unstable_until_ms = 0
         elif message.failure is Failure.INDETERMINATE:
             self._unstable_until_ms, self._worked_ms = now_ms + UNSTABLE_MS, 0
-        elif step is SearchStep.UNTRIED:
+        elif step in {SearchStep.OTHER_TOPIC, SearchStep.UNTRIED}:
             self._worked_ms = now_ms
 
     def blames(self, message: Message, now_ms: int) -> bool:
@@ -136,7 +164,7 @@ class QueueSearch:
     def reset(self) -> None:
         """End the search early. Earlier errors may have come from an outage, so forget them."""
         self.step, self.has_new_messages = SearchStep.NONE, True
-        self.tried_through = FRONT
+        self.tried_through = self._looked_through = FRONT
         self._failed_topics.clear()
 
 

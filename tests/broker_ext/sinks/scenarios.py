@@ -124,6 +124,10 @@ SCENARIOS = {
         workers=1,
     ),
     "slow failures, bursts": Scenario([SLOW_CAMERA._replace(takes_s=10)], [*DOORS, UPLOADS]),
+    "slow failures, large burst": Scenario(
+        [SLOW_CAMERA._replace(takes_s=10)],
+        [Device("door", MINUTE), Device("camera", 12 * HOUR, burst=60)],
+    ),
     "slow failures, slow endpoint": Scenario([SLOW_CAMERA], [*DOORS, PICTURES], takes_s=20),
     "slow failures, long retry": Scenario([SLOW_CAMERA], [*DOORS, PICTURES], retry=(600,) * 100),
     "slow failures and outages": Scenario(

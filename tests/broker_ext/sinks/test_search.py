@@ -48,6 +48,15 @@ async def test_healthy_messages_pass_failing_messages_in_order(workers):
         assert healthy(receiver) == [b"on", b"off"]
 
 
+async def test_a_search_prefers_a_topic_that_has_not_failed():
+    async with webhook() as (broker, receiver):
+        await publish(broker, *BAD)
+        await publish(broker, b"fire", topic=b"alerts/b")
+        await run_for(broker, 2)
+        bodies = [request.body for request in receiver.requests]
+        assert bodies.index(b"fire") < bodies.index(BAD[-1])
+
+
 async def test_a_healthy_message_does_not_wait_for_the_end_of_a_long_pause():
     async with webhook() as (broker, receiver):
         await publish(broker, *BAD)
