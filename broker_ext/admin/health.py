@@ -19,6 +19,7 @@ from broker_ext.admin.losses import history_usage, owed_usage
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, owner_of
 from broker_ext.retention.urgent_sessions import NEAR
+from broker_ext.sinks.failing import KEEP_FAILING
 
 if TYPE_CHECKING:
     from broker_ext.access.signing_keys import SigningKeys
@@ -157,10 +158,12 @@ class Health:
 
     def _sinks(self) -> Check:
         sinks, bridges = self._broker.sinks.sinks, self._broker.bridges.bridges
-        failing = [one.name for one in sinks if one.trouble]
+        impaired = [one.name for one in sinks if one.trouble.startswith(KEEP_FAILING)]
+        failing = [one.name for one in sinks if one.trouble and one.name not in impaired]
         failing += [one.options.name for one in bridges if one.trouble]
-        if failing:
-            return Check("sinks", "warning", f"cannot deliver: {', '.join(failing)}")
+        troubles = {"cannot deliver": failing, KEEP_FAILING: impaired}
+        if reasons := [f"{why}: {', '.join(names)}" for why, names in troubles.items() if names]:
+            return Check("sinks", "warning", "; ".join(reasons))
         return Check("sinks", "ok", "all are delivering" if sinks or bridges else "none configured")
 
     def _handlers(self) -> list[Check]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from storage.api.outbox import FOREVER_MS, Message
 
+KEEP_FAILING: Final = "some messages keep failing"
 ATTEMPTS_MIN: Final = 5
 """The failed attempts after which a message is reported: about 13 minutes with the default delays.
 
@@ -32,7 +33,7 @@ class FailingMessages:
     @property
     def trouble(self) -> str:
         """Describe the failures, or return "" if no message keeps failing."""
-        return f"some messages keep failing ({self._cause})" if self._deadlines_ms else ""
+        return f"{KEEP_FAILING} ({self._cause})" if self._deadlines_ms else ""
 
     def note_failure(self, message: Message, cause: str, now_ms: int) -> None:
         """Note a failed attempt that will be retried. ``message`` is as it was claimed."""

@@ -193,8 +193,8 @@ async def test_messages_that_keep_failing_are_reported_until_they_are_delivered(
         metrics, _ = await exposition(broker.core, "", {})
         assert b'amqtt_durable_sink_up{sink="alerts"} 0.0' in metrics
         _, health = await Health(broker.core, tmp_path, lambda: True).ready()
-        check = {"name": "sinks", "state": "warning", "reason": "cannot deliver: alerts"}
-        assert check in health["checks"]
+        reason = "some messages keep failing: alerts"
+        assert {"name": "sinks", "state": "warning", "reason": reason} in health["checks"]
         assert [one.levelname for one in caplog.records if KEEP_FAILING in one.message] == [
             "WARNING"
         ]
