@@ -30,7 +30,7 @@ def findings(evidence, handler):
         yield from _attempts(evidence, handler, calls)
     called = [one for one in evidence.messages.values() if one.key in handler.by_key]
     for earlier, later in combinations(called, 2):
-        if _arrived_before(earlier, later):
+        if _arrived_before(earlier, later) and not _may_swap(evidence, handler, earlier, later):
             yield from _sequence(handler, earlier, later)
             yield from _order(evidence, handler, earlier, later)
     if evidence.time.ended < inf:
@@ -106,6 +106,8 @@ def _is_owed_qos0(evidence, handler, message):
         return True
     if len([one for one in time.downs if one.at > message.sent]) > 1:
         return False
+    if handler.traits["by_topic"] and handler.traits["concurrency"] > 1:
+        return not evidence.grants(manual.SET_ASIDE)
     down = time.next_down(message.sent)
     before = [one for one in handler.calls if one.ended < message.sent][-1:]
     during = [one for one in handler.calls if one.ended > message.sent and one.got.at < down]
@@ -165,6 +167,16 @@ def _arrived_before(earlier, later):
     return on_one_link or earlier.routed < later.sent
 
 
+def _may_swap(evidence, handler, earlier, later):
+    """QoS 0 overtakes on a faulty disk. QoS 0 that waits long is overtaken by other topics."""
+    called = handler.by_key[earlier.key][0].got.at
+    if earlier.qos:
+        may_swap = not later.qos and evidence.time.has_fault(earlier.sent, called)
+    else:
+        may_swap = later.qos and later.topic != earlier.topic and called > earlier.sent + 1
+    return evidence.grants(manual.CHANGED_PLACES if may_swap else None)
+
+
 def _sequence(handler, earlier, later):
     highest = max((one.got for one in handler.by_key[earlier.key]), key=lambda got: got.sequence)
     lowest = min((one.got for one in handler.by_key[later.key]), key=lambda got: got.sequence)
@@ -184,7 +196,7 @@ def _order(evidence, handler, earlier, later):
     old, new = handler.by_key[earlier.key], handler.by_key[later.key]
     if any(one.meaning in ("failed", "rejected", "fatal") for one in old):
         return
-    if evidence.time.restores or handler.may_be_reissued(old[0].got.at, old[-1].got.at):
+    if evidence.time.restores or handler.may_be_reissued(earlier.sent, old[-1].got.at):
         return
     evidence.reached["order by topic"] += not is_serial
     evidence.reached["order after a wait"] += old[0].meaning == "waits"

@@ -68,6 +68,8 @@ MEMBER_CONGESTED = cite(
 )
 
 # Why a good message becomes a handler's dead letter
+SET_ASIDE = cite("QoS 0 set aside", "receiving", "the messages that `by_topic` has set aside")
+CHANGED_PLACES = cite("QoS 0 out of place", "receiving", "QoS 0 messages can change places")
 RETRY_BLAMED = cite(
     "retry blamed for another handler",
     "broker_ext/inline/crashes.py",
