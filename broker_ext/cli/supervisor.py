@@ -122,7 +122,6 @@ class Supervisor:
         with ExitStack() as held:
             try:
                 manifest = self._claim(held)
-                remember_protections(self._settings, self._config["listeners"])
                 ports = SharedPorts.bind(self._listeners, self._count, held)
                 servers = [] if self._is_replica else [self._prepare_nats(held)]
             except (StoreError, OSError) as error:
@@ -203,12 +202,14 @@ class Supervisor:
         """
         # Tell systemd now, because a cluster node may wait indefinitely for the other hosts.
         if self._is_replica:
+            remember_protections(self._settings, self._config["listeners"])
             systemd.notify("READY=1", "STATUS=the shards join their clusters")
         for children in ([self._nats] if self._nats else [], self._shards):
             self._keeping += [asyncio.ensure_future(child.keep()) for child in children]
             await self._wait(_until_served(children), stop)
             if stop.is_set():
                 return
+        remember_protections(self._settings, self._config["listeners"])
         status = running.announce(self._config, page)
         systemd.notify("READY=1", f"STATUS={status}")
         cluster = self._settings.cluster

@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from broker_ext.config.review import ListenerOptions, OptionReview
+from broker_ext.config.review import INHERITED, ListenerOptions, OptionReview
 from broker_ext.config.settings import Settings
 from storage.disk.ownership import open_own, open_regular
 from storage.system.files import write_file
@@ -39,12 +39,14 @@ def review_options(settings: Settings, listeners: ListenerOptions) -> None:
         return
     review, data = OptionReview(settings, listeners), Path(settings.data).expanduser()
     earlier = _read(data) if review.empty or review.exempting else set()
+    earlier |= {path for path in review.uncovered if INHERITED + path in earlier}
     if emptied := [path for path in review.empty if _was_on(path, earlier)]:
         verb = "is" if len(emptied) == 1 else "are"
+        hint = '. To exempt a listener, write a literal ""' if review.uncovered & earlier else ""
         raise ValueError(
             f"{' and '.join(emptied)} {verb} empty, but the store in {data} last ran with that "
             "protection on. Check for an unset variable. To turn a protection off, remove its line "
-            "from the configuration"
+            f"from the configuration{hint}"
         )
     for path in review.exempting:
         if path in earlier:
@@ -58,7 +60,7 @@ def review_options(settings: Settings, listeners: ListenerOptions) -> None:
 
 
 def remember_protections(settings: Settings, listeners: ListenerOptions) -> None:
-    """Record the protections that are on. Call this before the first client is accepted."""
+    """Record the protections that are on. Call this only when the start has succeeded."""
     if not _is_shard(settings):
         _write(Path(settings.data).expanduser(), OptionReview(settings, listeners).protecting)
 

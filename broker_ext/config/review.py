@@ -24,6 +24,9 @@ from broker_ext.config.validation import Unit, unquoted
 ListenerOptions: TypeAlias = Mapping[str, Mapping[str, Any]]
 """amqtt's options of each listener, by name. Inherited values may be filled in or missing."""
 
+INHERITED: Final = "inherited:"
+"""Precedes the path of a protection that a listener inherits from ``access``."""
+
 _CA_OPTIONS: Final = ("cafile", "capath", "cadata")
 _LISTENER_MARKS: Final = {
     "ssl": ProtectingOption(),
@@ -56,7 +59,8 @@ class OptionReview:
 
     protecting: the paths of the protections that are on, for the next start to compare.
     empty: the paths of the protecting options that are empty.
-    exempting: the paths whose empty value exempts a listener from an option of ``access``.
+    exempting: the paths whose literal empty value exempts a listener from an option of ``access``.
+    uncovered: the paths in ``empty`` at which a variable cancels an option of ``access``.
     warnings: one sentence for each doubtful value.
     """
 
@@ -64,6 +68,7 @@ class OptionReview:
         self.protecting: set[str] = set()
         self.empty: list[str] = []
         self.exempting: list[str] = []
+        self.uncovered: set[str] = set()
         self.warnings: list[str] = []
         written = settings.written or {}
         self._unset = written.get(environment.UNSET, ())
@@ -73,6 +78,15 @@ class OptionReview:
                     self._review_protection(section, name, mark)
                 elif isinstance(mark, DeletingLimit):
                     self._review_limit(section.prefix + name, section.values.get(name), mark)
+        self._add_inherited(_within(_within(written, "access"), "listeners"), listeners)
+
+    def _add_inherited(self, overrides: Mapping[str, Any], listeners: ListenerOptions) -> None:
+        self.protecting |= {
+            f"{INHERITED}access.listeners.{listener}.{name}"
+            for listener in (*listeners, *overrides)
+            for name in _marks(ListenerAccess)
+            if f"access.{name}" in self.protecting and name not in _within(overrides, listener)
+        }
 
     def _review_protection(
         self, section: _WrittenSection, name: str, mark: ProtectingOption
@@ -91,9 +105,11 @@ class OptionReview:
                 self.protecting.add(path)
         elif any(in_force.get(other) for other in mark.alternatives):
             return
-        elif is_inherited:
+        elif is_inherited and path not in self._unset:
             self.exempting.append(path)
         else:
+            if is_inherited:
+                self.uncovered.add(path)
             self.empty.append(path)
             self.warnings.append(
                 f"{path} is empty, so it protects nothing: give the option a value, or remove its "

@@ -92,7 +92,7 @@ def read_config(
     _Checker(file, is_expanded=True).check(root, "", checks_numbers=True)
     expanded: dict[str, Any] = reader.construct_document(root)
     our_options(expanded)[environment.OPTION] = False
-    if unset := list(_left_out(_reviewed(loaded), _reviewed(expanded))):
+    if unset := list(_unset_paths(_reviewed(loaded), _reviewed(expanded))):
         our_options(expanded)[environment.UNSET] = unset
     return expanded
 
@@ -102,13 +102,15 @@ def _reviewed(config: dict[str, Any]) -> dict[str, Any]:
     return our_options(config) | {"listeners": config.get("listeners")}
 
 
-def _left_out(written: dict[str, Any], expanded: dict[str, Any]) -> Iterator[str]:
-    """Yield the path of each option that the expansion has removed."""
+def _unset_paths(written: dict[str, Any], expanded: dict[str, Any]) -> Iterator[str]:
+    """Yield the path of each option that the expansion has removed or left blank."""
     for name, value in written.items():
         if name not in expanded:
             yield str(name)
         elif isinstance(value, dict):
-            yield from (f"{name}.{path}" for path in _left_out(value, expanded[name]))
+            yield from (f"{name}.{path}" for path in _unset_paths(value, expanded[name]))
+        elif isinstance(value, str) and value.strip() and not str(expanded[name]).strip():
+            yield str(name)
 
 
 def our_options(config: dict[str, Any]) -> dict[str, Any]:

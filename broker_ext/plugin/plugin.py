@@ -506,12 +506,11 @@ class DurableSessionPlugin(BasePlugin[Any]):
             if self._member is not None:
                 refuse_messages(self._amqtt_broker, starting)  # until this node is the owner
                 self._member.attach(starting)
+                self._answer_operators(starting, access)  # a standby also serves the admin API
                 # a standby may never get past ``start``
                 remember_protections(config, listener_options(self._amqtt_broker))
-                self._answer_operators(starting, access)  # a standby also serves the admin API
             await starting.start()
             broker = starting
-            remember_protections(config, listener_options(self._amqtt_broker))
             if self._member is not None:
                 await self._reload_files(access)  # the files may have changed during standby
             self._take_over(broker, access)
@@ -627,6 +626,7 @@ class DurableSessionPlugin(BasePlugin[Any]):
     async def on_broker_post_start(self) -> None:
         """Begin to serve, now that the listeners are bound."""
         own_process()
+        remember_protections(self.config, listener_options(self._amqtt_broker))
         self._is_listening = True
         if self._access is not None:
             for line in self._access.who_can_connect():

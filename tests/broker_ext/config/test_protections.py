@@ -1,9 +1,12 @@
 """Which changes of a configuration are refused, and which values cause a warning."""
 
 import re
+import socket
 
 import pytest
+from amqtt.errors import BrokerError
 
+from broker_ext import DurableBroker
 from broker_ext.cluster.node_options import options_of
 from broker_ext.config.protections import RECORD, remember_protections, review_options
 from broker_ext.config.settings import read_settings
@@ -63,6 +66,8 @@ def start(tmp_path):
         (SECOND_PORT % ("cafile: wide", "cafile: %s"), "ca", UNSET, "listeners.a.cafile"),
         (HOOK % ("header_files", "Login: %s"), "file", UNSET, "sinks.s.header_files.Login"),
         (HOOK % ("headers", "X-Api-Key: %s"), "k", UNSET, "sinks.s.headers.X-Api-Key"),
+        (LISTENER, "acl_file: own", "acl_file: '${UNSET:-}'", "access.listeners.default.acl_file"),
+        (LISTENER, "", "acl_file: '${UNSET:-}'", "access.listeners.default.acl_file"),
         (SINK, "true", "", "sinks.s.tls"),
         (SINK, "{}", "", "sinks.s.tls"),
         (SINK % "{ca_file: %s}", "ca", "''", "sinks.s.tls.ca_file"),
@@ -127,6 +132,25 @@ def test_a_listeners_own_file_does_not_turn_into_an_exemption(start):
 def test_a_warning_says_how_a_small_number_was_read(start, caplog, option, read_as):
     start(option)
     assert f"has no unit, so it is read as {read_as}," in caplog.text
+
+
+def test_a_variable_does_not_exempt_a_listener_that_had_no_section(start):
+    start("access: {acl_file: acl}\nlisteners: {default: {}}")
+    with pytest.raises(ValueError, match="write a literal"):
+        start(LISTENER % "acl_file: '${UNSET:-}'")
+
+
+async def test_only_a_successful_start_changes_the_record(tmp_path):
+    record = tmp_path / RECORD
+    record.write_text('["access.acl_file"]')
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        broker = DurableBroker(tmp_path, bind=f"127.0.0.1:{taken.getsockname()[1]}")
+        with pytest.raises((BrokerError, OSError), match="in use"):
+            async with broker:
+                pass
+    assert "acl_file" in record.read_text()
+    async with DurableBroker(tmp_path, bind="127.0.0.1:0"):
+        assert "acl_file" not in record.read_text()
 
 
 def test_a_damaged_record_is_reported_and_replaced(start, caplog, tmp_path):
