@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from interop.bench.brokers import Kind, fresh, rss_bytes
 from interop.bench.client import Lost
@@ -82,47 +82,53 @@ def handler_programs(*, waits: bool) -> list[Kind]:
     ]
 
 
-class Figures(NamedTuple):
-    """The result of one run. The memory is that of the broker and the application together."""
+class Application:
+    """A running application with its devices. Raises Lost.
 
-    readings_per_s: float
-    resident_mb: float
+    stack: ends the processes and the connections.
+    """
 
-
-def measure(kind: Kind, job: str, devices: int, seconds: float) -> Figures:
-    """Run one application. Raises Lost."""
-    answers_every = devices if job == "ingest" else 1
-    with ExitStack() as stack:
-        broker = stack.enter_context(fresh(kind, {"answers_every": answers_every}))
-        pids = [broker.pid]
+    def __init__(self, stack: ExitStack, kind: Kind, job: str, devices: int) -> None:
+        every = self._answers_every = devices if job == "ingest" else 1
+        broker = stack.enter_context(fresh(kind, {"answers_every": every}))
+        self._pids = [broker.pid]
         if not isinstance(kind, HandlerProgram):
-            command = sys.executable, "-c", _PARSER + _PAHO, str(broker.port), str(answers_every)
+            command = sys.executable, "-c", _PARSER + _PAHO, str(broker.port), str(every)
             paho = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
             stack.callback(paho.kill)
             if paho.stdout is None or not paho.stdout.readline():
                 raise Lost("the paho application has not subscribed")
-            pids.append(paho.pid)
-        fleet = stack.enter_context(closing(Fleet(broker.port)))
-        clients = fleet.connect("device", devices, "f/{n}/cmd")
-        began_s = time.monotonic()
+            self._pids.append(paho.pid)
+        self._fleet = stack.enter_context(closing(Fleet(broker.port)))
+        self._clients = self._fleet.connect("device", devices, "f/{n}/cmd")
+
+    def rate(self, seconds: float) -> float:
+        """Run whole rounds for at least this time, and return the readings per second."""
+        fleet, every = self._fleet, self._answers_every
+        before, began_s = fleet.published, time.monotonic()
         while time.monotonic() < began_s + seconds:
-            for device, client in enumerate(clients):
+            for device, client in enumerate(self._clients):
                 client.publish(b"f/%d/up" % device, device)
             fleet.until(
-                lambda: fleet.delivered * answers_every == fleet.published and not fleet.answers_due
+                lambda: fleet.delivered * every == fleet.published and not fleet.answers_due
             )
-        rate = fleet.published / (time.monotonic() - began_s)
-        return Figures(rate, sum(rss_bytes(pid)[0] for pid in pids) / 1e6)
+        return (fleet.published - before) / (time.monotonic() - began_s)
+
+    def resident_mb(self) -> float:
+        """Return the memory of the broker and the application together."""
+        return sum(rss_bytes(pid)[0] for pid in self._pids) / 1e6
 
 
 def compare(kinds: Sequence[Kind], *, devices: int, seconds: float, repeat: int) -> str:
-    """Run the applications in turn, and return a table of the medians."""
+    """Return a table of median rates. The applications take turns, as a machine's speed drifts."""
     raise_file_limit()
     rows = [[kind.name] for kind in kinds]
     heads = ["application"]
     for job in JOBS:
-        turns = [[measure(kind, job, devices, seconds) for kind in kinds] for _ in range(repeat)]
         heads += [f"{job} per second", "MB"]
-        for row, runs in zip(rows, zip(*turns, strict=True), strict=True):
-            row.extend(number(median(figure)) for figure in zip(*runs, strict=True))
+        with ExitStack() as stack:
+            running = [Application(stack, kind, job, devices) for kind in kinds]
+            turns = [[one.rate(seconds) for one in running] for _ in range(repeat)]
+            for row, one, rates in zip(rows, running, zip(*turns, strict=True), strict=True):
+                row.extend((number(median(rates)), number(one.resident_mb())))
     return table(heads, rows)
