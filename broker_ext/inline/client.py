@@ -133,7 +133,7 @@ class InlineClient:
                 return None
             if self.peer.is_notice_due():
                 self.report_loss()
-            if retries is not None and (retries.count or retries.has_due):
+            if retries is not None and not retries.is_empty:
                 is_full = retries.is_full
                 has_turn = is_full or self.retry_share.has_turn or not self.peer.has_backlog
                 if has_turn and (message := retries.take()):

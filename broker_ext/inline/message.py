@@ -42,14 +42,13 @@ class InlineMessage:
         gaps, and do not replace ``id``.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0917 - keyword arguments would cost a dictionary for each message
         self,
         message_id: str,
         entry: Entry,
         timeline: Timeline,
         loop: asyncio.AbstractEventLoop,
         settlement: Settlement | None,
-        *,
         retain: bool,
         dup: bool,
         sequence: int = 0,
@@ -61,7 +60,7 @@ class InlineMessage:
         self.qos = 1 if entry.qos else 0
         self.retain = retain
         self.dup = dup
-        self.publisher = entry.origin.decode(errors="replace")
+        self.publisher = entry.origin.decode("utf-8", "replace")
         self.sequence = sequence
         self._stored = stored
         self._result: Failure | None = None

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from broker_ext.delivery.ledger import InFlightMessage
-from broker_ext.history.arrival import StoreDatedEntry, arrived_ms, store_dated
+from broker_ext.history.arrival import DatedEntry, arrived_ms, store_dated
 from broker_ext.history.record import Record
 from broker_ext.inline.filters import FilterChange
 from broker_ext.inline.message import InlineMessage
@@ -40,6 +40,7 @@ ACK_TIMEOUT_S: Final = 30.0
 LOOK_AGAIN_S: Final = 0.25
 """How often a waiting task checks ACK_TIMEOUT_S, due retries, and for a gap that no later message
 reveals."""
+_NOTHING: Final = Pending.NOTHING  # Python 3.11 is slow to look up a member of an enum
 
 
 class _Publication(NamedTuple):
@@ -134,10 +135,10 @@ class InlinePeer(LocalPeer):
         so an earlier report would be repeated at every opening.
         """
         notice = NO_NOTICE if self._record is None else self._record.notice
-        if notice == NO_NOTICE:  # asked for each message, and faster than the enum
+        if notice.pending is _NOTHING:
             return False
         if notice.pending is not Pending.GAP:
-            return notice.pending is not Pending.NOTHING
+            return True
         if self._received:
             first = self._received[0]
             return first.entry.offset > notice.through and not first.retain
@@ -208,21 +209,20 @@ class InlinePeer(LocalPeer):
         """Return the next message. After None, call ``wait``."""
         session = self.session
         assert session is not None
-        if not self._received and session.subscriber.window.ready:
+        subscriber, received = session.subscriber, self._received
+        if not received and subscriber.window.ready:
             self._waiting_tasks += 1
-            session.subscriber.send_more()
+            subscriber.send_more()
             self._waiting_tasks -= 1
-        if not self._received or self.is_notice_due():
+        if not received or self.is_notice_due() or not (stored_ms := self._stored_ms(received[0])):
             return None
-        if not (stored_ms := self._stored_ms(self._received[0])):
-            return None
-        entry, packet_id, dup, retain = self._received.popleft()
-        inflight = session.subscriber.window.inflights.get(packet_id)
+        entry, packet_id, dup, retain = received.popleft()
+        inflight = subscriber.window.inflights.get(packet_id)
         filters = self._filters
         is_unwanted = (dup or filters.has_removed) and not filters.wants(entry.topic)
         if is_unwanted and not filters.keeps_unwanted:
             if inflight is not None:
-                session.subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
+                subscriber.sender.drop(inflight, DropReason.SESSION_ENDED)
             return None
         if retain:
             sequence = self._sequencer.next_retained()
@@ -234,10 +234,10 @@ class InlinePeer(LocalPeer):
             self._committer.timeline,
             self._loop,
             partial(self._settle, session, packet_id),
-            retain=retain,
-            dup=dup,
-            sequence=sequence,
-            stored=inflight if dup else None,
+            retain,
+            dup,
+            sequence,
+            inflight if dup else None,
         )
         if is_unwanted:
             message.reject()
@@ -295,12 +295,11 @@ class InlinePeer(LocalPeer):
 
     def _stored_ms(self, publication: _Publication) -> int:
         """Return the time for a message's ``sequence``, or 0 if ``_date_first`` has to read it."""
-        entry, committer = publication.entry, self._committer
-        time_ms = arrived_ms(entry)
-        is_stored = 0 < entry.offset <= committer.head and not publication.retain
-        if time_ms and is_stored and type(entry) is not StoreDatedEntry:
-            return committer.cached_ms(entry.offset)
-        return time_ms
+        entry = publication.entry
+        is_stored = 0 < entry.offset <= self._committer.head and not publication.retain
+        if is_stored and type(entry) is DatedEntry:
+            return self._committer.cached_ms(entry.offset)
+        return arrived_ms(entry)
 
     async def _date_first(self) -> None:
         """Date the next message, which is redelivered or retained, or has left the cache."""

@@ -128,6 +128,11 @@ class Retries:
         return self.exhausted + self.rejected
 
     @property
+    def is_empty(self) -> bool:
+        """Whether neither a retry nor a reissued message is known."""
+        return not (self._live.messages or self._is_due or self._is_claiming or self._untaken)
+
+    @property
     def is_full(self) -> bool:
         """Whether no new message may be handled, because it could not be added if it failed."""
         return self._live.messages >= RETRYING_MAX or self._live.bytes >= self._bytes_max

@@ -39,7 +39,8 @@ class Sequencer:
         offset: the offset of the message, or 0 for an unstored message.
         """
         self._offset = offset or self._offset
-        self._last = max(sequence_at(time_ms, self._offset), self._last + 1)
+        number = sequence_at(time_ms, self._offset)
+        self._last = number if number > self._last else self._last + 1
         return self._last
 
     def next_retained(self) -> int:
