@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 from broker_ext.admin.health import Readiness
 from broker_ext.admin.operations import AdminApi, Caller
 from broker_ext.system.sockets import watch_listener
+from storage.system.forks import CLOSED_IN_CHILD
 from storage.system.tasks import spawn
 
 log = logging.getLogger("amqtt_durable.control")
@@ -59,6 +60,7 @@ class Server:
     def start(self) -> None:
         """Begin watching the socket for the first connection."""
         self._socket.setblocking(False)
+        CLOSED_IN_CHILD.add(self._socket)
         self._stop_watching = watch_listener(self._socket, self._first_request)
 
     async def stop(self) -> None:

@@ -150,6 +150,7 @@ class Acceptor:
 
     def _open(self, listening: socket.socket) -> None:
         if self.sockets:
+            CLOSED_IN_CHILD.add(listening)
             accept = partial(self._accept, listening)
             self._stop_watching[listening] = watch_listener(listening, accept)
 

@@ -14,8 +14,6 @@ from contextlib import suppress
 from functools import partial
 from threading import Thread
 
-from storage.system.forks import CLOSED_IN_CHILD
-
 
 def is_proactor(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether a loop is a Proactor loop, which is asyncio's default on Windows."""
@@ -57,7 +55,6 @@ def watch_listener(listening: socket.socket, call: Callable[[], None]) -> Callab
     loop = asyncio.get_running_loop()
     if is_proactor(loop):
         return ListenerThread(listening, call).stop
-    CLOSED_IN_CHILD.add(listening)
     loop.add_reader(listening, call)
     return partial(loop.remove_reader, listening)
 

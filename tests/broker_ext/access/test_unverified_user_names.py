@@ -145,7 +145,7 @@ async def test_a_plugin_without_a_check_does_not_replace_a_token(caplog):
     plugins = {f"{__name__}.WithoutCheck": {}}
     async with deployed(access={"jwt": FROM_FILE}, plugins=plugins) as broker:
         assert not await broker.admits(b"backend")
-    async with deployed(plugins=plugins) as broker:
+    async with deployed(access={}, plugins=plugins) as broker:
         assert await broker.admits(b"backend")
     assert "WithoutCheck does not define authenticate()" in caplog.text
 
