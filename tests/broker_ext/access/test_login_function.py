@@ -155,12 +155,14 @@ async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch,
 async def test_hanging_threads_have_a_limit_and_do_not_delay_the_stop(monkeypatch):
     monkeypatch.setattr(login_function, "THREADS_MAX", 1)
     is_called, may_return = threading.Event(), threading.Event()
+    tasks = asyncio.all_tasks()
     async with with_login(lambda *_: is_called.set() or may_return.wait()) as broker:
         stuck = asyncio.create_task(broker.admits(b"stuck"))
         await until(is_called.is_set)
         assert await reason(broker, b"alice") == Reason.SERVER_UNAVAILABLE
         stuck.cancel()
     may_return.set()
+    await until(lambda: asyncio.all_tasks() <= tasks)  # the handshake ends with its call
 
 
 @pytest.mark.parametrize(
