@@ -90,8 +90,8 @@ class Recent:
         self._ranges: deque[_CachedRange] = deque()
         self.size = 0
 
-    def add(self, entries: list[Entry], size: int, stored_ms: int = 0) -> None:
-        """Add the messages of a batch, which take ``size`` bytes."""
+    def add(self, entries: list[Entry], size: int) -> None:
+        """Add the messages of a batch, which take ``size`` bytes. Then call ``date_newest``."""
         self.size += size
         last = self._ranges[-1] if self._ranges else None
         if last is not None and last.has_capacity(entries, size):
@@ -99,14 +99,14 @@ class Recent:
             last.size += size
         else:
             self._ranges.append(_CachedRange(entries, size))
-        self._ranges[-1].stored_ms += [stored_ms] * len(entries)
 
-    def redate(self, count: int, stored_ms: int) -> None:
-        """Change the time of the newest batch's messages, because its commit is repeated."""
-        self._ranges[-1].stored_ms[-count:] = [stored_ms] * count
+    def date_newest(self, count: int, stored_ms: int) -> None:
+        """Give the newest messages the time that the store gets, also if a commit is repeated."""
+        last = self._ranges[-1]
+        last.stored_ms[len(last.entries) - count :] = [stored_ms] * count
 
     def stored_ms(self, offset: int) -> int:
-        """Return when the batch of a message was closed, or 0 if the message is not here."""
+        """Return when the commit of a message began, or 0 if the message is not here."""
         if not self._ranges or offset < self._ranges[0].first:
             return 0
         for cached in reversed(self._ranges):
