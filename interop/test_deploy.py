@@ -142,6 +142,11 @@ def test_each_alert_fires_on_unhealthy_series_and_not_on_healthy_series(tmp_path
         "amqtt_durable_history_bytes": ("0+1x80", "0+1000x80", "HistoryFullSoon"),
         "amqtt_durable_history_max_bytes": ("100000x80", "100000x80", ""),
         'amqtt_durable_client_problems{kind="no_acks"}': ("0x75 1x5", "1x80", "ClientsDoNotWork"),
+        'amqtt_durable_client_problems{kind="login_queue"}': (
+            "0x50 1x30",
+            "1x80",
+            "LoginsAreQueued",
+        ),
         'amqtt_durable_node_owns{instance="a"}': ("1x80", "1x75 0x5", "ClusterHasNoOwner"),
         'amqtt_durable_node_owns{instance="b"}': ("0x80", "0x80", ""),
         'amqtt_durable_node_behind{node="a"}': ("9x80", "0+100x80", "NodeFallsBehind"),

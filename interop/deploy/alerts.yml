@@ -55,6 +55,12 @@ groups:
         for: 15m
         annotations:
           summary: "Clients of {{ $labels.instance }} have the problem {{ $labels.kind }}. `amqtt-durable problems` names them."
+      # The problem is listed for 15 minutes after a queue, so a returning fleet does not fire this.
+      - alert: LoginsAreQueued
+        expr: sum without (shard) (amqtt_durable_client_problems{kind="login_queue"}) > 0
+        for: 45m
+        annotations:
+          summary: "The login check of {{ $labels.instance }} stays too slow for its clients. See `amqtt-durable problems`."
       - alert: CertificateNeedsRenewal
         expr: max without (shard) (amqtt_durable_tls_renewal_due) == 1
         annotations:
