@@ -169,6 +169,15 @@ def test_the_webhook_benchmark_reports_a_rate_for_each_worker_count(tmp_path: Pa
     assert "webhook deliveries/s" in text
 
 
+def test_the_handlers_benchmark_measures_a_whole_application():
+    sizes = ["--devices", "5", "--seconds", "0.3", "--repeat", "1"]
+    command = [sys.executable, "-m", "interop.bench.handlers", "--only", "applications", *sizes]
+    text = subprocess.check_output(command, cwd=ROOT, text=True)
+    rows = [line.strip("| ").split("|") for line in text.strip().splitlines()[2:]]
+    assert {"async def", "def", "def, wait=False"} <= {name.strip() for name, *_ in rows}
+    assert all(float(cell.replace(",", "")) > 0 for row in rows for cell in row[1:])
+
+
 def test_the_dashboard_benchmark_reports_delivery_rates(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "page", "--stores", "sqlite")
     assert all(value > 0 for values in figures["sqlite"].values() for value in values)
