@@ -47,6 +47,7 @@ class HandlerMonitor:
         assert client.retries is not None, "a handler has a name"
         self._name = handler.name
         self._hang_s = max(HANG_S, (handler.timeout_s or 0) + 1)
+        self._never_retries = not handler.retry_delays_ms
         self._client = client
         self._retries = client.retries
         self._workers = workers
@@ -66,7 +67,7 @@ class HandlerMonitor:
     def ended(self, result: Failure | None) -> None:
         """Count a message by how it was settled."""
         if result:
-            if result is Failure.REJECTED:
+            if result is Failure.REJECTED or (result is Failure.UNEXPECTED and self._never_retries):
                 self._surplus_rejects = min(self._surplus_rejects + 1, REJECTS_MAX)
                 self._rejected_ms = self._clock.now_ms()
         elif result is not None:
@@ -202,8 +203,8 @@ class HandlerMonitor:
         )
 
     def _rejecting_text(self) -> str | None:
-        if not self._is_rejecting:
-            return None
+        if not (self._is_rejecting and self._retries.rejected >= REJECTS_MIN):
+            return None  # HANDLER_FAILS reports the dead letters of a handler that never retries
         return (
             "The handler has rejected most of its recent messages, "
             f"{self._retries.rejected:,} since the start. "

@@ -14,6 +14,7 @@ from broker_ext.inline.failures import Failures
 from broker_ext.inline.handlers import Handler
 from broker_ext.inline.mistakes import Feedback, warn_of_idle_filters, warn_of_idle_rejects
 from broker_ext.inline.runner import HandlerRunner
+from broker_ext.inline.status import HandlerState
 from broker_ext.inline.subscription import InlineSubscription
 from broker_ext.inline.unopened import UnopenedSubscriptions
 from broker_ext.routing.private_copies import PRIVATE
@@ -26,6 +27,8 @@ from storage.topics.filters import is_shared
 
 IDLE_LOOK_S: Final = 0.005
 """How often ``handlers_idle`` checks the handlers."""
+IDLE_OUTAGE_S: Final = 30.0
+"""How long ``handlers_idle`` waits during an outage, which may never end in a test."""
 
 
 def checked_filters(
@@ -114,15 +117,25 @@ class InlineSessions:
     async def handlers_idle(self) -> None:
         """Wait until no handler has a running call or a due message, and the results are stored.
 
-        Raises StoreError.
+        Raises StoreError, and TimeoutError if a handler keeps raising an exception of ``wait_on``.
         """
         committer = self.registry.committer
+        no_outage_s = committer.clock.monotonic()
         while True:
             await committer.barrier()
             await self.look()
             if all(runner.is_idle for runner in self.handlers.values()):
                 await committer.barrier()
                 return
+            statuses = (runner.status() for runner in self.handlers.values())
+            waiting = [one.name for one in statuses if one.state is HandlerState.WAITING]
+            if not waiting:
+                no_outage_s = committer.clock.monotonic()
+            elif committer.clock.monotonic() - no_outage_s >= IDLE_OUTAGE_S:
+                raise TimeoutError(
+                    f"handler {waiting[0]!r} still raises an exception of wait_on after "
+                    f"{IDLE_OUTAGE_S:g} s; the log has the exception"
+                )
             await asyncio.sleep(IDLE_LOOK_S)
 
     async def stop_handlers(self) -> None:

@@ -18,7 +18,7 @@ class HandlerState(StrEnum):
     PAUSED = "paused"
     """After many failures in a row, the handler pauses between messages."""
     REJECTING = "rejecting"
-    """Most of the recent messages were rejected."""
+    """Most of the recent messages were rejected, or have failed in a handler without retries."""
     BEHIND = "behind"
     """Messages have been waiting for the handler for more than a minute."""
     RETRYING = "retrying"

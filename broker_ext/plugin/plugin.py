@@ -232,7 +232,8 @@ class DurableSessionPlugin(BasePlugin[Any]):
         """Wait until the handlers have finished every message that the broker has received.
 
         A message also counts as finished if it awaits a retry that is not due yet. This method is
-        meant for tests. Raises RuntimeError if the broker is not running.
+        meant for tests. Raises RuntimeError if the broker is not running, and TimeoutError if a
+        handler raises an exception of ``wait_on`` for 30 seconds.
         """
         await self._running_in_this_loop().inline.handlers_idle()
 

@@ -158,8 +158,10 @@ class Sinks:
         more = await committer.store.outbox.first_expiry_ms() <= committer.clock.now_ms()
         while more:
             expired = await committer.delete(ExpireWaiting(committer.clock.now_ms(), STEP_MAX))
+            counts = Counter(expired.queues)
             for sink in self.sinks:
-                sink.dispatcher.count_expired(expired.queues.count(sink.name.encode()))
+                sink.dispatcher.count_expired(counts.pop(sink.name.encode(), 0))
+            self.router.metrics.drop(DropReason.EXPIRED, counts.total())  # handlers and plugins
             more = expired.more
 
     async def _trim(self, queues: Sequence[Backlog]) -> None:

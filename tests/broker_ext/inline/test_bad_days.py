@@ -131,6 +131,40 @@ async def test_a_handler_stops_waiting_with_an_expired_message(durable_broker, r
     assert (broker.core.metrics.expired_messages, problems(broker)) == (1, {})
 
 
+async def test_a_retry_that_expires_is_counted_once(broker, readings):
+    await add(broker, readings.store, retry=["1h"])
+    broker.core.router.publish(b"s/1", b"bad", 1, expires_ms=broker.clock.now_ms() + 4000)
+    await idle(broker)
+    broker.clock.advance(ms=5000)
+    await broker.core.sinks.look()
+    await idle(broker, after_ms=2 * HOUR_MS)
+    assert ((await queue(broker)).expired, broker.core.metrics.expired_messages) == (1, 1)
+
+
+async def test_a_handler_without_retries_that_always_fails_is_not_working(
+    broker, readings, monkeypatch
+):
+    monkeypatch.setattr(pause, "PAUSE_S_MAX", 0.001)
+    await add(broker, readings.store, retry=[])
+    await publish(broker, *["bad"] * 30)
+    await idle(broker)
+    assert ((await look(broker)).state, list(problems(broker))) == ("rejecting", ["handler_fails"])
+
+
+async def test_handlers_idle_gives_up_on_an_outage_that_does_not_end(broker, readings):
+    readings.is_down = True
+    await add(broker, readings.store, wait_on=ConnectionError)
+    await publish(broker, 1)
+    began_s = broker.clock.monotonic()
+    waiting = asyncio.create_task(broker.core.inline.handlers_idle())
+    while not waiting.done():
+        broker.clock.advance(ms=5000)
+        await asyncio.wait([waiting], timeout=0.01)
+    assert broker.clock.monotonic() - began_s >= 30
+    with pytest.raises(TimeoutError, match="handler 'app' still raises an exception of wait_on"):
+        await waiting
+
+
 async def test_a_message_that_by_topic_has_set_aside_can_expire(broker, readings):
     may_return = asyncio.Event()
 
