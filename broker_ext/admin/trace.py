@@ -261,7 +261,8 @@ async def _find(store: Store, topic: bytes, at_ms: int) -> int:
     if found:
         return found
     then = " from then or before" if at_ms else ""
-    raise OperationRefused(404, f"the history has no message of {text_of(topic)!r}{then}")
+    hint = "a message may have been deleted, or never stored"
+    raise OperationRefused(404, f"the history has no message of {text_of(topic)!r}{then}: {hint}")
 
 
 async def _last_at(store: Store, low: int, high: int, at_ms: int) -> int:

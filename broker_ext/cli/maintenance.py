@@ -438,10 +438,9 @@ def _list(sentences: list[str]) -> None:
 
 
 def _content(found: Manifest) -> str:
-    some = (
-        f"messages {found.floor + 1} to {found.head}" if found.head > found.floor else "no messages"
-    )
-    return f"{_size(found.bytes)}, {some}"
+    if found.head > found.floor:
+        return f"{_size(found.bytes)}, messages {found.floor + 1} to {found.head}"
+    return f"{_size(found.bytes)}, no messages in the history"
 
 
 def _size(count: int) -> str:

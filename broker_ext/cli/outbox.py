@@ -112,7 +112,12 @@ def show(
     as_json: JsonOption = False,
     _unmask: UnmaskOption = False,
 ) -> None:
-    """Show one message."""
+    """Show one message.
+
+    `said` is a handler's last exception, or a receiver's last response. `due` is when the next
+    attempt is due, or when the last attempt was due. `until` is the end of a worker's lease.
+    `outdated` says whether the message has expired or was superseded.
+    """
     found = target.ask("outbox_show", message_id=message_id, payload=payload)
     if as_json:
         print_json(found)

@@ -60,7 +60,9 @@ def trace(
         print_json(found)
         return
     for message in found.get("messages", [found["message"]]):
-        stored = f", stored {date(message['stored_ms'])}" if "stored_ms" in message else ", deleted"
+        stored = ", deleted from the history"
+        if "stored_ms" in message:
+            stored = f", stored {date(message['stored_ms'])}"
         which = f"message {message['offset']} of {readable(message['topic'])}"
         typer.echo(f"{_shard_of(message)}{which}{stored}")
     counts = [

@@ -148,7 +148,7 @@ def test_a_backup_is_not_opened(tmp_path: Path) -> None:
     data, backup = str(tmp_path / "data"), str(tmp_path / "backup")
     with serving("--data", data, "--bind", "127.0.0.1:0"):
         ended = run("backup", backup, "--data", data)
-        assert (ended.code, ", no messages; " in ended.out) == (0, True)
+        assert (ended.code, ", no messages in the history; " in ended.out) == (0, True)
     ended = run("outbox", "backlog", "--data", backup)
     assert ended.code == 1
     assert "it is a backup" in ended.err
