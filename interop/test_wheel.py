@@ -1,5 +1,6 @@
 """Each command and program of the manual has a test, and these tests pass on an installed wheel."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -100,9 +101,11 @@ def test_the_manual_runs_from_a_wheel(tmp_path):
     """The wheel gets an environment of its own, which borrows the dependencies of this one. The
     tests run in a copy of the checkout that has no source."""
     environment, copy = tmp_path / "venv", tmp_path / "copy"
-    subprocess.run([sys.executable, "-m", "venv", environment], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True)
     python = environment / "bin" / "python"
-    subprocess.run([python, "-m", "pip", "install", "-q", "--no-deps", ROOT], check=True)
+    pip = [sys.executable, "-m", "pip", "--python", python]
+    wheel = os.environ.get("TESTS_WHEEL", ROOT)  # `.ci/run` has built the wheel already
+    subprocess.run([*pip, "install", "-q", "--no-deps", wheel], check=True)
     (packages,) = environment.glob("lib/*/site-packages")
     borrowed = (path for path in sys.path if Path(path).name == "site-packages")
     (packages / "dependencies.pth").write_text("\n".join(borrowed))
