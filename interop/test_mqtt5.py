@@ -138,9 +138,10 @@ class Bench:
 
 
 @pytest.fixture(params=RUNS, ids="-".join)
-def bench(request: pytest.FixtureRequest, brokers: Brokers, node: Node | str) -> Iterator[Bench]:
+def bench(request: pytest.FixtureRequest, brokers: Brokers) -> Iterator[Bench]:
     library, store = request.param
-    if library == "mqttjs" and isinstance(node, str):
+    node = request.getfixturevalue("node") if library == "mqttjs" else None
+    if isinstance(node, str):
         pytest.skip(node)
     made = Bench(brokers, library, store, request.node.originalname.removeprefix("test_"), node)
     yield made

@@ -60,6 +60,7 @@ def test_each_reading_is_stored_once_across_kills_of_backend_broker_and_database
         assert len(database.rows("SELECT DISTINCT xmin::text FROM readings")) < len(sent) / 10
 
 
+@pytest.mark.nightly
 def test_after_a_gap_the_example_exits_or_continues_with_the_oldest_stored_reading(tmp_path):
     def stored():
         return sorted(int(payload) for (payload,) in database.rows("SELECT payload FROM readings"))

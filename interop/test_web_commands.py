@@ -22,6 +22,7 @@ from paho.mqtt.properties import Properties
 
 from interop.support.commander import broker
 from interop.support.fleet import FLEET_TIMEOUT_S, FleetDevice, running
+from tests.support.cases import nightly_except
 from tests.support.manual import blocks
 from tests.support.ports import free_port
 from tests.support.processes import COMMAND, ProcessGroup
@@ -109,7 +110,7 @@ def check_every_worker(port):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/locks")
 @pytest.mark.timeout(300 + COMMANDS // 2)
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", nightly_except(["gunicorn"], SERVERS))
 def test_each_command_arrives_once_and_every_worker_reports_it(server):
     shutil.copy(EXAMPLE, ".")
     Path("served.py").write_text(NAMING_ITS_WORKER)

@@ -17,6 +17,7 @@ from tests.crash.clients import END
 from tests.crash.points import POINTS, arm
 from tests.simulation.facts import Got, Stored
 from tests.simulation.oracle import find_violations
+from tests.support.cases import nightly_except
 
 pytestmark = pytest.mark.each_store
 
@@ -43,7 +44,7 @@ async def test_no_promise_is_broken_however_often_the_broker_is_killed(
 
 @pytest.mark.campaign
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("store", ["lmdb", "sqlite"])
+@pytest.mark.parametrize("store", nightly_except(["sqlite"], ["lmdb", "sqlite"]))
 async def test_no_promise_is_broken_though_keys_are_rotated_meanwhile(
     store: Kind, tmp_path: Path, seed: int, *, long: bool
 ) -> None:

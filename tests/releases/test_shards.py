@@ -16,6 +16,7 @@ from storage.rows.meta import FORMAT
 from tests.broker_ext.cluster.releases import RELEASES
 from tests.broker_ext.shards.stores import homed
 from tests.releases.deployment import Deployment
+from tests.support.cases import nightly_except
 from tests.support.releases import source_of
 from tests.support.waiting import until
 
@@ -59,7 +60,7 @@ def release(tmp_path_factory, version):
     return source_of(RELEASES[version], tmp_path_factory)
 
 
-@pytest.mark.parametrize("version", FORMATS)
+@pytest.mark.parametrize("version", nightly_except([*FORMATS][-1:], FORMATS))
 async def test_devices_resume_after_a_kill_and_from_a_backup(tmp_path, release, version):
     deployment, options = ShardedDeployment(tmp_path, "sqlite"), {"shards": 2, "events": True}
     deployment.release = release

@@ -46,6 +46,7 @@ from tests.releases.record import FIXTURES
 from tests.releases.recorded import (
     RecordedDeployment,
 )
+from tests.support.cases import nightly_except
 from tests.support.processes import forking
 
 pytestmark = pytest.mark.each_store
@@ -61,7 +62,8 @@ SOME = [
     "15-sqlite-sealed",
     "16-sqlite-plain",
 ]
-EACH = [name if name in SOME else pytest.param(name, marks=pytest.mark.campaign) for name in ALL]
+NEWEST = max(int(name.partition("-")[0]) for name in ALL)
+EACH = nightly_except([*SOME, *(name for name in ALL if name.startswith(f"{NEWEST}-"))], ALL)
 
 
 def test_each_earlier_format_has_fixtures_and_a_reader():
@@ -131,7 +133,9 @@ def _upgrade_until_killed(data, calls):
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("name", ["13-sqlite-plain", "3-lmdb-plain"])
+@pytest.mark.parametrize(
+    "name", nightly_except(["3-lmdb-plain"], ["13-sqlite-plain", "3-lmdb-plain"])
+)
 async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
     for calls in count():
         deployment = RecordedDeployment(tmp_path / "site", name)

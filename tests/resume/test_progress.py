@@ -39,6 +39,7 @@ from broker_ext.wire import (
 from storage.api import Entry, Snapshot
 from storage.topics.filters import matches
 from tests.storage.harness import BACKENDS, Backend, Memory, scratch
+from tests.support.cases import nightly_except
 from tests.support.mqtt import Broker, Client, Variant, running
 from tests.support.retention import run_retention
 
@@ -443,7 +444,7 @@ async def test_the_cursor_passes_only_settled_or_claimed_messages_on_disk(
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("seed", range(200, 220))
+@pytest.mark.parametrize("seed", nightly_except(range(200, 205), range(200, 220)))
 async def test_the_cursor_passes_only_settled_or_claimed_messages_under_eager_compaction(
     seed, monkeypatch
 ):

@@ -670,7 +670,11 @@ def _comparable(outcome: Outcome) -> object:
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("limits", [{}, SMALL], ids=["as shipped", "with small limits"])
+@pytest.mark.parametrize(
+    "limits",
+    [pytest.param({}, marks=pytest.mark.nightly), SMALL],
+    ids=["as shipped", "with small limits"],
+)
 def test_backends_do_what_the_model_does(
     monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], *, long: bool
 ) -> None:

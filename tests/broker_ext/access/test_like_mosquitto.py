@@ -95,7 +95,7 @@ async def permissions(port):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(10), pytest.param(range(10, 35), marks=pytest.mark.campaign)],
+    [range(10), pytest.param(range(10, 35), marks=pytest.mark.nightly)],
     ids=["few", "many"],
 )
 async def test_acl_files_grant_the_same_permissions_as_in_mosquitto(seeds):

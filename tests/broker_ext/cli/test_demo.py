@@ -56,6 +56,7 @@ def test_a_killed_broker_loses_nothing(tmp_path: Path, store: str) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.nightly
 def test_without_the_plugin_the_loss_is_counted_and_the_log_is_kept(tmp_path: Path) -> None:
     ended = run("demo", "--plain", *SHORT, start=executed)
     assert ended.code == 1

@@ -12,6 +12,7 @@ from tests.broker_ext.cluster.fleet import Wire
 from tests.broker_ext.cluster.hosts import start
 from tests.broker_ext.cluster.releases import RELEASES, released
 from tests.broker_ext.cluster.steps import fails_with, queue_messages, resumes
+from tests.support.cases import nightly_except
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
@@ -31,7 +32,7 @@ def version(request):
     return request.param
 
 
-@pytest.fixture(params=["sqlite", "encrypted lmdb"])
+@pytest.fixture(params=nightly_except(["sqlite"], ["sqlite", "encrypted lmdb"]))
 async def old(request, idle, released, tmp_path):
     """Three running nodes; the first is the owner."""
     add_key(tmp_path / "keys", "first")

@@ -17,6 +17,7 @@ from broker_ext.sessions.denials import CONFIRM_MS
 from broker_ext.wire import Puback, Publish
 from tests.broker_ext.sessions.acl import HOUR_MS, Acl, topics
 from tests.broker_ext.sessions.followers import last
+from tests.support.cases import nightly_except
 from tests.support.mqtt import Hooks, running
 from tests.support.receiver import Receiver
 
@@ -273,7 +274,7 @@ async def test_a_group_keeps_its_backlog_while_its_only_member_is_denied(broker,
 
 @pytest.mark.campaign
 @pytest.mark.promise("P5")
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", nightly_except(range(2), range(6)))
 async def test_random_outages_and_crashes_deliver_all_once_and_in_order(disk, monkeypatch, seed):
     rng, device, sent = random.Random(seed), Receiver(), []  # noqa: S311
     prefixes = [b"a", b"b", b"c"]

@@ -19,7 +19,7 @@ from tests.support.processes import IN_MOUNT_NAMESPACE
 pytestmark = [pytest.mark.thorough, pytest.mark.promise("P11")]
 
 
-@pytest.mark.campaign
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("scenario", "mounted"),
     [("log_fills_the_disk_of_the_shards", ""), ("others_fill_the_disk_of_the_log", "nats")],

@@ -460,7 +460,7 @@ async def test_an_encrypted_store_needs_its_keys(tmp_path, new):
     await split(deployment.data, 2, new, "--key-file", deployment.keys)
 
 
-@pytest.mark.campaign
+@pytest.mark.nightly
 async def test_after_a_kill_no_broker_starts_and_a_second_run_succeeds(old, new, long):
     await write_fleet(old)
     before = files_of(old)

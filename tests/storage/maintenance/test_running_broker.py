@@ -20,6 +20,7 @@ from storage.rows.kv import U64, Space, WriteTxn
 from storage.rows.names import key_of
 from storage.rows.records import ConsumerRow
 from tests.storage.maintenance.stores import Files
+from tests.support.cases import nightly_except
 from tests.support.device import Device
 from tests.support.processes import Ended, Serving, run, serving
 from tests.support.publishers import Flood, publish
@@ -68,7 +69,7 @@ def counts(data: Path) -> dict[str, object]:
 # --------------------------------------------------------------------------------- backup
 
 
-@pytest.mark.parametrize("durability", ["os", "fsync"])
+@pytest.mark.parametrize("durability", nightly_except(["fsync"], ["os", "fsync"]))
 def test_a_backup_under_load_is_consistent_and_does_not_stop_the_broker(
     tmp_path: Path, kind: Kind, durability: str
 ) -> None:

@@ -332,24 +332,29 @@ EXPECTED: Final = {
 # -------------------------------------------------------------------------------- drivers
 
 
+def outcomes_of(walk: Walk, seed: str, steps: int) -> set[tuple[str, str]]:
+    choose = random.Random(seed).choice  # noqa: S311 - not for secrets
+    try:
+        for _ in range(steps):
+            walk.step(choose)
+    finally:
+        walk.stop()
+    return set(walk.seen)
+
+
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("singly", [False, True], ids=["in batches", "singly"])
 def test_backends_do_what_the_model_does(*, singly: bool, long: bool) -> None:
+    """The model alone is fast. Without ``--long``, it picks the walks that reach a new outcome."""
     seed = random.SystemRandom().randrange(1 << 32) if long else 0
     print(f"seed {seed}")  # noqa: T201 - shown when it fails, and put there to replay it
-    seen: Counter[tuple[str, str]] = Counter()
-    for number in range(100 if long else 60):
-        if not long and not EXPECTED - set(seen):
+    missing, steps = set(EXPECTED), 300 if long else 100
+    for number in range(100):
+        if not (long or missing):
             break
-        walk = Walk(singly=singly)
-        choose = random.Random(f"{seed} {number}").choice  # noqa: S311 - not for secrets
-        try:
-            for _ in range(300 if long else 100):
-                walk.step(choose)
-        finally:
-            walk.stop()
-        seen += walk.seen
-    missing = sorted(EXPECTED - set(seen))
+        name = f"{seed} {number}"
+        if long or missing & outcomes_of(Walk(singly=singly, kinds=["memory"]), name, steps):
+            missing -= outcomes_of(Walk(singly=singly), name, steps)
     assert not missing
 
 
@@ -368,6 +373,7 @@ class Machine(RuleBasedStateMachine):
         self.walk.stop()
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(7200)
 def test_hypothesis_finds_no_difference(*, long: bool) -> None:
     run_state_machine_as_test(

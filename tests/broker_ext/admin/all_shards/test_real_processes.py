@@ -36,6 +36,7 @@ def get(url):
             return refusal.code, refusal.read().decode()
 
 
+@pytest.mark.nightly
 def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
     data, keys = tmp_path / "data", str(tmp_path / "keys")
 
