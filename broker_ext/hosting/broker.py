@@ -33,7 +33,6 @@ from broker_ext.inline.handlers import (
     check_name,
 )
 from broker_ext.inline.subscription import InlineSubscription
-from broker_ext.inline.unawaited import AwaitCheck
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.plugin.login_function import LoginFunction
 from broker_ext.plugin.plugin import DurableSessionPlugin
@@ -188,8 +187,7 @@ class DurableBroker:
                 "publish() must be awaited in the broker's event loop: in a thread or a plain "
                 "`def`, call publish_blocking()"
             )
-        check = None if options.get("wait", True) else AwaitCheck()
-        return self._publish(plugin, topic, payload, options, check)
+        return self._publish(plugin, topic, payload, options)
 
     def publish_blocking(
         self, topic: str, payload: bytes | str = b"", **options: Unpack[PublishOptions]
@@ -211,10 +209,7 @@ class DurableBroker:
         topic: str,
         payload: bytes | str,
         options: PublishOptions,
-        check: AwaitCheck | None = None,
     ) -> None:
-        if check is not None:
-            check.started()
         if self._has_late_handler and plugin.broker is not None:
             await plugin.broker.inline.handlers_subscribed()  # or the handler misses the message
             self._has_late_handler = False

@@ -12,7 +12,6 @@ from threading import Thread
 from typing import Any, Final, TypeAlias
 
 from broker_ext.inline.mistakes import CHAIN, Chain
-from broker_ext.inline.unawaited import PublishNotAwaited
 from storage.api import settle
 
 ABANDONED_MAX: Final = 32
@@ -50,7 +49,6 @@ class FunctionCaller:
         start. So does CancelledError, unless the caller's task was cancelled.
         """
         error = None
-        self.chain.has_discarded_output = False
         try:
             if is_async:
                 result = function(argument)
@@ -68,7 +66,7 @@ class FunctionCaller:
             return raised
         if result is not None and (inspect.isgenerator(result) or inspect.isasyncgen(result)):
             return TypeError("the function has returned a generator, which nothing runs")
-        return PublishNotAwaited() if error is None and self.chain.has_discarded_output else error
+        return error
 
     async def within(
         self, timeout_s: float, call: Awaitable[BaseException | None]

@@ -95,14 +95,12 @@ class Feedback:
 
 
 class Chain:
-    """Connects a published message with the call from which the message is published.
+    """Tells ``Feedback.published`` about the call from which a message is published.
 
     steps: the result of ``steps_to`` for that call.
-    has_discarded_output: see ``inline.unawaited``.
     """
 
     steps = 0
-    has_discarded_output = False
 
 
 CHAIN: Final[ContextVar[Chain]] = ContextVar("chain")

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from broker_ext import DurableBroker, StoreUnavailable
+from broker_ext import StoreUnavailable
 from broker_ext.plugin import publish as plugin
 from tests.broker_ext.inline.programs import add, crash_and_restart, create, idle, publish
 from tests.support.waiting import until
@@ -65,27 +65,3 @@ async def test_a_loop_of_messages_gives_the_broker_a_turn(broker):
     for _ in range(plugin.TURN_MESSAGES):
         await send(broker.core, "nobody", b"")
     assert turns
-
-
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-async def test_only_a_discarded_publish_fails_its_call(tmp_path):
-    broker, tasks = DurableBroker(tmp_path, bind="127.0.0.1:0"), []
-
-    @broker.handler("app", "in/#", retry=[])
-    async def relay(message):
-        form = message.payload.decode()
-        publishing = broker.publish(f"out/{form}", "1", retain=True, wait=False)
-        if form == "awaited":
-            await publishing
-        elif form == "task":
-            tasks.append(asyncio.create_task(publishing))
-        return publishing if form == "returned" else None
-
-    async with broker:
-        for form in ("discarded", "awaited", "task", "returned"):
-            await broker.publish("in/1", form)
-        await broker.handlers_idle()
-        await asyncio.gather(*tasks)
-        assert set(broker.retained("out/#")) == {"out/awaited", "out/task", "out/returned"}
-        (letter,) = await broker.plugin.broker.store.outbox.dead_letters(b"$inline/app")
-    assert letter.said.startswith(b"PublishNotAwaited: ")
