@@ -28,6 +28,8 @@ COUNT_TIMEOUT_S: Final = 0.25
 """How long a health check waits for a count of the backlogs, before it uses the previous count."""
 FREE_SHARE_MIN: Final = 0.05
 """The disk check warns when less than this fraction of the disk is free."""
+SLOW_COMMIT_S: Final = 10.0
+"""A longer commit is only a warning, because a restart of the container repairs no disk."""
 
 
 class Check(NamedTuple):
@@ -129,6 +131,9 @@ class Health:
             # still ready: the devices that fetch their backlogs free the space
             return Check("store", "warning", "the disk is nearly full: publishers wait")
         if committer.failing_since is None:
+            if (seconds := committer.committing_s) >= SLOW_COMMIT_S:
+                reason = f"a commit has not finished for {seconds:.0f} s: publishers wait"
+                return Check("store", "warning", reason)
             return Check("store", "ok", "the store writes")
         seconds = self._broker.clock.monotonic() - committer.failing_since
         why = "the disk is full" if committer.full else "the log says why"

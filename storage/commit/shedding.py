@@ -49,8 +49,13 @@ class Shedding:
 
     def note_ended(self) -> None:
         """Note that the running commit has succeeded."""
-        self._last_took_s = max(self._clock.monotonic() - self._began_s, 0)
+        self._last_took_s = self.running_s
         self._began_s = inf
+
+    @property
+    def running_s(self) -> float:
+        """For how long the current commit has run, or 0 if no commit is running."""
+        return max(self._clock.monotonic() - self._began_s, 0)
 
     def sheds(self, size: int, backlog: float, open_messages: int) -> bool:
         """Return whether a QoS 0 message is delivered without being stored.
