@@ -82,7 +82,10 @@ QueueOption = Annotated[str | None, typer.Option("--queue", help="Use only this 
 def backlog(
     target: BrokerOrStore, as_json: JsonOption = False, _unmask: UnmaskOption = False
 ) -> None:
-    """Show the backlog of each handler, webhook, bridge and queue."""
+    """Show the backlog of each handler, webhook, bridge and queue.
+
+    `expired` counts only messages that had reached the outbox. `history` counts all drops.
+    """
     _print(target.ask("outbox_backlog"), QUEUES, as_json=as_json)
 
 
