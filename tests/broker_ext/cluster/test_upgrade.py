@@ -24,10 +24,10 @@ SAME_FORMAT = {"0.6.0", "0.7.0"}
 """The releases that have today's store format."""
 
 
-*OLDER, LATEST = RELEASES
+*_, LATEST = RELEASES
 
 
-@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.nightly) for one in OLDER), LATEST])
+@pytest.fixture(params=nightly_except([LATEST], RELEASES))
 def version(request):
     return request.param
 
