@@ -131,8 +131,8 @@ MUTATIONS = {
         "broker_ext.inline.retries.Retries.add", lambda *_: None, "lost", kind="handlers"
     ),
     "handler-retries-instead-of-waiting": Mutation(
-        "broker_ext.inline.runner.decide",
-        lambda real, handler, *args, **named: real(replace(handler, wait_on=()), *args, **named),
+        "broker_ext.handlers.policy.HandlerPolicy.__init__",
+        lambda real, policy, handler: real(policy, replace(handler, wait_on=())),
         "out-of-order",
         kind="handlers",
     ),

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from broker_ext.inline.handlers import Handler
+from broker_ext.handlers.declaration import Handler
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 APP = "$inline/app"
@@ -34,12 +34,12 @@ class Application:
 
     async def start(self, name="app", **options):
         """Add the handler, with one retry after five seconds."""
-        inline = self.broker.core.inline
-        inline.add_handler(Handler(name, ["s/#"], self.store, retry=[5], **options))
-        await inline.handlers_subscribed()
-        inline.start_handlers()
+        handlers = self.broker.core.handlers
+        handlers.add(Handler(name, ["s/#"], self.store, retry=[5], **options))
+        await handlers.subscribed()
+        handlers.start()
         return self
 
     async def idle(self, after_ms=0):
         self.broker.clock.advance(ms=after_ms)
-        await asyncio.wait_for(self.broker.core.inline.handlers_idle(), REPLY_TIMEOUT_S)
+        await asyncio.wait_for(self.broker.core.handlers.idle(), REPLY_TIMEOUT_S)

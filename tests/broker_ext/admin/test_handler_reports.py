@@ -64,7 +64,7 @@ async def test_queued_qos0_messages_are_part_of_the_backlog(durable_broker, is_o
 
 async def reported(broker, folder):
     """The state of the check ``handlers``, and the handler's state in the metrics."""
-    await broker.core.inline.look()
+    await broker.core.handlers.look()
     _, health = await Health(broker.core, folder, lambda: True).ready()
     (check,) = (one["state"] for one in health["checks"] if one["name"] == "handlers")
     measured = await samples(broker)

@@ -3,7 +3,7 @@
 import asyncio
 
 from broker_ext.admin.problems import problems_of
-from broker_ext.inline.handlers import Handler
+from broker_ext.handlers.declaration import Handler
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 CLIENT_ID = b"$inline/app"
@@ -26,24 +26,24 @@ class Readings:
 
 
 async def add(broker, function, name="app", **options):
-    inline = broker.core.inline
-    is_first = not inline.handlers
-    inline.add_handler(Handler(name, ["s/#"], function, **options))
-    await inline.handlers_subscribed()
+    handlers = broker.core.handlers
+    is_first = not handlers.runners
+    handlers.add(Handler(name, ["s/#"], function, **options))
+    await handlers.subscribed()
     if is_first:
-        inline.start_handlers()
+        handlers.start()
 
 
 async def idle(broker, after_ms=0):
     broker.clock.advance(ms=after_ms)
-    await asyncio.wait_for(broker.core.inline.handlers_idle(), REPLY_TIMEOUT_S)
+    await asyncio.wait_for(broker.core.handlers.idle(), REPLY_TIMEOUT_S)
 
 
 async def look(broker, after_ms=0):
     """Return the handler's status after the broker's periodic check."""
     broker.clock.advance(ms=after_ms)
-    await broker.core.inline.look()
-    return broker.core.inline.handlers[CLIENT_ID].status()
+    await broker.core.handlers.look()
+    return broker.core.handlers.runners[CLIENT_ID].monitor.status()
 
 
 def subscribe(broker, filters="s/#", **options):
@@ -78,9 +78,9 @@ async def numbers(messages, count):
 
 async def crash_and_restart(broker):
     """Also end the tasks of the handlers, as the end of the process would."""
-    inline = broker.core.inline
+    inline, handlers = broker.core.inline, broker.core.handlers
     await broker.crash()
-    await inline.stop_handlers()
+    await handlers.stop()
     inline.close()
     await inline.tasks.cancel()
     await broker.start()

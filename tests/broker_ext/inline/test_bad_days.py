@@ -6,7 +6,8 @@ import threading
 import pytest
 
 from broker_ext.admin.outbox import outbox_show
-from broker_ext.inline import calls, decision, pause, retries, runner
+from broker_ext.handlers import calls, pause, policy, runner
+from broker_ext.inline import retries
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
     HOUR_MS,
@@ -26,7 +27,7 @@ from tests.support.waiting import until
 
 @pytest.fixture
 def readings(monkeypatch):
-    monkeypatch.setattr(decision, "WAIT_S_MAX", 0.002)
+    monkeypatch.setattr(policy, "WAIT_S_MAX", 0.002)
     monkeypatch.setattr(runner, "STOP_S", 0.01)
     return Readings()
 
@@ -156,7 +157,7 @@ async def test_handlers_idle_gives_up_on_an_outage_that_does_not_end(broker, rea
     await add(broker, readings.store, wait_on=ConnectionError)
     await publish(broker, 1)
     began_s = broker.clock.monotonic()
-    waiting = asyncio.create_task(broker.core.inline.handlers_idle())
+    waiting = asyncio.create_task(broker.core.handlers.idle())
     while not waiting.done():
         broker.clock.advance(ms=5000)
         await asyncio.wait([waiting], timeout=0.01)
@@ -175,7 +176,7 @@ async def test_a_message_that_by_topic_has_set_aside_can_expire(broker, readings
     await add(broker, store, concurrency=3, by_topic=True)
     for n, expires_ms in enumerate((0, broker.clock.now_ms() + 4000, 0)):
         broker.core.router.publish(b"s/1", b"%d" % n, 1, expires_ms=expires_ms)
-    await until(lambda: broker.core.inline.handlers[CLIENT_ID]._topics.aside)
+    await until(lambda: broker.core.handlers.runners[CLIENT_ID]._topics.aside)
     may_return.set()
     await idle(broker, after_ms=5000)
     assert readings.stored == [0, 2]
@@ -277,7 +278,7 @@ async def test_by_topic_keeps_order_and_a_slow_topic_occupies_one_worker(
     await publish(broker, -1, topic=b"s/other", qos=qos)
     await publish(broker, *range(limit - 1, 300), qos=qos)
     await until(lambda: readings.stored == [-1])
-    assert broker.core.inline.handlers[CLIENT_ID]._topics.aside <= limit
+    assert broker.core.handlers.runners[CLIENT_ID]._topics.aside <= limit
     may_return.set()
     await idle(broker)
     assert readings.stored == list(range(-1, 300))

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from broker_ext.admin.outbox import outbox_reissue
-from broker_ext.inline import runner
+from broker_ext.handlers import runner
 from tests.broker_ext.inline.programs import (
     HOUR_MS,
     Readings,
@@ -57,7 +57,7 @@ async def broker(durable_broker):
 
 async def fail_all(broker, program, monkeypatch):
     """Make each message due for its only retry."""
-    monkeypatch.setattr("broker_ext.inline.pause.FAILURES_BEFORE_PAUSE", 100)
+    monkeypatch.setattr("broker_ext.handlers.pause.FAILURES_BEFORE_PAUSE", 100)
     program.is_down = True
     await add(broker, program.store, retry=[1])
     await idle(broker)

@@ -10,8 +10,9 @@ import pytest
 from broker_ext import StoreUnavailable
 from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_reissue, outbox_show, redact_message
-from broker_ext.inline import filters, pause, retries, runner
-from broker_ext.inline.handlers import Handler
+from broker_ext.handlers import pause, runner
+from broker_ext.handlers.declaration import Handler
+from broker_ext.inline import filters, retries
 from broker_ext.sinks import sinks
 from storage.api.outbox import DAY_OF_RETRIES_MS
 from tests.broker_ext.inline.programs import (
@@ -301,7 +302,7 @@ async def test_concurrency_limits_the_calls_including_retries(broker, concurrenc
     await idle(broker)
     await publish(broker, *range(200))
     broker.clock.advance(ms=HOUR_MS)
-    await broker.core.inline.look()
+    await broker.core.handlers.look()
     await until(lambda: len(running_calls) >= concurrency)
     await broker.settled()
     assert len(running_calls) == concurrency
@@ -321,7 +322,7 @@ async def test_a_call_that_hangs_is_listed_until_it_returns(broker):
     await publish(broker, 1, qos=0)
     await until(lambda: calls)
     broker.clock.advance(ms=61_000)
-    await broker.core.inline.look()
+    await broker.core.handlers.look()
     assert list(problems(broker)) == ["handler_hangs"]
     may_return.set()
     await idle(broker)
@@ -360,7 +361,7 @@ async def test_a_stop_interrupts_a_long_call_and_counts_no_attempt(broker, readi
     await publish(broker, 1)
     await idle(broker)
     broker.clock.advance(ms=HOUR_MS)
-    await broker.core.inline.look()
+    await broker.core.handlers.look()
     await publish(broker, 2)
     await until(lambda: len(hanging) == 2)
     await broker.restart()
@@ -394,8 +395,8 @@ async def test_a_mistyped_filter_makes_dead_letters_of_the_backlog(
     broker = durable_broker
     await create(broker)
     await publish(broker, *range(150))
-    broker.core.inline.add_handler(Handler("app", ["typo/#"], readings.store))
-    broker.core.inline.start_handlers()
+    broker.core.handlers.add(Handler("app", ["typo/#"], readings.store))
+    broker.core.handlers.start()
     await idle(broker)
     await broker.turns(
         lambda: list(broker.session(CLIENT_ID).subscriber.subscriptions) == [b"typo/#"]

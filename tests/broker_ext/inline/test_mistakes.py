@@ -4,8 +4,8 @@ import pytest
 
 from broker_ext import DurableBroker
 from broker_ext.config.settings import Settings
-from broker_ext.inline.handlers import Handler
-from broker_ext.inline.mistakes import warn_of_idle_filters
+from broker_ext.handlers.declaration import Handler
+from broker_ext.handlers.mistakes import warn_of_idle_filters
 from broker_ext.testing import isolated
 from tests.support.waiting import until
 

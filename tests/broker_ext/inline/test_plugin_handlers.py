@@ -20,7 +20,7 @@ async def test_a_handler_is_subscribed_before_the_first_client(tmp_path):
 
     await broker.start()
     try:
-        assert plugin.broker.inline.open[b"$inline/app"].peer.is_open
+        assert plugin.broker.inline.open[b"$inline/app"]._peer.is_open
         sensor = await Running(broker).connect(b"sensor", clean=True)
         await sensor.deliver(b"s/1", b"1")
         await plugin.handlers_idle()

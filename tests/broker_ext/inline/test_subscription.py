@@ -15,7 +15,7 @@ from broker_ext import MessagesLost, StoreUnavailable
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.admin.sessions import KICKED
 from broker_ext.inline import filters as filters_module
-from broker_ext.inline import peer
+from broker_ext.inline import subscription as subscription_module
 from broker_ext.wire import Reason
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
@@ -183,7 +183,7 @@ async def test_only_a_new_filter_gets_retained_messages(broker):
 
 
 async def test_a_forgotten_ack_is_an_error_and_loses_nothing(monkeypatch):
-    monkeypatch.setattr(peer, "ACK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(subscription_module, "ACK_TIMEOUT_S", 0.01)
     async with running(max_inflight=2) as broker:
         async with subscribe(broker) as messages:
             await publish(broker, 1, 2, 3)
@@ -194,7 +194,7 @@ async def test_a_forgotten_ack_is_an_error_and_loses_nothing(monkeypatch):
 
 
 async def test_slow_handlers_cause_a_warning_and_delivery_continues(monkeypatch, caplog):
-    monkeypatch.setattr(peer, "ACK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(subscription_module, "ACK_TIMEOUT_S", 0.01)
     async with running(max_inflight=2) as broker, subscribe(broker) as messages:
         await publish(broker, 1, 2, 3)
         in_progress = await take(messages, 2, ack=False)
@@ -320,7 +320,7 @@ async def test_a_rejected_message_is_a_dead_letter_until_it_is_reissued(durable_
     broker.clock.advance(ms=60_000)
     async with subscribe(broker) as messages:
         await outbox_reissue(broker.core, message_id=letter.id, actor="operator")
-        await broker.core.inline.look()
+        await broker.core.handlers.look()
         (again,) = await take(messages, 1)
     assert (again.id, again.time, again.payload) == (bad.id, bad.time, b"n/a")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext.inline.handlers import Handler
+from broker_ext.handlers.declaration import Handler
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
     create,
@@ -53,11 +53,11 @@ async def test_the_retries_of_a_removed_handler_wait_until_its_session_is_forgot
     async def parse(message):
         float(message.payload)
 
-    broker.core.inline.add_handler(Handler("app", ["s/#"], parse))
-    broker.core.inline.start_handlers()
-    await broker.core.inline.handlers_idle()
+    broker.core.handlers.add(Handler("app", ["s/#"], parse))
+    broker.core.handlers.start()
+    await broker.core.handlers.idle()
     await publish(broker, "n/a")
-    await broker.core.inline.handlers_idle()
+    await broker.core.handlers.idle()
     await broker.restart()
     broker.clock.advance(ms=3_600_000)
     await broker.core.inline.unopened.look()

@@ -2,11 +2,10 @@
 
 import pytest
 
+from broker_ext.handlers.declaration import Handler
+from broker_ext.handlers.policy import Action, HandlerPolicy, Job
+from broker_ext.handlers.share import RetryShare
 from broker_ext.inline.crashes import ProcessEnded
-from broker_ext.inline.decision import Action, decide
-from broker_ext.inline.handlers import Handler
-from broker_ext.inline.pause import FailurePause
-from broker_ext.inline.share import RetryShare
 
 PLAIN = {}
 DECLARED = {"reject_on": (ValueError, KeyError), "wait_on": ConnectionError}
@@ -30,13 +29,13 @@ def group(*errors):
         (DECLARED, TypeError(), {}, 20, Action.RETRY, 1),
         (DECLARED, UnicodeError(), {}, 20, Action.REJECT, 0),
         (DECLARED, KeyError(), {"is_retry": True}, 0, Action.REJECT, 0),
-        (DECLARED, KeyError(), {"waited_s": 1}, 0, Action.REJECT, 0),
+        (DECLARED, KeyError(), {"waits": 6}, 0, Action.REJECT, 0),
         (DECLARED, KeyError(), {"is_settled": True}, 0, Action.LEAVE, 0),
         (DECLARED, ConnectionError(), {}, 0, Action.WAIT, 0.05),
-        (DECLARED, ConnectionError(), {"waited_s": 0.2}, 0, Action.WAIT, 0.4),
-        (DECLARED, ConnectionError(), {"waited_s": 0.8, "is_retry": True}, 0, Action.WAIT, 1),
+        (DECLARED, ConnectionError(), {"waits": 3}, 0, Action.WAIT, 0.4),
+        (DECLARED, ConnectionError(), {"waits": 5, "is_retry": True}, 0, Action.WAIT, 1),
         (DECLARED, ConnectionError(), {"is_settled": True}, 0, Action.LEAVE, 0.05),
-        (DECLARED, ConnectionError(), {"has_expired": True}, 0, Action.EXPIRE, 0),
+        (DECLARED, ConnectionError(), {"is_retry": True, "has_lapsed": True}, 0, Action.RELEASE, 1),
         ({"reject_on": Exception, "wait_on": OSError}, OSError(), {}, 0, Action.WAIT, 0.05),
         (DECLARED, group(KeyError(), group(ConnectionError())), {}, 0, Action.WAIT, 0.05),
         (DECLARED, group(KeyError(), ValueError()), {}, 0, Action.REJECT, 0),
@@ -45,10 +44,14 @@ def group(*errors):
     ],
 )
 def test_what_follows_a_call(options, error, call, failures_before, action, delay_s):
-    handler, pause = Handler("app", ["s/#"], print, **options), FailurePause()
+    policy = HandlerPolicy(Handler("app", ["s/#"], print, **options))
     for _ in range(failures_before):
-        decide(handler, pause, "s/1", RuntimeError())
-    assert decide(handler, pause, "s/1", error, **call) == (action, delay_s)
+        policy.end_call(Job("s/1"), RuntimeError(), 0)
+    job = Job("s/1", call.get("is_retry", False), call.get("has_lapsed", False))
+    for _ in range(call.get("waits", 0)):
+        policy.end_call(job, ConnectionError(), 0)
+    decision = policy.end_call(job, error, 0, is_settled=call.get("is_settled", False))
+    assert decision == (action, delay_s)
 
 
 @pytest.mark.parametrize(("new_s", "retry_s"), [(1, 1), (1, 30), (60, 0.5), (2, 600)])
