@@ -11,6 +11,7 @@ import pytest
 from amqtt.errors import BrokerError
 
 from broker_ext import DurableBroker
+from broker_ext.cli.options import default_data
 from tests.broker_ext.access.deployment import TLS, Authority, dial, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.ports import free_port, is_listening
@@ -22,6 +23,10 @@ ANY_PORT = "127.0.0.1:0"
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+def created():
+    return {one.name for one in Path().iterdir()}
 
 
 async def connack_of(port, **login):
@@ -67,6 +72,24 @@ def test_a_broker_is_created_without_a_loop_and_runs_in_one_loop_after_another()
 def test_the_constructor_refuses_a_mistake(data, arguments, message):
     with pytest.raises(ValueError, match=message):
         DurableBroker(data, **arguments)
+
+
+@pytest.mark.parametrize(
+    ("variable", "expected"), [("", "amqtt-durable-data"), ("from-variable", "from-variable")]
+)
+async def test_the_default_directory_is_that_of_the_commands(variable, expected, monkeypatch):
+    monkeypatch.setenv("AMQTT_DURABLE_DATA", variable)
+    async with DurableBroker(bind=ANY_PORT):
+        assert created() == {expected} == {str(default_data())}
+
+
+async def test_a_named_directory_wins_over_the_variable(monkeypatch):
+    monkeypatch.setenv("AMQTT_DURABLE_DATA", "from-variable")
+    config = {"plugins": {DURABLE: {"data": "from-config"}}}
+    async with DurableBroker(bind=ANY_PORT, config=config), DurableBroker("given", bind=ANY_PORT):
+        assert created() == {"from-config", "given"}
+    with pytest.raises(ValueError, match="names no data directory"):
+        DurableBroker(None)
 
 
 async def test_options_override_a_file_and_keep_the_rest_of_its_sections(monkeypatch):
