@@ -21,8 +21,16 @@ fork = multiprocessing.get_context("fork")
 def publish():
     broker.publish_blocking("b")
 
+def port():
+    return broker.port
+
+def kick():
+    plugin.kick("camera")
+
 @broker.handler("work", "a")
 def work(message):
+    global plugin
+    plugin = broker.plugin
     for _ in range(10):
         child = fork.Process(target=time.sleep, args=[600])
         child.start()
@@ -30,6 +38,8 @@ def work(message):
         child.join()
     with fork.Pool(1) as pool:
         pool.apply_async(publish, error_callback=print).wait()
+        pool.apply_async(kick, error_callback=print).wait()
+        print("the child has port", pool.apply(port))
 
 async def main():
     await broker.publish("a")
@@ -52,10 +62,11 @@ broker.run()
 """
 
 
-def test_a_child_ends_at_sigterm_and_cannot_publish(tmp_path):
+def test_a_child_ends_at_sigterm_and_can_read_the_port_but_neither_publish_nor_kick(tmp_path):
     with program(tmp_path, run=TERMINATES_WORKERS) as (process, output):
         assert process.wait(TIMEOUT_S) == 0
-    assert "the broker runs in the parent process" in output()
+    assert output().count("the broker runs in the parent process") == 2
+    assert f"the child has port {listening_port(output)}\n" in output()
     assert output().endswith("finished\nclosed\n")
 
 

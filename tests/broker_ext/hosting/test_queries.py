@@ -1,4 +1,4 @@
-"""``clients`` and ``retained``: what a program asks its own broker."""
+"""``clients``, ``retained`` and ``kick``: what a program asks of its own broker."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -7,6 +7,7 @@ import pytest
 
 from broker_ext import DurableBroker
 from broker_ext.testing import BackgroundBroker
+from broker_ext.wire import ConnectWill, Disconnect, Reason
 from tests.broker_ext.access.deployment import dial, users, write
 from tests.support.waiting import until, wait_until
 
@@ -35,6 +36,61 @@ async def test_clients_lists_the_connected_devices_and_no_handler(tmp_path, monk
         silent.abort()
     with pytest.raises(RuntimeError, match="not running"):
         broker.clients()
+
+
+async def in_the_loop(function, *arguments):
+    return function(*arguments)
+
+
+async def in_another_loop(function, *arguments):
+    return await asyncio.to_thread(asyncio.run, in_the_loop(function, *arguments))
+
+
+@pytest.mark.parametrize("call", [in_the_loop, asyncio.to_thread, in_another_loop])
+async def test_kick_disconnects_a_client_publishes_its_will_and_keeps_its_session(tmp_path, call):
+    broker, wills = DurableBroker(tmp_path, bind="127.0.0.1:0"), []
+    broker.handler("wills", "gone")(wills.append)
+
+    def kick(client_id):
+        return broker.kick(client_id), list(broker.clients())
+
+    async with broker:
+        lamp, other, returned = [await dial(broker.port) for _ in range(3)]
+        will = ConnectWill(b"gone", b"lamp", qos=1, retain=False)
+        await lamp.connect(b"lamp", version=5, will=will, expiry=60)
+        await other.connect(b"other")
+        assert await call(kick, "lamp") == (True, ["other"])
+        assert (await lamp.next(Disconnect)).reason == Reason.ADMINISTRATIVE_ACTION
+        for not_connected in ("lamp", "unknown", "", "$inline/wills"):
+            assert await call(kick, not_connected) == (False, ["other"])
+        await until(lambda: [one.payload for one in wills] == [b"lamp"])
+        assert (await returned.connect(b"lamp")).session_present
+        with pytest.raises(TypeError, match="must be a str"):
+            broker.plugin.kick(None)
+        for client in (lamp, other, returned):
+            client.abort()
+    with pytest.raises(RuntimeError, match="not running"):
+        broker.kick("lamp")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_handler_can_kick_the_publisher_of_its_message(tmp_path, is_async):
+    broker, results = DurableBroker(tmp_path, bind="127.0.0.1:0"), []
+
+    def kick(message):
+        results.append(broker.kick(message.payload.decode()))
+
+    async def kick_in_loop(message):
+        kick(message)
+
+    broker.handler("alarms", "alarms")(kick_in_loop if is_async else kick)
+    async with broker:
+        lamp = await dial(broker.port)
+        await lamp.connect(b"lamp")
+        lamp.publish(b"alarms", b"lamp", qos=1)
+        await until(lambda: results)
+        assert (results, broker.clients()) == ([True], {})
+        lamp.abort()
 
 
 def test_retained_returns_what_a_new_subscription_would_receive():
