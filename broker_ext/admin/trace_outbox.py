@@ -18,8 +18,6 @@ from storage.api import SINK_PREFIX, Store
 from storage.api.outbox import SESSIONS, State
 
 PAGE: Final = 500
-NEARLY_FULL: Final = 0.9
-"""A queue with this share of ``max_dead_bytes`` is assumed to have reached the limit."""
 
 
 class TracedOutcome(NamedTuple):
@@ -81,38 +79,4 @@ async def handler_outcome(
         if copy.reissue_of:
             why = f"dead letter {copy.reissue_of} was reissued, and {why}"
         return TracedOutcome(outcome, f"{why}: see `outbox show {copy.id}`", copy.id)
-    if of_session.outcome == "delivered" and await _may_be_deleted(broker, queue, offset):
-        why = (
-            "the handler has taken the message, but dead letters of this age may have been deleted"
-        )
-        return TracedOutcome("delivered or given up", why)
     return of_session
-
-
-async def _may_be_deleted(broker: Broker, queue: bytes, offset: int) -> bool:
-    """Return whether a message could be a deleted dead letter that the broker does not remember.
-
-    The store does not record which dead letters were deleted. So look for the causes:
-    ``keep_dead``, a limit of the queue, and ``outbox drop``. ``outbox purge`` leaves no evidence.
-    """
-    forgotten = broker.event_service.outcomes.forgotten
-    if offset > max([broker.opened.log.head, *forgotten.values()]):
-        return False
-    outbox, settings = broker.store.outbox, broker.settings
-    counts = next((one for one in await outbox.backlog() if one.queue == queue), None)
-    if counts is None:
-        return False  # the handler has never failed
-    stored_ms = await broker.store.stored_ms(offset)  # 0 if the time is unknown
-    if 0 < stored_ms < broker.clock.now_ms() - settings.keep_dead_s * 1000:
-        return True
-    is_large = counts.dead_bytes >= NEARLY_FULL * settings.max_dead_bytes
-    if is_large or counts.dead >= settings.max_dead_letters:
-        oldest = await outbox.dead_letters(queue, limit=1)
-        if not oldest or oldest[0].ended_ms >= stored_ms:
-            return True
-    after = 0
-    while page := await outbox.audit(after, PAGE):
-        if any(one.queue == queue and not one.new_id and one.at_ms >= stored_ms for one in page):
-            return True
-        after = page[-1].number
-    return False

@@ -171,7 +171,7 @@ async def test_a_skipped_message_stays_lost_when_the_session_has_moved_on(backen
         await client.publishes(1)
         await client.disconnect()
         assert outcomes(await traced(broker, "p", offset=1)) == {"pump": "lost"}
-        assert outcomes(await traced(broker, "p", offset=2)) == {"pump": "delivered"}
+        assert outcomes(await traced(broker, "p", offset=2)) == {"pump": "delivered or given up"}
 
 
 async def test_a_denied_backlog_is_queued_then_lost(durable_broker, monkeypatch):

@@ -4,8 +4,11 @@ The admin operation `trace` tells what became of a message for each subscriber. 
 settled deliveries, so `trace` infers a delivery from the subscriber's position.
 """
 
+import pytest
+
 from broker_ext.access.acl import read_acl
-from broker_ext.wire import Properties
+from broker_ext.events.outcomes import DROPS_MAX
+from broker_ext.wire import Properties, Puback, Publish, Reason
 from broker_ext.wire.properties import Property
 from tests.broker_ext.admin.steps import outcomes, traced
 from tests.support.retention import run_retention
@@ -13,7 +16,7 @@ from tests.support.retention import run_retention
 BRIEF = Properties([(Property.MESSAGE_EXPIRY_INTERVAL, 1)])
 
 
-async def test_an_acknowledged_message_is_delivered_after_compaction_and_restart(durable_broker):
+async def test_an_acknowledged_message_is_delivered_after_compaction(durable_broker):
     broker = durable_broker
     broker.core.router.checks_acl = True
     client = await broker.subscriber(b"dev", b"a")
@@ -23,10 +26,41 @@ async def test_an_acknowledged_message_is_delivered_after_compaction_and_restart
     assert outcomes(await traced(broker, "a")) == {"dev": "delivered"}
     broker.clock.advance(ms=60_000)
     await run_retention(broker.core)
-    await broker.restart()
     told = await traced(broker, "a")
     assert "stored_ms" not in told["message"]
     assert outcomes(told) == {"dev": "delivered"}
+
+
+async def refuse_one(broker):
+    """Publish a message that the subscriber ``dev`` answers with an error."""
+    client = await broker.subscriber(b"dev", b"a", version=5)
+    await (await broker.connect(b"p", clean=True)).deliver(b"a", b"1")
+    publish = await client.next(Publish)
+    client.send(Puback(publish.packet_id, Reason.UNSPECIFIED_ERROR))
+    await client.disconnect()
+
+
+async def test_a_message_that_was_dropped_before_the_start_is_not_called_delivered(durable_broker):
+    broker = durable_broker
+    await refuse_one(broker)
+    assert outcomes(await traced(broker, "a")) == {"dev": "lost"}
+    await broker.restart()
+    (row,) = (await traced(broker, "a"))["subscribers"]
+    assert row["outcome"] == "delivered or given up"
+    assert "cannot tell" in row["why"]
+
+
+@pytest.mark.parametrize("reason", ["rejected", "too_large", "never_acknowledged", "sink_failed"])
+async def test_a_drop_that_is_no_longer_remembered_is_not_called_delivered(broker, reason):
+    client = await broker.subscriber(b"dev", b"a")
+    await (await broker.connect(b"p", clean=True)).deliver(b"a", b"1")
+    await client.publishes(1)
+    await client.disconnect()
+    remember = broker.core.event_service.outcomes.remember
+    remember(b"dev", 1, reason)
+    for offset in range(DROPS_MAX):
+        remember(b"other", 2 + offset, reason)
+    assert outcomes(await traced(broker, "a")) == {"dev": "delivered or given up"}
 
 
 async def test_a_message_that_expires_after_its_delivery_stays_delivered(durable_broker):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from tests.simulation.facts import Called, CallEnded, Trouble
+from tests.simulation.facts import Called, CallEnded
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.rules import CRASHES_MAX
 from tests.simulation.oracle import manual
@@ -88,8 +88,5 @@ def _true_outcomes(evidence, handler, calls, answer):
         yield from ("waits", "under way")
     if message.sent + evidence.lifetime_s(message)[0] < answer.at:
         yield from ("expired", "delivered or given up")
-        # A nearly full disk deletes the outbox's records of expired messages.
-        was_full = any(one.what.endswith("full") for one in evidence.of(Trouble))
-        was_restarted = time.next_down(calls[-1].ended) < answer.at
-        if was_full and was_restarted and evidence.grants(manual.TRACE_FORGETS):
-            yield "delivered"
+    if time.next_up(message.sent) < answer.at:  # a broker knows no drop from before its start
+        yield "delivered or given up"

@@ -223,7 +223,7 @@ def _traced(evidence, receipts, answer):
             continue
         ((message, receipt),) = found
         evidence.reached[f"traced as {outcome}"] += 1
-        if _contradicts(evidence, answer, outcome, message, receipt):
+        if _contradicts(answer, outcome, receipt):
             said = receipt.fields.get("reason", "delivered")
             text = f"trace says '{outcome}' of {message} for {client}, and its receipt '{said}'"
             yield Finding("false-trace", text, answer.at, client, message)
@@ -236,11 +236,9 @@ def _names(evidence, consumer):
     return {consumer, *clients} if theirs == {consumer} else ()
 
 
-def _contradicts(evidence, answer, outcome, message, receipt):
+def _contradicts(answer, outcome, receipt):
     reason = receipt.fields.get("reason")
     if outcome == "waits":
         return receipt.at < answer.since
     was_sent = reason in (None, "no_subscriber")
-    is_false = outcome in NEVER_COMES if was_sent else outcome == "delivered"
-    is_older = evidence.time.next_down(message.sent) < answer.at
-    return is_false and not evidence.grants(manual.TRACE_FORGETS if is_older else None)
+    return outcome in NEVER_COMES if was_sent else outcome == "delivered"
