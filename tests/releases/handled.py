@@ -17,7 +17,7 @@ from broker_ext import DurableBroker
 CENTURY_S = 100 * 365 * 86_400
 
 
-def application(kind, data, keys):
+def application(kind, data, keys, **options):
     return DurableBroker(
         data,
         bind="127.0.0.1:0",
@@ -25,6 +25,7 @@ def application(kind, data, keys):
         seal_key_file=keys,
         keep_dead=CENTURY_S,
         on_generation_change="reset",
+        **options,
     )
 
 

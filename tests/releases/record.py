@@ -12,6 +12,7 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `notices` is for 0.4.0 alone: it leaves each kind of pending notice.
 `bridged` is for 0.4.0 alone: it leaves a gateway with retained changes that have not crossed.
 `handled` is for 0.7.0 alone: it runs handled.py on two new stores.
+`crashed` is for 0.8.0 alone: it does the same with crashed.py.
 
 Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
 format 14 from fc2c9a22, format 15 from 9a024b9a, format 16 from 80af9657, and format 17 from
@@ -149,6 +150,7 @@ if __name__ == "__main__":
             "announced": partial(record_new_stores, "announced"),
             "dropped": partial(record_new_stores, "dropped"),
             "handled": partial(record_new_stores, "handled"),
+            "crashed": partial(record_new_stores, "crashed"),
             "commands": record_commands,
             "notices": record_notices,
             "bridged": record_bridged,
