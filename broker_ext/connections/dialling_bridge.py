@@ -1,13 +1,17 @@
-"""Helps an incoming amqtt-durable bridge to avoid downloading unchanged retained messages.
+"""Tells a bridge that connects to this broker which retained messages it need not download again.
 
-A bridge asks with the User Property ``tell: retained`` in its CONNECT. That has two effects:
+A bridge's session does not queue every retained message for certain: a QoS 0 message can get lost,
+and a message under ``expire_after`` can expire. Such a message is called *unqueued* here. With
+plain MQTT, the bridge cannot know whether it has missed an unqueued message. So it would download
+all retained messages after each reconnect, which is costly on a gateway's uplink.
 
-- The CONNACK has a User Property ``unqueued-retained`` for each subscription: a number, a space and
-  the filter. The number is the sequence number of the newest matching retained message that the
-  session may have missed, or 0. While the number stays the same, the bridge need not download that
-  filter again.
-- A subscription also gets the retained messages that the bridge itself has published, in spite of
-  No Local. A gateway with a new or restored store needs them.
+An amqtt-durable bridge therefore sends the User Property ``tell: retained`` in its CONNECT. The
+CONNACK then has a User Property ``unqueued-retained`` for each subscription, such as ``17 cfg/#``.
+The number is the sequence number of the newest unqueued message that matches the filter, or 0.
+While the number stays the same, the bridge need not download that filter again.
+
+The request has a second effect. A gateway with a new or restored store needs the retained messages
+that it has published itself, which No Local would hide. So its subscriptions get those messages.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from typing import Final
 from broker_ext.routing.retained import RetainedQueue
 from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Property, ReasonString
-from storage.api import RetainedDue
+from storage.api import Entry, RetainedDue
 
 ASKS_ABOUT_RETAINED: Final = b"tell", b"retained"
 UNQUEUED_RETAINED: Final = b"unqueued-retained"
@@ -39,21 +43,29 @@ def answer_bridge(connect: Connect, session: Session, reason_string: ReasonStrin
 
 
 def _newest_unqueued(session: Session) -> Iterator[tuple[int, bytes]]:
-    """Yield the number of the newest retained message that may be missed, with each filter.
+    """Yield the number of the newest unqueued retained message of each filter, and the filter.
 
-    QoS 0 counts as missed even with ``queue_qos0``: the message may have gone to a dead connection.
+    The answers end at FILTER_BYTES_MAX or SEARCHED_MAX, so the last filters may get no answer.
     """
-    store, rules = session.client.router.retained, session.client.router.rules
-    filter_bytes, looks_end = 0, store.looks + SEARCHED_MAX
+    retained = session.client.router.retained
+    filter_bytes, looks_end = 0, retained.looks + SEARCHED_MAX
     for subscription in session.subscriber.subscriptions.values():
         filter_bytes += len(subscription.filter)
         if filter_bytes > FILTER_BYTES_MAX:
             return
-        newest, queue = 0, RetainedQueue(subscription, RetainedDue(0, store.newest))
-        for value in store.match(queue, max(looks_end - store.looks, 1)):
-            if value is None:
+        newest, queue = 0, RetainedQueue(subscription, RetainedDue(0, retained.newest))
+        for message in retained.match(queue, max(looks_end - retained.looks, 1)):
+            if message is None:  # the search has reached SEARCHED_MAX
                 return
-            is_queued = value.qos and queue.qos and not rules.expire_after_ms(value.topic)
-            if not is_queued and value.origin != session.client_id:
-                newest = max(newest, value.offset)
+            if _may_have_missed(session, message, queue.qos):
+                newest = max(newest, message.offset)
         yield newest, subscription.filter
+
+
+def _may_have_missed(session: Session, message: Entry, subscription_qos: int) -> bool:
+    """Return whether a retained message may never reach the bridge through its session."""
+    if message.origin == session.client_id:
+        return False
+    if not (message.qos and subscription_qos):
+        return True  # even with ``queue_qos0``: the message may have gone to a dead connection
+    return bool(session.client.router.rules.expire_after_ms(message.topic))

@@ -1,13 +1,14 @@
 """Paces ``dropped`` receipts, so that they do not push their subscribers (*readers*) over a limit.
 
-Resetting a session can produce more and larger receipts than the session had messages. So receipts
-from reports fill a reader's backlog only up to its *share*: half of the session limits, and an
-eighth of the history limits. The remaining receipts wait until the reader has caught up.
+When a limit resets a session, a report describes the deleted backlog, and each of its messages gets
+a receipt. These receipts can be more and larger than the messages. Published at once, they would
+push the reader over the same limit, and the reader would lose them. So receipts from reports fill a
+reader's backlog only up to its *share*: half of the session limits, and an eighth of the history
+limits. A reader that has reached its share is *full*, and the remaining receipts wait for it.
 
-An abandoned reader must not block the receipts for an online reader. So the wait ends after
-READER_TIMEOUT_S. All offline readers share that deadline, except that a reader which has just
-disconnected gets READER_TIMEOUT_S to return. After the deadline, receipts are published while
-another reader is online, and the ordinary limits apply to the full reader.
+All readers get the same receipts, so an abandoned reader would block the receipts for every other
+reader. After READER_TIMEOUT_S, receipts therefore stop waiting for a full reader, provided that
+another reader is online. The ordinary limits then apply to the full reader.
 """
 
 from __future__ import annotations
@@ -25,20 +26,28 @@ from storage.api.errors import RecordDamaged
 from storage.topics.filters import overlap
 
 READER_TIMEOUT_S: Final = 60.0
+"""How long a full reader may delay the receipts of an online reader."""
 HISTORY_PART: Final = 8
+"""A reader's share is at most 1/HISTORY_PART of a history limit."""
 
 _DROPPED: Final = PREFIX + b"dropped/"
 
 
 def _share(of_session: int, of_history: int) -> int:
     """Return a reader's share of a session limit and a history limit (0 for no history limit)."""
-    return max(min(of_session // 2, of_history // HISTORY_PART or of_session), 2)
+    share = of_session // 2
+    if history_share := of_history // HISTORY_PART:
+        share = min(share, history_share)
+    return max(share, 2)  # half of the share must permit a receipt
 
 
 class ReportPace:
     """Computes the quota for receipts from the backlogs of their readers.
 
-    half: half of the share. This is the quota while no reader's backlog is larger.
+    Counting every consumer's backlog for each quota would be slow. So a quota is at most half of
+    the share, which fits every backlog up to the other half. Only larger backlogs are counted.
+
+    half: half of the share.
     has_reader_elsewhere: a reader is online on another shard.
     """
 
@@ -56,8 +65,7 @@ class ReportPace:
         """When the wait for each full reader began, in ms, by client id."""
 
     async def quota(self) -> Quota | None:
-        """Return how much may be published now, or None if receipts must wait. Raises
-        StoreError."""
+        """Return how much may be published now, or None to wait. Raises StoreError."""
         if await self._is_still_waiting():
             return None
         readers = await self._readers_above_half()
@@ -75,7 +83,12 @@ class ReportPace:
         return owed.messages >= self._share.messages or owed.bytes >= self._share.bytes
 
     def _note_full(self, readers: list[Consumer]) -> None:
-        """Update the set of full readers. An offline reader shares the running deadline."""
+        """Record which readers are full, and when the wait for each reader began.
+
+        Abandoned readers can become full one after the other, and a new wait for each of them would
+        add up. So the wait for an offline reader counts from the start of the oldest wait. A reader
+        that has disconnected since then may be restarting, so its wait counts from the disconnect.
+        """
         now_ms = self._committer.clock.now_ms()
         self._full = {one.client_id: self._full.get(one.client_id, now_ms) for one in readers}
         began_ms = min(self._full.values(), default=now_ms)
@@ -102,6 +115,7 @@ class ReportPace:
         return False
 
     async def _readers_above_half(self) -> list[tuple[Consumer, ConsumerBacklog]]:
+        """Return the readers whose backlogs exceed half of the share, with these backlogs."""
         consumers, half = self._consumers, self.half
         state = await self._committer.store.log()
         if state.messages <= half.messages and state.bytes <= half.bytes:
@@ -109,12 +123,12 @@ class ReportPace:
         await consumers.save_positions()
         await self._compaction.run(indexes_all=True)
         stored = await self._committer.store.candidates_above(*half)
-        return [
-            (reader, one.owed)
-            for one in await consumers.count([*stored, *consumers.online()])
-            if (one.owed.messages > half.messages or one.owed.bytes > half.bytes)
-            and (reader := await self._reader(one.client_id))
-        ]
+        readers: list[tuple[Consumer, ConsumerBacklog]] = []
+        for one in await consumers.count([*stored, *consumers.online()]):
+            is_above = one.owed.messages > half.messages or one.owed.bytes > half.bytes
+            if is_above and (reader := await self._reader(one.client_id)):
+                readers.append((reader, one.owed))
+        return readers
 
     async def _reader(self, client_id: bytes) -> Consumer | None:
         """Return the record of a consumer, or None if it does not subscribe to these receipts."""

@@ -1,11 +1,18 @@
 """Reads messages from the history: by filter, by offset, or the newest message of a topic.
 
-A subscriber reads the entries that the index lists for its filters, and then searches the newest
-blocks, which compaction has not indexed yet. So the cost depends on its backlog, not on the size of
-the history. A follower has no index, and searches all blocks.
+The history mixes the messages of all topics, and a returning device needs only a few of them. If
+its read searched every block, the cost would grow with the history instead of the device's backlog.
+So ``Search`` reads the entries that the index lists for a subscriber's filters, and searches only
+the newest blocks, which compaction has not indexed yet. A follower has no index, and searches all
+blocks.
 
-A read returns every matching entry, or raises EntryDamaged. A damaged block counts as matching.
-Only a damaged QoS 0 entry is skipped, because its delivery is not guaranteed.
+A reader moves its position past whatever a read leaves out, so an omission would be a silent loss.
+A read therefore returns every matching entry of its range, and names the newest matching entry that
+was deleted. Damage ends the range, and the next read gets EntryDamaged. A damaged block counts as
+matching, because its topics are unknown. Only a damaged QoS 0 entry is skipped, because its
+delivery is not guaranteed.
+
+``fetch`` reads entries by their offsets, and ``NewestSearch`` finds the newest entry of a topic.
 """
 
 from __future__ import annotations
@@ -36,8 +43,8 @@ from storage.topics.filters import covers, is_shared
 from storage.topics.prefilter import Prefilter
 
 SLICE_BYTES_MAX: Final = 4 << 20
-"""How many bytes of blocks a search reads in one transaction (a *slice*). A longer search continues
-in the next transaction, so that other reads can run and the database can reuse old pages."""
+"""A long transaction delays other reads, and keeps the database from reusing old pages. So a search
+reads at most this many bytes of blocks (a *slice*), and continues in the next transaction."""
 NEWEST_BYTES_MAX: Final = 64 << 20
 """How many bytes of blocks ``NewestSearch`` reads before giving up."""
 SIFT_BYTES_MIN: Final = 128
@@ -45,10 +52,10 @@ SIFT_BYTES_MIN: Final = 128
 ROW_BYTES: Final = 1024
 """The cost of finding a block, which is added to the block's size for the limits above."""
 MANY_FILTERS: Final = 64
+"""A subscriber with this many filters opens many indexes, although a few blocks usually fill its
+read. So its search begins with blocks, and opens the indexes only if the read is not yet full."""
 FILTERS_FOR_BLOCK: Final = 16
-"""Opening the indexes of FILTERS_FOR_BLOCK filters costs as much as searching one block. So a
-subscriber with at least MANY_FILTERS first spends that effort on blocks, which usually fills its
-read."""
+"""Opening the indexes of this many filters costs as much as searching one block."""
 ENTRY_BYTES: Final = 200
 """What an entry takes in memory beside its topic, payload and properties."""
 
@@ -84,7 +91,9 @@ class _Full(Exception):
 class Search:
     """One read in one transaction. Calls the query's ``accept`` once for each topic.
 
-    The search requests blocks in ascending order, so that many searches can share them
+    Devices that return together need the same blocks, and decoding a block for each device would
+    be slow. So a search is a generator, which requests blocks in ascending order instead of
+    fetching them. The caller gives each block to all searches that wait for that block
     (storage.engine.reads.shared_scans).
 
     extension: returns the in-memory index of the newest blocks, or None if there is none.
@@ -116,12 +125,13 @@ class Search:
         self._bytes_left = query.bytes_max
         self._entries_max = query.entries_max
         self._through = max(query.after, counters.floor)
+        """The search has examined all entries up to this offset."""
         self._taken: list[tuple[Entry, int]] = []
+        """The entries of the result, each with the QoS that ``accept`` has granted."""
         self._stored_ms: list[int] = []
 
     def run(self) -> Generator[Wanted, Given, HistoryRange | EntryDamaged]:
-        """Yield a request for each block, which the caller answers with ``send``. Return the
-        result."""
+        """Yield requests for blocks, which the caller answers with ``send``. Return the result."""
         counters = self._counters
         if self._query.after >= counters.head:
             return HistoryRange([], counters.head, counters.head, None)
@@ -155,55 +165,75 @@ class Search:
         return _filter_states(self._txn, self._query.filters)
 
     def _is_indexed(self) -> bool:
-        """Return whether this read can use the index. With many filters, avoid loading their states
-        yet."""
+        """Return whether to read as a subscriber, which needs the states of all its filters."""
         query = self._query
-        is_wide = len(query.filters) >= MANY_FILTERS and self._counters.lost <= query.after
-        return query.subscribed and (is_wide or self._filter_states is not None)
+        if not query.subscribed:
+            return False
+        # Loading many states is slow. Unless a loss has to be checked, the first blocks may make
+        # that unnecessary. If a state then proves to be missing, all blocks are searched.
+        if len(query.filters) >= MANY_FILTERS and self._counters.lost <= query.after:
+            return True
+        return self._filter_states is not None
 
     def _is_missed(self, topic: bytes, offset: int, origin: bytes) -> bool:
+        """Return whether the reader needed a deleted entry. An unknown topic is empty."""
         if self._query.missed is not None:
             return self._query.missed(topic, offset, origin)
         return not topic or self._grant(topic) > 0
 
     def _loss_by_filter(self) -> Loss | None:
+        """Return a subscriber's newest loss, which the states of its filters have recorded."""
         after = self._query.after
         if self._counters.lost <= after:
             return None
-        return highest_loss(
-            one
-            for last, origin, of_others in (state.lost for state in self._filter_states or ())
-            for one, publisher in ((last, origin), (of_others, b""))
-            if one.pruned_through > after and self._is_missed(*one, publisher)
-        )
+        missed: list[Loss] = []
+        for state in self._filter_states or ():
+            # With No Local, the subscriber's own entry is no loss, but may hide an earlier loss.
+            lost = state.lost
+            for loss, origin in ((lost.last, lost.origin), (lost.of_others, b"")):
+                if loss.pruned_through > after and self._is_missed(*loss, origin):
+                    missed.append(loss)
+        return highest_loss(missed)
 
     def _loss_by_topic(self) -> Loss | None:
+        """Return a follower's newest loss, which the watermarks of the topics have recorded."""
+        coarse, after = self._coarse_watermark(), self._query.after
+        return watermarks.loss_after(self._txn, coarse, after, self._prefilter, self._is_missed)
+
+    def _coarse_watermark(self) -> int:
+        """Return the offset up to which any topic of this read may have deleted entries.
+
+        The store's coarse watermark applies to all topics, so a flood on other topics would cause
+        a needless 410. The states of ``history_filters`` record every deletion of their own topics,
+        and so can give a lower offset for each filter that they cover.
+        """
         txn, after, filters = self._txn, self._query.after, self._query.filters
         coarse = self._counters.coarse
-        if filters and coarse > after:
-            # The filter states of history_filters record every deletion. They are more exact than
-            # the coarse watermark, which a flood on other topics can raise.
-            followed = [
-                state
-                for sub in subscriptions_by_name(txn, HISTORY_CLIENT_ID)
-                if sub.from_offset <= after and (state := read_filter_state(txn, sub.filter))
-            ]
-            coarse = max(
-                min([coarse, *(one.deleted for one in followed if covers(one.filter, name))])
-                for name in filters
-            )
-        return watermarks.loss_after(txn, coarse, after, self._prefilter, self._is_missed)
+        if not filters or coarse <= after:
+            return coarse
+        followed = [
+            state
+            for sub in subscriptions_by_name(txn, HISTORY_CLIENT_ID)
+            if sub.from_offset <= after and (state := read_filter_state(txn, sub.filter))
+        ]
+
+        def deleted_through(name: bytes) -> int:
+            covering = (state.deleted for state in followed if covers(state.filter, name))
+            return min(coarse, min(covering, default=coarse))
+
+        return max(map(deleted_through, filters))
 
     def _as_subscriber(self) -> Steps:
-        """Read through the index, then through its extension, then search the remaining blocks."""
+        """Read the indexed blocks, and then the newest blocks, which have no stored index yet."""
         txn, counters, filters = self._txn, self._counters, self._query.filters
         if len(filters) >= MANY_FILTERS:
             yield from self._first_blocks(len(filters) // FILTERS_FOR_BLOCK)
         if self._through < counters.indexed and self._filter_states is not None:
             indexed = [index.places(txn, one.id, self._through) for one in self._filter_states]
-            with suppress(IndexDamaged):
+            with suppress(IndexDamaged):  # the blocks themselves are searched instead
                 yield from self._at_places(indexed, counters.indexed)
         yield from self._every_block(counters.indexed)  # whatever the index has not served
+
         extension = self._extension() if filters else None
         if extension is not None and self._through < extension.through:
             noted = [extension.places(name, self._through) for name in filters]
@@ -223,14 +253,14 @@ class Search:
             self._take(block_range, None, cost)
 
     def _at_places(self, places: Sequence[Iterable[tuple[int, int]]], through: int) -> Steps:
-        """Collect the entries that the filters' indexes list, up to ``through``. Raises
-        IndexDamaged."""
+        """Collect the entries that the indexes list, up to ``through``. Raises IndexDamaged."""
         for wanted in _by_block(places[0] if len(places) == 1 else merge(*places), through):
             block_range, are_few, cost = yield wanted
             self._take(block_range, wanted[1], cost, are_few=are_few)
         self._through = through
 
     def _every_block(self, through: int) -> Steps:
+        """Search each remaining block up to ``through``, without an index."""
         while self._through < through:
             block_range, _, cost = yield self._through + 1, None
             self._take(block_range, None, cost)
@@ -243,7 +273,12 @@ class Search:
         *,
         are_few: bool = False,
     ) -> None:
-        """Add a block's matching entries to the result. Raises _Full and EntryDamaged."""
+        """Add a block's matching entries to the result. Raises _Full and EntryDamaged.
+
+        offsets: the entries that the index lists, or None to search the whole block.
+        cost: the bytes to charge to the slice.
+        are_few: so few entries are needed that decoding the whole block would be wasteful.
+        """
         first, last, raw, block = block_range
         if self._slice_left < 0:
             raise _Full(max(first - 1, self._through))
@@ -258,7 +293,7 @@ class Search:
             positions = map(block.position_of, offsets)
         taken = self._taken
         for position in positions:
-            if position is None:
+            if position is None:  # the block no longer has the listed entry
                 continue
             try:
                 entry = block.pick(position) if are_few else block.entry(position)
@@ -288,8 +323,10 @@ def _filter_states(txn: ReadTxn, filters: Sequence[bytes]) -> list[FilterState] 
 
 
 def _by_block(places: Iterable[tuple[int, int]], through: int) -> Iterator[tuple[int, list[int]]]:
-    """Group ascending (offset, distance) pairs by block, up to ``through``. Yield each block's key
-    and offsets."""
+    """Group the places of entries by block, up to ``through``. Yield each block's key and offsets.
+
+    places: each entry's offset and its distance from the block's key, in ascending order.
+    """
     key = last = 0
     offsets: list[int] = []
     for offset, distance in places:
@@ -301,13 +338,17 @@ def _by_block(places: Iterable[tuple[int, int]], through: int) -> Iterator[tuple
             if offsets:
                 yield key, offsets
             key, offsets = offset - distance, []
-        offsets.append(last := offset)
+        offsets.append(offset)
+        last = offset
     if offsets:
         yield key, offsets
 
 
 def matching(block: Block, after: int, prefilter: Prefilter, accept: Accept) -> Sequence[int]:
     """Return the positions of the accepted entries above an offset, in order.
+
+    Matching each topic of a large block against MQTT filters is slow. So the prefilter first
+    searches the block's names as text, and ``accept`` sees only the remaining topics.
 
     accept: should remember its answers.
     """
@@ -349,7 +390,10 @@ def fetch(txn: ReadTxn, offsets: Sequence[int], bytes_max: int | None = None) ->
 
 
 class NewestSearch:
-    """Implements ``Store.newest`` by searching backwards from the head, one slice per transaction.
+    """Finds the newest entry of each topic, for ``Store.newest``.
+
+    Under ``keep: latest``, a reader has to know whether an entry has a successor, and the store has
+    no index by topic. So the search goes backwards from the head, one slice per transaction.
 
     found: the offset of each topic's newest entry, plus 1 if that entry was already reported as
         expired or superseded.
@@ -412,8 +456,10 @@ def _backwards(
 
 
 def _offsets_backwards(txn: ReadTxn, filter_id: int, after: int, through: int) -> Iterator[int]:
-    """Yield the indexed offsets of a filter, the highest first, without rows that lie wholly above
-    ``through``. Raises IndexDamaged."""
+    """Yield the indexed offsets of a filter, the highest first. Raises IndexDamaged.
+
+    Rows that lie wholly above ``through`` are skipped, but single offsets may exceed ``through``.
+    """
     for row in index.rows(txn, filter_id, after, reverse=True):
         if row.summary.first <= through:
             yield from sorted(row.offsets(), reverse=True)
