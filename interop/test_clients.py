@@ -1,4 +1,4 @@
-"""Verifies the quirks of client libraries that ``broker_ext/docs/devices.md`` describes.
+"""Verifies the quirks of client libraries that ``broker_ext/docs/libraries.md`` describes.
 
 All tests but the first use a scripted broker. A test is skipped if the installed version of its
 library differs from the version that the page names.
@@ -41,7 +41,7 @@ from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.thorough
 
-PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "devices.md").read_text()
+PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "libraries.md").read_text()
 HOST: Final = "127.0.0.1"
 AGAIN_S: Final = 0.05
 

@@ -40,7 +40,7 @@ SERVER_UNAVAILABLE = 0x88
 def create_project(database):
     Path("fleet/management/commands").mkdir(parents=True)
     for file in ("fleet/models.py", "fleet/management/commands/mqtt.py"):
-        write(file, printed("embedding", file).replace("1883", "0"))
+        write(file, printed("frameworks", file).replace("1883", "0"))
     write("settings.py", SETTINGS.format(host=database.address.partition("host=")[2]))
     subprocess.run([*MANAGE, "shell", "-c", SET_UP], check=True)
 

@@ -56,7 +56,7 @@ def wake(broker, on_message, recv_timeout=20):
         recv_timeout=recv_timeout,
     )
     try:
-        made_by("devices", "wake")(client, on_message, "21.5")
+        made_by("sleeping", "wake")(client, on_message, "21.5")
     finally:
         client._close_socket()
 

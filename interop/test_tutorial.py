@@ -1,9 +1,8 @@
-"""Runs the code blocks of the README's quick start, the tutorial and the page on containers."""
+"""Runs the code blocks of the README's quick start and of the page on containers."""
 
 import asyncio
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -15,7 +14,8 @@ import yaml
 from amqtt.broker import Broker
 from paho.mqtt import publish, subscribe
 
-from tests.support.manual import PAGES, blocks, made_by, sh
+from interop.support.terminals import Terminals
+from tests.support.manual import blocks, made_by, sh
 from tests.support.ports import free_port
 from tests.support.processes import run, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -24,42 +24,6 @@ ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "interop" / "deploy"
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(180)]
-
-
-class Terminals:
-    """The reader's two terminals. The programs in them default to a free port instead of 1883."""
-
-    def __init__(self, folder):
-        self.port = free_port()
-        self.broker = None
-        ours = shlex.quote(str(Path(sys.executable).with_name("amqtt-durable")))
-        options = f"--bind 127.0.0.1:{self.port} --admin 127.0.0.1:0"
-        scripts = {"amqtt-durable": f'[ $1 != serve ] || set -- "$@" {options}\nexec {ours} "$@"'}
-        for name in ("mosquitto_pub", "mosquitto_sub"):
-            program = shutil.which(name) or pytest.skip(f"there is no {name} here")
-            scripts[name] = f'exec {program} -h 127.0.0.1 -p {self.port} "$@"'
-        folder.mkdir()
-        for name, script in scripts.items():
-            (folder / name).write_text(f"#!/bin/sh\n{script}\n")
-            (folder / name).chmod(0o755)
-        path = os.pathsep.join((str(folder), str(Path(sys.executable).parent), os.environ["PATH"]))
-        self._options = {"env": {**os.environ, "PATH": path}, "stdout": subprocess.PIPE}
-
-    def type(self, commands):
-        """Run commands and return their output. A final broker replaces the running broker."""
-        *earlier, last = commands.splitlines()
-        if last not in {"amqtt-durable serve", "python thermostat.py"}:
-            arguments = ["sh", "-ec", commands]
-            return subprocess.run(arguments, check=True, text=True, **self._options).stdout
-        self.stop(signal.SIGINT)
-        arguments = ["sh", "-ec", "\n".join((*earlier, f"exec {last} 2>&1"))]
-        self.broker = subprocess.Popen(arguments, text=True, **self._options)
-        return next(line for line in self.broker.stdout if re.search("listening on .*; data", line))
-
-    def stop(self, number):
-        if self.broker is not None:
-            self.broker.send_signal(number)
-            self.broker.communicate(timeout=TIMEOUT_S)
 
 
 @pytest.fixture(autouse=True)
@@ -101,24 +65,6 @@ async def test_the_plugin_entry_of_the_readme_makes_a_program_durable(tmp_path, 
 
     await with_new_broker(publish.single, "door", b"open", retain=True)
     assert (await with_new_broker(subscribe.simple, "door")).payload == b"open"
-
-
-@pytest.mark.campaign
-def test_the_tutorial_prints_the_documented_output(terminals):
-    page = (PAGES / "tutorial.md").read_text()
-    printed, compared = "", 0
-    for language, text in re.findall(r"```(\w+)\n(.*?)```", page, re.DOTALL):
-        if language == "python":
-            program = text.replace("1883", str(terminals.port))
-            name = text.splitlines()[0].removeprefix("# ")
-            Path(name).write_text(program.replace('admin="on"', 'admin={"bind": "127.0.0.1:0"}'))
-        elif language == "sh":
-            printed = terminals.type(text)
-        else:
-            expected = ".*".join(map(re.escape, re.split(r" ?\.\.\.\s", text)))
-            assert re.fullmatch(expected, printed, re.DOTALL), printed
-            compared += 1
-    assert compared == 5
 
 
 def test_docker_compose_accepts_the_compose_file():

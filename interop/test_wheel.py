@@ -22,10 +22,13 @@ DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
 HOSTED = "interop/test_hosted_programs.py"
 INLINE = "interop/test_inline_manual.py"
 LOGIN = "tests/broker_ext/access/test_login_function.py"
+PATH = "interop/test_path.py"
 TUTORIAL = "interop/test_tutorial.py"
 
 RUN_BY = {
     "README": (7, [TUTORIAL, CLI, INLINE]),
+    "access": (1, [ACCESS]),
+    "acl": (2, [PATH]),
     "amqtt": (1, [INLINE]),
     "backup": (5, [CLI]),
     "commands": (
@@ -36,16 +39,9 @@ RUN_BY = {
         ],
     ),
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
-    "containers": (3, [TUTORIAL, HOSTED]),
-    "devices": (
-        2,
-        [
-            "interop/test_sleeping_device.py::test_each_wake_gets_its_command_and_the_retained_flag",
-            f"{RESUME}::test_a_device_learns_what_became_of_its_session",
-            f"{FOLLOWERS}::test_a_device_with_aiomqtt_learns_what_became_of_its_session",
-        ],
-    ),
-    "embedding": (6, [ACCESS, INLINE, HOSTED, "interop/test_django.py"]),
+    "containers": (2, [TUTORIAL, HOSTED]),
+    "devices": (2, [PATH]),
+    "embedding": (5, [PATH, ACCESS]),
     "encryption": (2, [CLI]),
     "followers": (
         4,
@@ -56,10 +52,8 @@ RUN_BY = {
             f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
         ],
     ),
-    "logins": (
-        4,
-        [ACCESS, f"{LOGIN}::test_the_program_of_the_manual_keeps_its_function_in_a_test"],
-    ),
+    "frameworks": (3, [HOSTED, "interop/test_django.py"]),
+    "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
     "mosquitto": (
         3,
@@ -69,13 +63,21 @@ RUN_BY = {
         ],
     ),
     "mqtt": (1, [CLI]),
-    "production": (4, ["interop/test_production.py", HOSTED]),
-    "receiving": (5, [INLINE, "interop/test_web_readings.py"]),
+    "production": (6, [PATH]),
+    "receiving": (4, [PATH, INLINE]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
+    "sleeping": (
+        1,
+        ["interop/test_sleeping_device.py::test_each_wake_gets_its_command_and_the_retained_flag"],
+    ),
+    "standalone": (3, ["interop/test_standalone.py"]),
+    "subscribe": (2, [INLINE]),
     "testing": (3, [ACCESS, INLINE]),
     "tls": (1, [ACCESS]),
+    "tokens": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
-    "tutorial": (14, [TUTORIAL]),
+    "tutorial": (14, [PATH]),
+    "users": (2, [ACCESS, f"{LOGIN}::test_the_program_of_the_manual_keeps_its_function_in_a_test"]),
     "webhooks": (2, [CLI]),
 }
 """For each page: how many blocks of sh, Python and JavaScript it has, and the tests that run them.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import textwrap
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from broker_ext.cli.configuration import serving_config
+from broker_ext.cli.manual import PATH
 from broker_ext.config.settings import OPTIONS, read_settings
 from broker_ext.config.yaml_file import read_config
 from broker_ext.hosting.configuration import our_plugin
@@ -22,6 +24,7 @@ DOCS: Final = {
     path.name: path.read_text()
     for path in (ROOT / "README.md", *sorted((ROOT / "broker_ext" / "docs").glob("*.md")))
 }
+CODE_COLUMNS: Final = 88
 EVERYTHING: Final = "\n".join(DOCS.values())
 
 
@@ -77,6 +80,8 @@ def test_every_page_is_reached_by_links_from_the_readme():
 def test_every_yaml_block_is_a_valid_configuration(text: str, tmp_path: Path) -> None:
     (tmp_path / "broker.yaml").write_text(textwrap.dedent(text))
     loaded = read_config(tmp_path / "broker.yaml")
+    if text.startswith("# broker.yaml, under access"):
+        loaded = {"broker_ext.DurableSessionPlugin": {"access": loaded}}
     if not loaded.keys() & {"plugins", "listeners", "session_expiry_interval"}:
         loaded = {"plugins": loaded}
     plugins = serving_config(loaded)["plugins"]
@@ -113,6 +118,8 @@ def test_docs_prints_a_page() -> None:
         ("protocol", "mqtt"),
         ("gateway", "gateway"),
         ("dashboard", "dashboard"),
+        ("handler", "receiving"),
+        ("retry", "handlers"),
     ],
 )
 def test_docs_finds_a_page_by_its_earlier_or_its_usual_name(name, page):
@@ -120,10 +127,12 @@ def test_docs_finds_a_page_by_its_earlier_or_its_usual_name(name, page):
 
 
 EARLIER_PAGES: Final = """
-    backend bridges checklist clients cluster concepts configuration containers details durability
-    embedding events history limitations mosquitto mqtt5 operating performance platforms plugins
-    production receipts resume retention sealing security sessions shards sinks site troubleshooting
-    tutorial upgrading
+    acl amqtt backend backup bridges checklist clients cluster commands concepts configuration
+    containers dashboard details devices durability embedding encryption events followers gateway
+    guarantees handlers history install limitations logins metrics monitoring mosquitto mqtt mqtt5
+    operating options performance platforms plugins production receipts receiving resume retention
+    sealing security sessions shards sinks site sizing testing tls troubleshooting tutorial
+    upgrading webhooks
 """
 
 
@@ -134,10 +143,22 @@ def test_docs_needs_no_search_for_a_page_of_an_earlier_release(name):
     assert result.stderr == ""
 
 
-@pytest.mark.parametrize(("page", "example"), [("devices", "device.py"), ("acl", "fleet.acl")])
-def test_the_first_block_of_a_page_comes_from_its_example(page, example):
-    block = re.search(r"```\w+\n(.*?)```", DOCS[f"{page}.md"], re.DOTALL)[1]
-    assert block in (ROOT / "interop" / "examples" / example).read_text()
+def test_the_acl_of_a_separate_backend_comes_from_its_example():
+    block = re.search(r"```text\n(.*?)```", DOCS["standalone.md"], re.DOTALL)[1]
+    assert block == (ROOT / "interop" / "examples" / "fleet.acl").read_text()
+
+
+@pytest.mark.parametrize(("page", "following"), list(pairwise(PATH)))
+def test_each_page_of_the_path_ends_with_a_link_to_the_next(page, following):
+    last_section = DOCS[f"{page}.md"].rpartition("\n## ")[2]
+    assert last_section.startswith("Next\n")
+    assert f"]({following}.md)" in last_section
+
+
+@pytest.mark.parametrize("name", DOCS)
+def test_every_code_block_fits_the_width_of_the_site(name):
+    code = "".join(re.findall(r"```\w*\n(.*?)```", DOCS[name], re.DOTALL))
+    assert [line for line in code.splitlines() if len(line) > CODE_COLUMNS] == []
 
 
 def test_docs_names_the_pages_when_there_is_no_such_page() -> None:
@@ -148,7 +169,7 @@ def test_docs_names_the_pages_when_there_is_no_such_page() -> None:
 
 @pytest.mark.parametrize(
     ("keyword", "page"),
-    [("jwt", "logins"), ("RabbitMQ", "bridges"), ("poison message", "retention")],
+    [("jwt", "tokens"), ("RabbitMQ", "bridges"), ("poison message", "retention")],
 )
 def test_docs_finds_a_page_by_a_keyword(keyword, page):
     result = CliRunner().invoke(app, ["docs", keyword])

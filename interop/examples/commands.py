@@ -16,7 +16,8 @@ from pathlib import Path
 from broker_ext.client import Commander
 
 if __name__ == "__main__":
-    with Commander(Path(__file__).with_suffix(".db"), "127.0.0.1", int(sys.argv[1])) as commander:
+    journal = Path(__file__).with_suffix(".db")
+    with Commander(journal, "127.0.0.1", int(sys.argv[1])) as commander:
         for device in sys.argv[2:]:
             commander.send(device, "reboot", expiry=3600)
         for command in commander.commands():

@@ -43,7 +43,7 @@ MOST_NEEDED = (
     ("max_bytes", "[Limit the disk space](retention.md#limits) of stored messages."),
     ("filters", "[Discard outdated messages](retention.md#discard-outdated-messages)."),
     ("receipts", "Learn whether a device has received a [command](commands.md)."),
-    ("rate_limit", "[Slow down a device](acl.md#rate-limits) that publishes too much."),
+    ("rate_limit", "[Slow down a device](access.md#rate-limits) that publishes too much."),
     ("admin", "Enable the [dashboard](dashboard.md), metrics and health checks."),
 )
 

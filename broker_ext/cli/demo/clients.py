@@ -1,7 +1,7 @@
 """The demo's paho-mqtt clients, which use persistent sessions and count their messages.
 
 Automatic reconnects are off, and the demo reconnects each client once the broker answers. A failed
-attempt would make paho republish a QoS 2 message as a new message (``broker_ext/docs/devices.md``).
+attempt would make paho republish a QoS 2 message as a new message (`amqtt-durable docs libraries`).
 """
 
 from __future__ import annotations

@@ -169,10 +169,10 @@ async def test_hanging_threads_have_a_limit_and_do_not_delay_the_stop(monkeypatc
     ("options", "admitted"), [({}, [True, False, False]), ({"login": None}, [True, True, True])]
 )
 async def test_the_program_of_the_manual_keeps_its_function_in_a_test(options, admitted):
+    application = made_by("users", "broker")
     with closing(sqlite3.connect("fleet.db")) as db, db:
-        db.execute("CREATE TABLE devices (name, digest)")
         db.execute("INSERT INTO devices VALUES ('lamp', ?)", [hashlib.sha256(b"pw").hexdigest()])
-    with isolated(made_by("logins", "broker"), **options) as broker:
+    with isolated(application, **options) as broker:
         async with broker:
             for user, expected in zip((b"lamp", b"pump", None), admitted, strict=True):
                 client = await dial(broker.port)

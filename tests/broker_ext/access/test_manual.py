@@ -23,7 +23,7 @@ from tests.broker_ext.access.deployment import (
     users,
     write,
 )
-from tests.support.manual import blocks
+from tests.support.manual import blocks, made_by
 from tests.support.mqtt import will
 from tests.support.ports import free_port
 from tests.support.processes import COMMAND, serving
@@ -31,15 +31,29 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 
-ACL = blocks("acl", "text")[0]
+PLUGIN = "broker_ext.DurableSessionPlugin"
+ACL = blocks("standalone", "text")[0]
 
 
 def at(text, plain=0, tls=0):
     return re.sub(r"[\d.]+:(1|8)883", lambda m: f"127.0.0.1:{plain if m[1] == '1' else tls}", text)
 
 
-def shell(script, typed=""):
-    subprocess.run(["sh", "-ec", script], input=typed, text=True, check=True)
+def shell(script):
+    subprocess.run(["sh", "-ec", script], check=True)
+
+
+def with_passwords(**access):
+    """The broker of the page on logins, with the ACL and the receipts of a separate backend."""
+    config = yaml.safe_load(at(printed("logins", "broker.yaml")))
+    access = {"password_file": "passwd", "acl_file": "acl"} | access
+    config["plugins"][PLUGIN] = {
+        "data": "data",
+        "events": True,
+        "receipts": ["cmd/#"],
+        "access": access,
+    }
+    return config
 
 
 @pytest.fixture
@@ -58,24 +72,10 @@ async def assert_acl_confines_device(device, backend):
     await backend.disconnect()
 
 
-@pytest.mark.campaign
-async def test_passwords_and_an_acl():
-    write("broker.yaml", at(printed("logins", "broker.yaml")))
-    *commands, serve = printed("logins", "add users, check, serve").splitlines()
-    for command in commands:
-        shell(command.replace("amqtt-durable", shlex.join(COMMAND)), "pw\n")
-    with serving(*serve.split()[2:]) as broker:
-        device, backend = await dial(broker.port), await dial(broker.port)
-        await device.connect(b"1", user=b"sensor-1", password=b"pw")
-        await backend.connect(b"2", user=b"backend", password=b"pw")
-        await assert_acl_confines_device(device, backend)
-
-
 async def test_the_backend_gets_events_and_what_the_acl_drops_is_a_problem():
     write("passwd", users("backend", "sensor-1", "sensor-2", "sensor-3"))
     write("acl", ACL)
-    config = yaml.safe_load(at(printed("logins", "broker.yaml")))
-    async with started(config) as broker:
+    async with started(with_passwords()) as broker:
         backend, curious = await broker.login(b"backend"), await broker.login(b"sensor-1")
         await backend.subscribe(b"$events/connected/#")
         await curious.subscribe(b"$events/connected/#")
@@ -102,7 +102,7 @@ async def test_the_acl_lets_a_commander_learn_the_outcome():
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "billing", protocol=mqtt.MQTTv5)
     client.username_pw_set("backend", "pw")
     async with (
-        started(yaml.safe_load(at(printed("logins", "broker.yaml")))) as broker,
+        started(with_passwords()) as broker,
         AsyncCommander("billing.db", "127.0.0.1", broker.port(), client=client) as commander,
         asyncio.timeout(20),
     ):
@@ -116,31 +116,41 @@ async def test_the_acl_lets_a_commander_learn_the_outcome():
 async def test_denied_users_and_client_ids():
     write("passwd", users("backend", "sensor-1", "sensor-2"))
     write("acl", ACL)
-    write("denied", printed("logins", "denied"))
-    production = re.sub(r"/\S+/amqtt-durable/", "", printed("production", "broker.yaml"))
-    config = yaml.safe_load(at(printed("logins", "broker.yaml")))
-    plugin = "broker_ext.DurableSessionPlugin"
-    config["plugins"][plugin]["access"] = yaml.safe_load(production)["plugins"][plugin]["access"]
-    async with started(config) as broker:
+    write("denied", printed("tokens", "denied"))
+    config = yaml.safe_load(
+        re.sub(r"/\S+/amqtt-durable/", "", printed("standalone", "broker.yaml"))
+    )
+    async with started(with_passwords(**config["plugins"][PLUGIN]["access"])) as broker:
         assert not await broker.admits(b"sensor-2")
         assert not await broker.admits(b"sensor-1", client_id=b"commander")
         backend = await broker.login(b"backend", client_id=b"commander")
         await assert_acl_confines_device(await broker.login(b"sensor-1"), backend)
 
 
+async def test_the_clients_of_one_user_are_disconnected():
+    write("passwd", users("backend", "sensor-1"))
+    write("acl", ACL)
+    async with started(with_passwords()) as broker:
+        revoked = await broker.login(b"sensor-1", client_id=b"lamp")
+        await broker.login(b"backend")
+        made_by("users", "disconnect_user")(broker.plugin, "sensor-1")
+        await revoked.closed()
+        assert list(broker.plugin.clients()) == ["backend"]
+
+
 async def test_tokens_beside_passwords(tmp_path):
     program("openssl")
     write("passwd", users("backend"))
     write("acl", ACL)
-    shell(printed("logins", "a key and a token").replace("python", shlex.quote(sys.executable)))
-    async with started(yaml.safe_load(at(printed("logins", "tokens.yaml")))) as broker:
+    shell(printed("tokens", "a key and a token").replace("python", shlex.quote(sys.executable)))
+    async with started(yaml.safe_load(at(printed("tokens", "tokens.yaml")))) as broker:
         device = await broker.login(b"any", password=(tmp_path / "token").read_bytes())
         await assert_acl_confines_device(device, await broker.login(b"backend"))
 
 
 async def test_rate_limits():
     write("passwd", users("backend", "sensor-1"))
-    async with started(yaml.safe_load(at(printed("acl", "limited.yaml")))) as broker:
+    async with started(yaml.safe_load(at(printed("access", "limited.yaml")))) as broker:
         await (await broker.login(b"backend")).deliver(b"a", *[b""] * 1000)
         device = await broker.login(b"sensor-1")
         for _ in range(1000):
@@ -152,10 +162,10 @@ async def test_rate_limits():
 
 
 async def test_a_generated_fleet_password_logs_in(tmp_path):
-    shell(printed("logins", "a fleet's passwords").replace("amqtt-durable", shlex.join(COMMAND)))
+    shell(printed("access", "a fleet's passwords").replace("amqtt-durable", shlex.join(COMMAND)))
     write("acl", ACL)
     user, password = (tmp_path / "credentials").read_bytes().split()[-1].split(b":")
-    async with started(yaml.safe_load(at(printed("logins", "broker.yaml")))) as broker:
+    async with started(with_passwords()) as broker:
         device = await dial(broker.port())
         assert (await device.connect(b"id", user=user, password=password)).reason == 0
         assert user == b"sensor-5000"
@@ -199,14 +209,15 @@ async def test_statistics_are_published():
 @pytest.mark.campaign
 async def test_fastapi_keeps_an_accepted_command_through_a_kill():
     port, http = free_port(), free_port()
-    write("app.py", at(printed("embedding", "app.py"), port))
-    uvicorn = (sys.executable, "-m", "uvicorn", "app:app", "--port", str(http))
+    write("backend.py", "".join(blocks("embedding", "python")))
+    write("broker.yaml", at(printed("embedding", "broker.yaml"), port).replace(": on", ": off"))
+    uvicorn = (sys.executable, "-m", "uvicorn", "backend:app", "--port", str(http))
     async with server(*uvicorn, port=http):
         device = await dial(port)
         await device.connect(b"7")
-        await device.subscribe(b"devices/7/commands")
+        await device.subscribe(b"cmd/7")
         await device.disconnect()
-        url = f"http://127.0.0.1:{http}/devices/7/commands"
+        url = f"http://127.0.0.1:{http}/rooms/7/heating"
         async with aiohttp.request("POST", url, data=b"open") as answer:
             assert answer.status == 202
     async with server(*uvicorn, port=http) as process:

@@ -20,7 +20,7 @@ def _in_a_folder(tmp_path, monkeypatch):
 
 def lines_of(word):
     (text,) = [text for text in blocks("shards", "sh") if word in text]
-    return text.splitlines()
+    return text.replace("\\\n", "").splitlines()
 
 
 def serve(line):

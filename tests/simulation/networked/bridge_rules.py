@@ -23,7 +23,7 @@ RETRY_S = 2
 
 DEAD_LETTER = cite("dead letter of a bridge", "bridges", "becomes a dead letter")
 LOST_SESSION = cite(
-    "lost remote session", "guarantees", "QoS 2 messages in flight may be lost or delivered twice"
+    "lost remote session", "bridges", "QoS 2 messages in flight may be lost or delivered twice"
 )
 CLEAN_START = cite(
     "clean start", "options", "the remote broker queues nothing, and QoS 2 is at least once"

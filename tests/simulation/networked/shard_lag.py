@@ -18,8 +18,8 @@ _CAUSES = ("has a disk", "NATS", "is paused", CATCHES_UP)
 _OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
 _OF_RETAINED = ("wrong-retained", "lost-retained")
 
-LAG = cite("late on a shard", "guarantees", "before the messages that it has not read yet")
-SEAT = cite("seat of an ended group", "guarantees", "Each message is assigned to one shard")
+LAG = cite("late on a shard", "shards", "before the messages that it has not read yet")
+SEAT = cite("seat of an ended group", "shards", "Each message is assigned to one shard")
 
 
 def excuse(shards, finding, evidence):

@@ -35,7 +35,7 @@ UNSUBSCRIBED = cite(
 )
 RETENTION = cite("retention", "events", "was deleted by `max_age`, `max_bytes` or `max_messages`")
 REJECTED = cite("rejected", "events", "was answered with an error")
-FORBIDDEN = cite("forbidden", "acl", "A denied message is dropped")
+FORBIDDEN = cite("forbidden", "access", "A denied message is dropped")
 TOO_LARGE = cite("too_large", "events", "exceeds the subscriber's Maximum Packet Size")
 NEVER_ACKNOWLEDGED = cite(
     "never_acknowledged", "retention", "the broker gives up after five connections"
@@ -44,7 +44,7 @@ ONLY_COUNTED = cite(
     "given up in memory", "retention", "have clean sessions, the message is dropped"
 )
 QUEUE_FULL = cite("queue_full", "events", "found the queue of a clean session full")
-UNCHECKED = cite("restored", "devices", "Later messages and subscriptions are missing")
+UNCHECKED = cite("restored", "libraries", "Later messages and subscriptions are missing")
 
 LAST_MEMBER = cite("last member", "events", "or its shared subscription lost its last member")
 JOINS_BACKLOG = cite(
@@ -68,8 +68,8 @@ MEMBER_CONGESTED = cite(
 )
 
 # Why a good message becomes a handler's dead letter
-SET_ASIDE = cite("QoS 0 set aside", "receiving", "the messages that `by_topic` has set aside")
-CHANGED_PLACES = cite("QoS 0 out of place", "receiving", "QoS 0 messages can change places")
+SET_ASIDE = cite("QoS 0 set aside", "handlers", "the messages that `by_topic` has set aside")
+CHANGED_PLACES = cite("QoS 0 out of place", "handlers", "QoS 0 messages can change places")
 RETRY_BLAMED = cite(
     "retry blamed for another handler",
     "broker_ext/inline/crashes.py",
@@ -91,7 +91,9 @@ QOS0_SUPERSEDES = cite(
     "QoS 0 behind the latest", "retention", "it supersedes only other QoS 0 messages"
 )
 RESENT = cite("sent twice", "devices", "If a publisher sends a message again as a new one")
-AGAIN_AFTER_RESTORE = cite("again after a restore", "devices", "earlier messages may arrive again")
+AGAIN_AFTER_RESTORE = cite(
+    "again after a restore", "libraries", "earlier messages may arrive again"
+)
 RESET_REPEATED = cite("reset repeated", "guarantees", "repeats the report in every CONNACK")
 STATE_DISCARDED = cite("state discarded", "guarantees", "may receive a QoS 2 message twice")
 IN_FLIGHT_EXPIRED = cite("expired in flight", "mqtt", "is retransmitted, even with 0 seconds left")
@@ -118,9 +120,6 @@ BOTH_REASONS = cite(
     "counted for both reasons", "broker_ext/metrics/counters.py", "counts for both reasons"
 )
 ESTIMATE = cite("estimate", "broker_ext/metrics/counters.py", "and the drop counter are estimates")
-TRACE_FORGETS = cite(
-    "trace forgets", "troubleshooting", "before the last restart may therefore be reported as"
-)
 OTHER_SUBSCRIBER = cite(
-    "pending beside another subscriber", "guarantees", "there is no receipt for the device"
+    "pending beside another subscriber", "commands", "there is no receipt for the device"
 )

@@ -1,4 +1,4 @@
-"""The page `production` as printed, with the programs of the backend guide.
+"""The page `standalone` as printed, with the programs of the guides on commands and followers.
 
 Only the directories, the addresses and the operating system user are replaced. The test starts the
 command of the systemd unit itself.
@@ -51,7 +51,7 @@ class Server:
         return re.sub(pattern, lambda found: replacements[found[0]], text)
 
     def block(self, name):
-        return self.localized(printed("production", name))
+        return self.localized(printed("standalone", name))
 
     def publish(self, user, topic, client_id=None):
         """Publish the user's name over TLS."""
@@ -77,7 +77,6 @@ def server(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     server = Server()
     sh(printed("tls", "a CA and two certificates, for a first try (OpenSSL 3)"))
-    sh("amqtt-durable docs fleet.acl > acl")
     for name in ("broker.yaml", "send_command.py"):
         Path(name).write_text(server.block(name))
     sh(server.block("Install the configuration"))
@@ -92,7 +91,7 @@ def server(tmp_path, monkeypatch):
 def test_commands_and_replies_work_with_the_production_configuration(server):
     program("mosquitto_sub")
     sh("exec > output\n" + server.block("Test the broker"))
-    assert Path("output").read_text() == blocks("production", "text")[-1]
+    assert Path("output").read_text() == blocks("standalone", "text")[-1]
 
     login = {"MQTT_PORT": str(server.port), "MQTT_PASSWORD": password("dev-2")}
     command = sys.executable, INTEROP / "examples" / "replying_device.py"
