@@ -4,7 +4,8 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
+from urllib.request import url2pathname
 
 import pytest
 from selenium.webdriver.common.by import By
@@ -52,3 +53,21 @@ def test_the_options_fit_the_screen_of_a_phone(site, chromium):
     finally:
         chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
     assert 0 < max(edges) <= phone["width"]
+
+
+def test_no_code_block_is_cut_off_on_a_laptop(site, chromium):
+    laptop = {"width": 1366, "height": 768, "deviceScaleFactor": 1, "mobile": False}
+    overflowing = """return [...document.querySelectorAll('pre')]
+        .filter(block => block.scrollWidth > block.clientWidth).map(block => block.textContent)"""
+    pages = sorted(Path(url2pathname(urlsplit(site).path)).glob("*.html"))
+    cut_off = []
+    chromium.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", laptop)
+    try:
+        for page in pages:
+            if "<pre>" in page.read_text(encoding="utf-8"):
+                chromium.get(page.as_uri())
+                cut_off += [(page.name, text) for text in chromium.execute_script(overflowing)]
+    finally:
+        chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+    assert pages
+    assert cut_off == []
