@@ -157,6 +157,39 @@ async def test_a_cancelled_start_leaves_the_store_closed():
         assert not (await connack_of(broker.port)).reason
 
 
+async def test_a_cancellation_does_not_interrupt_the_shutdown():
+    broker, steps = DurableBroker("data", bind=ANY_PORT), []
+    is_handling, may_finish = asyncio.Event(), asyncio.Event()
+
+    @broker.resource
+    async def pool():
+        yield
+        steps.append("closed")
+
+    @broker.handler("slow", "a")
+    async def slow(_message):
+        is_handling.set()
+        await may_finish.wait()
+        steps.append("handled")
+
+    await broker.__aenter__()
+    port = broker.port
+    await broker.publish("a")
+    await is_handling.wait()
+    stopping = asyncio.create_task(broker.__aexit__())
+    await asyncio.sleep(0.01)  # the shutdown now waits for the handler
+    stopping.cancel()
+    await asyncio.sleep(0.01)
+    assert not stopping.done()
+    may_finish.set()
+    with pytest.raises(asyncio.CancelledError):
+        await stopping
+    assert not is_listening(port)
+    async with broker:  # the store was closed, with the message's acknowledgement
+        await broker.handlers_idle()
+        assert steps == ["handled", "closed"]
+
+
 async def test_publishing_at_the_wrong_time_or_in_the_wrong_thread_is_an_error():
     broker = DurableBroker("data", bind=ANY_PORT)
     with pytest.raises(RuntimeError, match="not running: start it with"):
