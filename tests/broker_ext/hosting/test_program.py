@@ -101,9 +101,11 @@ def test_systemd_is_notified_and_a_reload_during_the_start_is_harmless(tmp_path,
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.settimeout(TIMEOUT_S)
         systemd.bind(str(tmp_path / "notify"))
-        with program(tmp_path, opening="signal.raise_signal(signal.SIGHUP)") as (process, _):
-            assert systemd.recv(4096) == b"WATCHDOG=1"
+        opening = "signal.raise_signal(signal.SIGHUP); await asyncio.sleep(0.01)"
+        with program(tmp_path, opening=opening) as (process, _):
+            # A ping before READY=1 would start the watchdog, which then aborts a slow start.
             assert systemd.recv(4096).startswith(b"READY=1\nSTATUS=listening on 127.0.0.1:")
+            assert systemd.recv(4096) == b"WATCHDOG=1"
             process.terminate()
             assert systemd.recv(4096) == b"STOPPING=1"
             assert process.wait(TIMEOUT_S) == 0
