@@ -11,6 +11,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -24,23 +25,70 @@ import yaml
 
 from broker_ext.admin.metrics import _nodes
 from tests.broker_ext.shards.served import served
-from tests.support.processes import Process, run, serving
+from tests.support.processes import Process, background, run, serving
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.thorough
 
 DEPLOY: Final = Path(__file__).parent / "deploy"
+UNITS: Final = ("amqtt-durable.service", "amqtt-durable-uvicorn.service")
 NAME: Final = re.compile(r"amqtt_durable_\w+")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    text = (DEPLOY / "amqtt-durable.service").read_text()
-    unit = tmp_path / "amqtt-durable.service"
-    unit.write_text(text.replace("/opt/amqtt-durable/bin/amqtt-durable", "/bin/true"))
+@pytest.mark.parametrize("name", UNITS)
+def test_systemd_accepts_the_unit(tmp_path: Path, name: str) -> None:
+    unit = tmp_path / name
+    unit.write_text(re.sub(r"/opt/amqtt-durable/bin/\S+", "/bin/true", (DEPLOY / name).read_text()))
     done = subprocess.run(
         ["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def settings_of(unit: str) -> dict[str, str]:
+    text = (DEPLOY / unit).read_text().replace("\\\n", " ")
+    return dict(re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE))
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("name", UNITS)
+def test_the_unit_hides_home_directories_without_forbidding_a_look(name: str) -> None:
+    """With `ProtectHome=yes`, a look into ~/.postgresql fails with EACCES instead of ENOENT.
+
+    psycopg then connects without TLS, and asyncpg does not connect.
+    """
+    assert settings_of(name)["ProtectHome"] == "tmpfs"
+
+
+WEB_APPLICATION: Final = """
+from fastapi import FastAPI
+from broker_ext import DurableBroker
+
+broker = DurableBroker(bind="127.0.0.1:0")
+app = FastAPI(lifespan=broker.lifespan)
+"""
+
+
+@pytest.mark.campaign
+def test_the_commands_of_the_uvicorn_unit_start_reload_and_stop_an_application(
+    tmp_path: Path,
+) -> None:
+    def localized(setting: str) -> list[str]:
+        text = settings_of("amqtt-durable-uvicorn.service")[setting]
+        text = text.replace("/opt/amqtt-durable/bin", str(Path(sys.executable).parent))
+        text = text.replace("/opt/amqtt-durable", str(tmp_path))
+        text = text.replace("/var/lib/amqtt-durable", str(tmp_path / "data"))
+        return text.replace("--port 8000", "--port 0").split()
+
+    (tmp_path / "backend.py").write_text(WEB_APPLICATION)
+    environment = os.environ | dict(one.split("=") for one in localized("Environment"))
+    with background(localized("ExecStart"), env=environment, cwd="/") as uvicorn:
+        wait_until(lambda: run("health", "--data", str(tmp_path / "data")).code == 0)
+        subprocess.run(localized("ExecReload"), env=environment, cwd="/", check=True)
+        assert uvicorn.poll() is None
+        uvicorn.terminate()
+        assert uvicorn.wait(TIMEOUT_S) in (0, -signal.SIGTERM)  # both are a success for systemd
 
 
 @pytest.mark.parametrize(
