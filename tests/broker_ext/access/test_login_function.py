@@ -50,6 +50,12 @@ async def reason(broker, user, **options):
     return (await broker.login(user, version=5, **options)).connack.reason
 
 
+async def warnings(broker, folder):
+    is_ready, report = await Health(broker.core, folder, lambda: True).ready()
+    assert is_ready
+    return {one["name"]: one["reason"] for one in report["checks"] if one["state"] == "warning"}
+
+
 @pytest.mark.parametrize("login", [plain, awaited, Accounts()])
 async def test_only_the_function_admits_clients(login):
     async with with_login(login, {"plugins": ANONYMOUS}) as broker:
@@ -67,12 +73,36 @@ async def test_only_the_function_admits_clients(login):
 
 
 @pytest.mark.parametrize("fault", [int, sys.exit, str, len, {}.get])
-async def test_a_faulty_function_admits_nobody_and_counts_no_failed_login(fault, caplog):
-    async with with_login(lambda _, password, __: fault(password), max_failed_logins=1) as broker:
-        for _ in range(3):
-            assert await reason(broker, b"alice", password=b"sesame") == Reason.SERVER_UNAVAILABLE
+async def test_a_faulty_function_admits_nobody_and_allows_no_more_guesses(fault, caplog):
+    async with with_login(lambda _, password, __: fault(password), max_failed_logins=2) as broker:
+        reasons = [await reason(broker, b"alice", password=b"sesame%d" % n) for n in range(3)]
+    assert reasons == [*[Reason.SERVER_UNAVAILABLE] * 2, Reason.CONNECTION_RATE_EXCEEDED]
     assert caplog.text.count("because the login function") == 1
+    assert "'alice', because the login check has failed (the check may be down" in caplog.text
     assert "sesame" not in caplog.text
+
+
+async def test_an_exception_of_a_plugin_counts_as_a_failed_login(monkeypatch, tmp_path):
+    async def authenticate(_self, *, session):
+        raise KeyError(session.username)
+
+    monkeypatch.setattr(login_function.FunctionLogin, "authenticate", authenticate)
+    async with with_login(plain, max_failed_logins=1) as broker:
+        assert await reason(broker, b"alice") == Reason.SERVER_UNAVAILABLE
+        assert await reason(broker, b"bob") == Reason.CONNECTION_RATE_EXCEEDED
+        assert "logins" in await warnings(broker, tmp_path)
+
+
+async def test_health_warns_from_a_failure_of_the_function_until_a_client_gets_in(tmp_path):
+    passwords = {"alice": "pw"}
+    async with with_login(lambda user, password, _: passwords[user] == password) as broker:
+        assert not await broker.admits(b"alice", password=b"wrong")
+        assert "logins" not in await warnings(broker, tmp_path)
+        assert await reason(broker, b"bob") == Reason.SERVER_UNAVAILABLE
+        assert not await broker.admits(b"alice", password=b"wrong")
+        assert "the login check has failed" in (await warnings(broker, tmp_path))["logins"]
+        assert await broker.admits(b"alice")
+        assert "logins" not in await warnings(broker, tmp_path)
 
 
 @pytest.mark.parametrize("login", ["users.check", False, lambda _user, _password: True])
@@ -122,7 +152,12 @@ async def test_logins_that_skip_the_function_are_announced(ca, caplog):
 
 async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch, tmp_path):
     monkeypatch.setattr(login_function, "ASYNC_CALLS_MAX", 1)
-    for name, seconds in {"REVIEW_S": 0.01, "REPORT_S": 0, "HANGING_S": 600}.items():
+    for name, seconds in {
+        "REVIEW_S": 0.01,
+        "REPORT_S": 0,
+        "HANGING_S": 600,
+        "STALLED_S": 600,
+    }.items():
         monkeypatch.setattr(login_queue, name, seconds)
     asked, may_answer = [], asyncio.Event()
 
@@ -140,9 +175,7 @@ async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch,
         (row,) = (await problems(broker.core))["problems"]
         assert row["kind"] == "login_queue"
         assert "up to 1 at a time" in row["text"]
-        is_ready, report = await Health(broker.core, tmp_path, lambda: True).ready()
-        assert is_ready
-        assert {one["name"]: one["state"] for one in report["checks"]}["logins"] == "warning"
+        assert "login_queue" in (await warnings(broker, tmp_path))["logins"]
         leaving.cancel()
         broker.clients[-1].abort()
         await until(lambda: len(broker.core.connection_set.connections) == 1)
@@ -163,6 +196,25 @@ async def test_hanging_threads_have_a_limit_and_do_not_delay_the_stop(monkeypatc
         stuck.cancel()
     may_return.set()
     await until(lambda: asyncio.all_tasks() <= tasks)  # the handshake ends with its call
+
+
+async def test_a_device_whose_calls_hang_leaves_threads_for_other_devices(monkeypatch):
+    monkeypatch.setattr(login_function, "THREADS_MAX", 4)
+    hanging, may_return = [], threading.Event()
+
+    def login(user, *_):
+        return user != "stuck" or hanging.append(user) or may_return.wait()
+
+    tasks = asyncio.all_tasks()
+    async with with_login(login) as broker:
+        stuck = [asyncio.create_task(broker.admits(b"stuck")) for _ in range(2)]
+        await until(lambda: len(hanging) == 2)
+        assert await reason(broker, b"stuck") == Reason.SERVER_UNAVAILABLE
+        assert await broker.admits(b"alice")
+        for task in stuck:
+            task.cancel()
+    may_return.set()
+    await until(lambda: asyncio.all_tasks() <= tasks)
 
 
 @pytest.mark.parametrize(

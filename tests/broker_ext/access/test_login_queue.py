@@ -7,25 +7,9 @@ from math import inf
 
 import pytest
 
-from broker_ext.access.login_queue import CALM_S, HANGING_S, LoginQueue, PendingLogin
+from broker_ext.access.login_queue import CALM_S, HANGING_S, STALLED_S, LoginQueue, PendingLogin
 from broker_ext.access.rate_limits import NotVerifiedError
-
-
-class SkippingLoop(asyncio.SelectorEventLoop):
-    """Advances its clock instead of waiting."""
-
-    now_s = 0.0
-
-    def __init__(self):
-        super().__init__()
-        self._selector.select = self._skip
-
-    def _skip(self, seconds):
-        self.now_s += seconds
-        return []
-
-    def time(self):
-        return self.now_s
+from tests.broker_ext.access.virtual_time import SkippingLoop
 
 
 @pytest.fixture
@@ -53,13 +37,15 @@ class Fleet:
         leaves_s = now() + patience_s
 
         async def check():
-            assert now() < leaves_s
             self.asked.append((client_id, patience_s))
+            assert now() < leaves_s
             await asyncio.wait_for(asyncio.shield(self.serve()), self.timeout_s)
             return True
 
         async def ask():
-            login = PendingLogin(client_id, lambda: now() < leaves_s, self.reports.append)
+            login = PendingLogin(
+                client_id, client_id, lambda: now() < leaves_s, self.reports.append
+            )
             with suppress(NotVerifiedError, TimeoutError):
                 return await self.queue.ask(login, check)
 
@@ -110,24 +96,52 @@ def test_a_distant_server_is_not_limited_because_two_clients_have_left(run):
 @pytest.mark.parametrize(("pause_s", "rounds"), [(30, 7), (30 + CALM_S, 1)])
 def test_a_distant_server_regains_its_speed_after_an_outage(run, pause_s, rounds):
     fleet = Fleet(20)
-    run(fleet.attempts(*[(b"early", 5)] * 10))
+    run(fleet.attempts(*[(b"%d" % number, 5) for number in range(100)]))
     run(asyncio.sleep(pause_s))
     fleet.check_s = 2
     assert run(fleet.returns(100, patience_s=60)) == pytest.approx(2 * rounds)
 
 
-def test_calls_that_hang_delay_other_clients_only_once(run):
+def test_timeouts_of_one_device_limit_no_other_device(run):
+    fleet = Fleet(20, timeout_s=2)
+    for _ in range(3):
+        run(fleet.attempt(b"bad", 10))
+    fleet.check_s = 1.5
+    assert run(fleet.returns(100, patience_s=10)) == pytest.approx(1.5)
+
+
+def test_a_first_login_gets_a_spare_call_beside_calls_that_hang(run):
     fleet = Fleet(86_400, calls_max=8)
-    run(fleet.attempts(*[(b"stuck", 1)] * 8))
+    run(fleet.attempts(*[(b"stuck-%d" % number, 0.1) for number in range(8)]))
+    fleet.check_s = 0.01
+    assert run(fleet.returns(3, patience_s=60)) == pytest.approx(STALLED_S - 0.1 + 0.03)
+
+
+def test_spare_calls_have_a_limit(run):
+    fleet = Fleet(86_400, calls_max=2)
+    run(fleet.attempts(*[(b"stuck-%d" % number, HANGING_S) for number in range(20)]))
+    assert len(fleet.asked) == 4
+
+
+def test_the_login_of_a_departed_client_is_not_checked(run):
+    fleet = Fleet(0.3, calls_max=1)
+    run(fleet.attempts((b"stays", 10), (b"leaves", 0.1)))
+    run(asyncio.sleep(10))
+    assert fleet.asked == [(b"stays", 10)]
+
+
+def test_calls_that_hang_delay_a_repeated_login_only_once(run):
+    fleet = Fleet(86_400, calls_max=8)
+    run(fleet.attempts(*[(b"0", 1)] * 8))
     fleet.check_s = 0.1
     assert run(fleet.returns(1, patience_s=60)) < HANGING_S + 2
     assert run(fleet.returns(8, patience_s=60)) == pytest.approx(0.1)
 
 
-def test_the_newest_client_goes_first_and_one_client_id_keeps_its_order(run):
-    fleet = Fleet(0.5, calls_max=1)
-    run(fleet.attempts((b"a", 10), (b"b", 11), (b"c", 12), (b"b", 13), (b"leaves", 0.1)))
-    assert fleet.asked == [(b"a", 10), (b"b", 11), (b"b", 13), (b"c", 12)]
+def test_the_newest_first_login_goes_first_and_one_client_id_keeps_its_order(run):
+    fleet = Fleet(0.4, calls_max=1)
+    run(fleet.attempts((b"a", 10), (b"b", 11), (b"c", 12), (b"b", 13), (b"d", 14)))
+    assert fleet.asked == [(b"a", 10), (b"d", 14), (b"c", 12), (b"b", 11), (b"b", 13)]
 
 
 def test_clients_that_have_published_and_left_keep_their_order(run):
@@ -138,7 +152,7 @@ def test_clients_that_have_published_and_left_keep_their_order(run):
             asked.append(name)
             await asyncio.sleep(0.1)
 
-        await queue.ask(PendingLogin(name, lambda: True, print, name.isdigit), check)
+        await queue.ask(PendingLogin(name, b"sensor", lambda: True, print, name.isdigit), check)
 
     async def scenario():
         await asyncio.gather(*map(log_in, (b"0", b"1", b"2", b"3", b"waits")))
