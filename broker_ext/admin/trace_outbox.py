@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 from broker_ext.admin import responses
 from broker_ext.admin.handlers import qos0_in_memory
 from broker_ext.broker import Broker
-from broker_ext.inline.retries import queue_of
+from broker_ext.inline.message import POSTPONED
+from broker_ext.inline.retries import is_kept, queue_of
 from broker_ext.wire.home import INLINE
 from storage.api import SINK_PREFIX, Store
 from storage.api.outbox import SESSIONS, State
@@ -76,6 +77,10 @@ async def handler_outcome(
     queue = queue_of(client_id)
     if (copy := await broker.store.outbox.find(queue, offset)) is not None:
         outcome, why = _BY_STATE[copy.state]
+        if copy.state is State.WAITING and copy.failure is POSTPONED:
+            why = "the message is postponed, because the process has ended during its calls"
+        elif copy.state is State.WAITING and is_kept(copy):
+            why = "the message was queued at the last stop, and comes next"
         if copy.reissue_of:
             why = f"dead letter {copy.reissue_of} was reissued, and {why}"
         return TracedOutcome(outcome, f"{why}: see `outbox show {copy.id}`", copy.id)

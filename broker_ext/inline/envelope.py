@@ -27,6 +27,7 @@ class _EnvelopeHeader(msgspec.Struct):
     arrived_ms: int
     sequence: int
     publisher: str
+    ordinal: int = 0
 
 
 _decode: Final = msgspec.json.Decoder(_EnvelopeHeader | int).decode
@@ -36,17 +37,20 @@ class RetryEnvelope(NamedTuple):
     """The attributes of an ``InlineMessage`` that are not part of the MQTT message.
 
     arrived_ms: the time of arrival, in broker time.
+    ordinal: the message's place among those that the subscription has received since its opening,
+        from 1. Releases before 0.9.0 have not stored it, which gives 0.
     """
 
     id: str
     arrived_ms: int
     sequence: int
     publisher: str
+    ordinal: int = 0
 
     def encode(self) -> bytes:
         """Return the origin to store."""
         header = _EnvelopeHeader(
-            self.arrived_ms, self.sequence, self.publisher[:PUBLISHER_CHARACTERS_MAX]
+            self.arrived_ms, self.sequence, self.publisher[:PUBLISHER_CHARACTERS_MAX], self.ordinal
         )
         return msgspec.json.encode(header).replace(b" ", rb"\u0020") + b" " + self.id.encode()
 
@@ -63,4 +67,4 @@ class RetryEnvelope(NamedTuple):
         if isinstance(header, int):
             header = _EnvelopeHeader(header, sequence_at(header, stored.offset), "")
         text = message_id.decode(errors="replace")
-        return cls(text, header.arrived_ms, header.sequence, header.publisher)
+        return cls(text, header.arrived_ms, header.sequence, header.publisher, header.ordinal)

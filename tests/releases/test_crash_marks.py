@@ -11,8 +11,6 @@ from tests.releases.recorded import RecordedDeployment
 from tests.support.waiting import until
 
 DEAD = {"fatal/call", "plain/exhausted", "plain/rejected"}
-THREE_CRASHES = {"redelivered-3/call", "retried-3/call"}
-"""The next start of 0.8.0 would have made dead letters of these messages."""
 
 
 @pytest.fixture(params=["17-sqlite-sealed", "17-lmdb-plain"])
@@ -49,7 +47,7 @@ async def test_every_message_reaches_its_handler_at_once_or_by_a_reissue(deploym
     async with broker:
         await until(is_each_handled_or_dead)
         letters = await dead_letters()
-        assert DEAD <= {letter["topic"] for letter in letters} <= DEAD | THREE_CRASHES
+        assert {letter["topic"] for letter in letters} == DEAD
         for letter in letters:
             await deployment.ask("outbox_reissue", message_id=letter["id"], actor="test")
         await until(lambda: len(received) >= len(recorded))

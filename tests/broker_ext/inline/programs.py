@@ -1,9 +1,12 @@
 """What the tests of handlers and inline subscriptions share."""
 
 import asyncio
+from pathlib import Path
 
 from broker_ext.admin.problems import problems_of
+from broker_ext.handlers.crashes import COUNTS_FILE
 from broker_ext.handlers.declaration import Handler
+from broker_ext.plugin.publish import BrokerOutlet
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 CLIENT_ID = b"$inline/app"
@@ -24,11 +27,15 @@ class Readings:
             raise ConnectionError
         self.stored.append(int(message.payload))
 
+    async def store_all(self, messages):
+        for message in messages:
+            await self.store(message)
 
-async def add(broker, function, name="app", **options):
+
+async def add(broker, function, name="app", filters=("s/#",), **options):
     handlers = broker.core.handlers
     is_first = not handlers.runners
-    handlers.add(Handler(name, ["s/#"], function, **options))
+    handlers.add(Handler(name, filters, function, **options), BrokerOutlet(broker.core))
     await handlers.subscribed()
     if is_first:
         handlers.start()
@@ -79,8 +86,12 @@ async def numbers(messages, count):
 async def crash_and_restart(broker):
     """Also end the tasks of the handlers, as the end of the process would."""
     inline, handlers = broker.core.inline, broker.core.handlers
+    counts = Path(broker.settings.data, COUNTS_FILE)
     await broker.crash()
+    at_the_crash = counts.read_bytes() if counts.exists() else None  # noqa: ASYNC240 - a tiny file
     await handlers.stop()
+    if at_the_crash is not None:
+        counts.write_bytes(at_the_crash)  # noqa: ASYNC240
     inline.close()
     await inline.tasks.cancel()
     await broker.start()

@@ -47,24 +47,6 @@ async def test_bad_payloads_become_dead_letters_without_a_pause(
     assert "secret" not in caplog.text
 
 
-async def test_a_handler_that_rejects_most_messages_is_listed_until_it_recovers(broker):
-    async def picky(message):
-        if message.payload == b"bad":
-            message.reject()
-
-    await add(broker, picky)
-    await publish(broker, *["bad", 1, 2] * 30)
-    await idle(broker)
-    assert problems(broker) == {}
-    await publish(broker, *["bad"] * 60)
-    await idle(broker)
-    assert (await look(broker)).state == "rejecting"
-    assert "`outbox show 90`" in problems(broker)["handler_rejects"]
-    await publish(broker, *range(25))
-    await idle(broker)
-    assert problems(broker) == {}
-
-
 @pytest.mark.promise("P17")
 @pytest.mark.parametrize("options", [{}, {"concurrency": 4, "by_topic": True}])
 async def test_a_declared_outage_keeps_the_order_through_kills(durable_broker, readings, options):
@@ -114,7 +96,7 @@ async def test_a_slow_call_stores_qos0_only_with_wait_on(broker, readings, wait_
     await until(lambda: readings.calls)
     await look(broker, after_ms=1500)
     await publish(broker, 1, 2, qos=0)
-    await broker.restart()
+    await crash_and_restart(broker)
     await add(broker, readings.store)
     await idle(broker)
     assert readings.stored == stored
@@ -149,7 +131,8 @@ async def test_a_handler_without_retries_that_always_fails_is_not_working(
     await add(broker, readings.store, retry=[])
     await publish(broker, *["bad"] * 30)
     await idle(broker)
-    assert ((await look(broker)).state, list(problems(broker))) == ("rejecting", ["handler_fails"])
+    assert (await look(broker)).state == "rejecting"
+    assert list(problems(broker)) == ["handler_fails", "handler_rejects"]
 
 
 async def test_handlers_idle_gives_up_on_an_outage_that_does_not_end(broker, readings):

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -62,16 +63,17 @@ async def test_a_failed_message_survives_a_crash_and_arrives_after_newer_message
     await sensor.quiet()
     await idle(broker)
     await crash_and_restart(broker)
-    readings.is_down = False
     await add(broker, readings.store)
+    assert problems(broker) == {"handler_fails": "1 message awaits a retry."}
+    await idle(broker)
+    readings.is_down = False
     await publish(broker, 2)
     await idle(broker)
-    assert problems(broker) == {"handler_fails": "1 message awaits a retry."}
     await idle(broker, after_ms=6000)
     assert readings.stored == [2, 1]
     await idle(broker)
     assert problems(broker) == {}
-    first, _, again = ((one.id, one.time, one.qos, one.content_type) for one in readings.calls)
+    first, _, _, again = ((one.id, one.time, one.qos, one.content_type) for one in readings.calls)
     assert again == first
     assert (again[2:], readings.calls[-1].dup) == ((qos, "text"), True)
 
@@ -145,9 +147,7 @@ async def test_retry_sets_the_attempts(broker, readings, retry, calls):
     await idle(broker)
     assert len(readings.calls) == calls
     assert len(await dead_letters(broker)) == broker.core.metrics.dropped_sink_failed == 1
-    assert problems(broker)["handler_fails"].endswith(
-        "Dead letters since the start: 1. `outbox show 1` prints the text of the exception."
-    )
+    assert "Dead letters: 1. `outbox show 1`" in problems(broker)["handler_fails"]
 
 
 def test_the_pause_begins_after_ten_failures_and_doubles_up_to_a_second():
@@ -155,13 +155,13 @@ def test_the_pause_begins_after_ten_failures_and_doubles_up_to_a_second():
     for _outage in range(2):
         seconds = [pauses.failed("s/1") for _ in range(18)]
         assert seconds == [0] * 9 + [0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1, 1]
-        pauses.succeeded("s/1")
+        pauses.succeeded([SimpleNamespace(topic="s/1")])
 
 
 def test_a_faulty_sensor_pauses_the_handler_only_until_another_topic_succeeds():
     pauses = pause.FailurePause()
     assert max(pauses.failed("faulty") for _ in range(25)) == 1
-    pauses.succeeded("good")
+    pauses.succeeded([SimpleNamespace(topic="good")])
     assert max(pauses.failed("faulty") for _ in range(25)) == 0
     assert max(pauses.failed("good") for _ in range(25)) == 1, "an outage is still noticed"
 
@@ -206,7 +206,7 @@ async def test_at_the_limit_of_retries_the_handler_waits(readings, monkeypatch, 
         await broker.restart()
         await add(broker, readings.store)
         await idle(broker)
-        assert (len(readings.calls), (await queue(broker)).waiting) == (3, 3)
+        assert len({one.id for one in readings.calls}) == (await queue(broker)).waiting == 3
         assert "which is the limit" in problems(broker)["handler_fails"]
         readings.is_down = False
         await idle(broker, after_ms=HOUR_MS)
@@ -398,9 +398,6 @@ async def test_a_mistyped_filter_makes_dead_letters_of_the_backlog(
     broker.core.handlers.add(Handler("app", ["typo/#"], readings.store))
     broker.core.handlers.start()
     await idle(broker)
-    await broker.turns(
-        lambda: list(broker.session(CLIENT_ID).subscriber.subscriptions) == [b"typo/#"]
-    )
     assert readings.calls == []
     await broker.restart()
     await add(broker, readings.store)

@@ -69,8 +69,9 @@ async def test_a_handler_may_receive_what_it_derives(app, caplog):
 async def test_wait_on_must_not_hide_reject_on(app, caplog):
     app.handler("narrow", "s/#", reject_on=Exception, wait_on=OSError)(print)
     app.handler("wide", "s/#", reject_on=ValueError, wait_on=Exception)(print)
-    assert "'wide' never rejects on ValueError" in caplog.text
-    assert "narrow" not in caplog.text
+    app.handler("same", "s/#", reject_on=(KeyError, OSError), wait_on=OSError)(print)
+    assert "'same' never rejects on OSError" in caplog.text
+    assert caplog.text.count("never rejects") == 1
 
 
 async def test_a_test_logs_the_text_of_an_exception(app, caplog):

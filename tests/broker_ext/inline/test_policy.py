@@ -1,14 +1,21 @@
 """What follows a call, and how retries share a handler's time."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from broker_ext.handlers.declaration import Handler
 from broker_ext.handlers.policy import Action, HandlerPolicy, Job
 from broker_ext.handlers.share import RetryShare
-from broker_ext.inline.crashes import ProcessEnded
 
 PLAIN = {}
 DECLARED = {"reject_on": (ValueError, KeyError), "wait_on": ConnectionError}
+SUBCLASS = {"reject_on": BrokenPipeError, "wait_on": OSError}
+READING = SimpleNamespace(topic="s/1")
+
+
+class BothError(OSError, ValueError):
+    """Like ``ssl.SSLCertVerificationError``."""
 
 
 def group(*errors):
@@ -35,23 +42,35 @@ def group(*errors):
         (DECLARED, ConnectionError(), {"waits": 3}, 0, Action.WAIT, 0.4),
         (DECLARED, ConnectionError(), {"waits": 5, "is_retry": True}, 0, Action.WAIT, 1),
         (DECLARED, ConnectionError(), {"is_settled": True}, 0, Action.LEAVE, 0.05),
-        (DECLARED, ConnectionError(), {"is_retry": True, "has_lapsed": True}, 0, Action.RELEASE, 1),
         ({"reject_on": Exception, "wait_on": OSError}, OSError(), {}, 0, Action.WAIT, 0.05),
         (DECLARED, group(KeyError(), group(ConnectionError())), {}, 0, Action.WAIT, 0.05),
         (DECLARED, group(KeyError(), ValueError()), {}, 0, Action.REJECT, 0),
         (DECLARED, group(KeyError(), TypeError()), {}, 0, Action.RETRY, 0),
-        ({"wait_on": Exception}, ProcessEnded(), {}, 0, Action.REJECT, 0),
+        (SUBCLASS, BrokenPipeError(), {}, 0, Action.REJECT, 0),
+        (SUBCLASS, ConnectionError(), {}, 0, Action.WAIT, 0.05),
+        (SUBCLASS, group(BrokenPipeError()), {}, 0, Action.REJECT, 0),
+        (SUBCLASS, group(BrokenPipeError(), OSError()), {}, 0, Action.WAIT, 0.05),
+        ({"reject_on": OSError, "wait_on": OSError}, OSError(), {}, 0, Action.WAIT, 0.05),
+        ({"reject_on": ValueError, "wait_on": OSError}, BothError(), {}, 0, Action.WAIT, 0.05),
+        (DECLARED, KeyError(), {"size": 2}, 0, Action.HALVE, 0),
+        (DECLARED, TypeError(), {"size": 2}, 20, Action.HALVE, 0),
+        (DECLARED, ConnectionError(), {"size": 2, "waits": 4}, 0, Action.WAIT, 0.8),
+        (DECLARED, ConnectionError(), {"size": 2, "waits": 5}, 0, Action.WAIT_AND_HALVE, 1),
+        (DECLARED, KeyError(), {"is_stopping": True}, 0, Action.KEEP, 0),
+        (DECLARED, TypeError(), {"is_stopping": True}, 0, Action.KEEP, 0),
+        (DECLARED, TypeError(), {"is_stopping": True, "is_settled": True}, 0, Action.LEAVE, 0),
     ],
 )
 def test_what_follows_a_call(options, error, call, failures_before, action, delay_s):
     policy = HandlerPolicy(Handler("app", ["s/#"], print, **options))
     for _ in range(failures_before):
-        policy.end_call(Job("s/1"), RuntimeError(), 0)
-    job = Job("s/1", call.get("is_retry", False), call.get("has_lapsed", False))
+        policy.end_call(Job([READING]), RuntimeError(), 0)
+    job = Job([READING] * call.get("size", 1), call.get("is_retry", False))
     for _ in range(call.get("waits", 0)):
         policy.end_call(job, ConnectionError(), 0)
-    decision = policy.end_call(job, error, 0, is_settled=call.get("is_settled", False))
-    assert decision == (action, delay_s)
+    job.delay_s, policy.is_stopping = 0, call.get("is_stopping", False)
+    decided = policy.end_call(job, error, 0, is_settled=call.get("is_settled", False))
+    assert (decided, job.delay_s) == (action, delay_s)
 
 
 @pytest.mark.parametrize(("new_s", "retry_s"), [(1, 1), (1, 30), (60, 0.5), (2, 600)])

@@ -72,4 +72,4 @@ def test_the_longest_client_id_fits_an_origin():
 
 @pytest.mark.parametrize(("origin", "time_ms"), [(b"1000 abc-7", 1000), (b"\xff{ abc-7", 2000)])
 def test_an_older_or_unknown_header_is_read(origin, time_ms):
-    assert RetryEnvelope.of(stored(origin)) == ("abc-7", time_ms, sequence_at(time_ms, 7), "")
+    assert RetryEnvelope.of(stored(origin)) == ("abc-7", time_ms, sequence_at(time_ms, 7), "", 0)

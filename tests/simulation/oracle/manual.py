@@ -72,8 +72,8 @@ SET_ASIDE = cite("QoS 0 set aside", "handlers", "the messages that `by_topic` ha
 CHANGED_PLACES = cite("QoS 0 out of place", "handlers", "QoS 0 messages can change places")
 RETRY_BLAMED = cite(
     "retry blamed for another handler",
-    "broker_ext/inline/crashes.py",
-    "can a crash count against the retry that waits for its turn",
+    "broker_ext/handlers/crashes.py",
+    "the broker cannot tell why the process has died",
 )
 
 # Why a CONNACK gives no reason

@@ -1,0 +1,176 @@
+"""``message.publish`` stores an answer with the acknowledgement of its input, or not at all."""
+
+import pickle
+import threading
+
+import pytest
+
+from broker_ext import StoreUnavailable
+from broker_ext.handlers import policy, runner
+from broker_ext.sessions.peer import DISCONNECTED
+from tests.broker_ext.inline.programs import (
+    CLIENT_ID,
+    add,
+    crash_and_restart,
+    create,
+    idle,
+    publish,
+    subscribe,
+    take,
+)
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def broker(durable_broker, monkeypatch):
+    monkeypatch.setattr(policy, "WAIT_S_MAX", 0.002)
+    await durable_broker.offline_session(b"device", b"out")
+    await create(durable_broker)
+    return durable_broker
+
+
+async def answers(broker):
+    await broker.settled()
+    count = (await broker.core.store.backlog(b"device")).messages
+    device = await broker.connect(b"device")
+    return [payload.decode() for payload in await device.payloads(count)]
+
+
+@pytest.mark.promise("P20")
+@pytest.mark.parametrize("failing_call", [1, 5, 10])
+async def test_a_crash_neither_loses_nor_repeats_an_answer(broker, monkeypatch, failing_call):
+    monkeypatch.setattr(runner, "STOP_S", 0.001)
+    calls = []
+
+    async def relay(message):
+        calls.append(message)
+        message.publish("out", message.payload, qos=2)
+        await broker.core.committer.barrier()
+        if len(calls) == failing_call:
+            broker.store.fail_submit(StoreUnavailable("the disk has failed"), times=100)
+
+    await publish(broker, *range(10))
+    await add(broker, relay)
+    await until(lambda: broker.core.committer.failing_since is not None)
+    await crash_and_restart(broker)
+    await add(broker, relay)
+    await idle(broker)
+    assert (await answers(broker), len(calls) > 10) == (list("0123456789"), True)
+
+
+@pytest.mark.promise("P20")
+@pytest.mark.parametrize("batch", [None, 10])
+async def test_only_a_call_that_succeeds_answers(broker, batch):
+    errors = {b"waits": [ConnectionError], b"retried": [KeyError] * (3 if batch else 1)}
+
+    def relay(argument):
+        for message in argument if batch else [argument]:
+            message.publish("out", message.payload)
+            message.ack()  # has no effect, because the call may still fail
+            if message.payload == b"rejected":
+                message.reject()
+            elif message.payload == b"invalid":
+                raise ValueError
+            elif errors.get(message.payload):
+                raise errors[message.payload].pop()
+
+    await publish(broker, "good", "rejected", "waits", "retried", "invalid")
+    await add(broker, relay, batch=batch, reject_on=ValueError, wait_on=ConnectionError, retry=[1])
+    await idle(broker)
+    await idle(broker, after_ms=2000)
+    assert await answers(broker) == ["good", "waits", "retried"]
+
+
+async def test_a_thread_that_has_timed_out_adds_no_answer(broker):
+    calls, is_repeated, is_refused = [], threading.Event(), threading.Event()
+
+    def relay(message):
+        calls.append(message)
+        message.publish("out", f"call {len(calls)}")
+        if len(calls) > 1:
+            is_repeated.set()
+            assert is_refused.wait(10)
+            return
+        is_repeated.wait(10)
+        with pytest.raises(RuntimeError, match="only during a handler's call"):
+            message.publish("out", "late")
+        message.reject()
+        is_refused.set()
+
+    await publish(broker, 1)
+    await add(broker, relay, timeout=0.1, wait_on=TimeoutError)
+    await idle(broker)
+    assert await answers(broker) == [f"call {len(calls)}"]
+
+
+async def test_a_call_that_outlasts_its_session_answers_only_in_its_redelivery(broker):
+    calls = []
+
+    async def relay(message):
+        calls.append(message)
+        message.publish("out", f"call {len(calls)}")
+        if len(calls) == 1:
+            broker.core.inline.open[CLIENT_ID]._peer.finish(DISCONNECTED)
+
+    await publish(broker, 1)
+    await add(broker, relay)
+    await idle(broker)
+    assert await answers(broker) == ["call 2"]
+
+
+async def test_answers_wait_for_the_store(broker):
+    committer, waiting_bytes = broker.core.committer, []
+
+    async def relay(message):
+        waiting_bytes.append(committer.waiting_bytes)
+        message.publish("out", "x" * 1000)
+
+    await publish(broker, *range(60))
+    committer.bytes_max = 5000
+    await add(broker, relay)
+    await idle(broker)
+    assert (len(await answers(broker)), max(waiting_bytes) < 7000) == (60, True)
+
+
+async def test_an_answer_has_its_options(broker):
+    async def relay(message):
+        message.publish("out", "on", qos=2, retain=True, expiry=60, content_type="text/plain")
+
+    await publish(broker, 1)
+    await add(broker, relay)
+    await idle(broker)
+    stored = broker.core.retained.get(b"out")
+    assert (stored.qos, stored.expires_ms - broker.clock.now_ms()) == (2, 60_000)
+    assert b"text/plain" in stored.properties
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "error"),
+    [
+        (("a/#",), {}, ValueError),
+        (("$SYS/a",), {}, ValueError),
+        (("a", 5), {}, TypeError),
+        (("a",), {"qos": 3}, ValueError),
+        (("a",), {"wait": False}, TypeError),
+    ],
+)
+async def test_bad_arguments_raise_at_once(broker, arguments, options, error):
+    async def relay(message):
+        with pytest.raises(error):
+            message.publish(*arguments, **options)
+        with pytest.raises(RuntimeError):
+            pickle.loads(pickle.dumps(message)).publish("out")  # noqa: S301 - the test's own bytes
+        message.publish("out", "checked")
+
+    await publish(broker, 1)
+    await add(broker, relay)
+    await idle(broker)
+    assert await answers(broker) == ["checked"]
+
+
+async def test_a_message_of_subscribe_cannot_answer(broker):
+    await publish(broker, 1)
+    async with subscribe(broker) as messages:
+        (message,) = await take(messages, 1, ack=False)
+        with pytest.raises(RuntimeError, match="only during a handler's call"):
+            message.publish("out")

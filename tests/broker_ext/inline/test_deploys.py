@@ -1,0 +1,258 @@
+"""Stops, bad releases and their rollbacks."""
+
+import asyncio
+
+import pytest
+
+from broker_ext import StoreUnavailable
+from broker_ext.admin.outbox import outbox_reissue
+from broker_ext.handlers import dead_letters as watch
+from broker_ext.handlers import pause, runner
+from broker_ext.inline import filters, keeping
+from tests.broker_ext.inline.programs import (
+    CLIENT_ID,
+    HOUR_MS,
+    Readings,
+    add,
+    dead_letters,
+    idle,
+    look,
+    problems,
+    publish,
+    queue,
+)
+from tests.support.waiting import until
+
+REISSUE = "`outbox reissue --all '$inline/app'`"
+
+
+@pytest.fixture
+def readings(monkeypatch):
+    monkeypatch.setattr(runner, "STOP_S", 0.01)
+    monkeypatch.setattr(pause, "FAILURES_BEFORE_PAUSE", 1000)
+    monkeypatch.setattr(filters, "LOOK_AGAIN_S", 0.001)
+    return Readings()
+
+
+async def deploy(broker, function, **options):
+    await broker.restart()
+    await add(broker, function, **options)
+    await idle(broker)
+
+
+async def reissue_all(broker):
+    for letter in await broker.core.store.outbox.dead_letters(CLIENT_ID, limit=1000):
+        await outbox_reissue(broker.core, message_id=letter.id, actor="operator")
+    await idle(broker)
+    await look(broker)
+
+
+async def hang(_message):
+    await asyncio.Event().wait()
+
+
+def stored_filters(broker):
+    return sorted(broker.session(CLIENT_ID).subscriber.subscriptions)
+
+
+# ------------------------------------------------------------------------------------- stops
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 10}, {"concurrency": 3, "by_topic": True}])
+async def test_a_stop_keeps_queued_qos0_in_order(broker, readings, monkeypatch, options):
+    monkeypatch.setattr(keeping, "STEP", 7)
+    for first in (0, 50):  # the second stop comes before the first messages are handled
+        await add(broker, hang, **options)
+        await publish(broker, *range(first, first + 50), qos=0)
+        await look(broker, after_ms=10)
+        assert problems(broker) == {}
+        await broker.restart()
+    await publish(broker, 100, qos=0)
+    await add(broker, readings.store_all if "batch" in options else readings.store, **options)
+    await idle(broker)
+    assert readings.stored == list(range(101))
+    assert sorted({one.sequence for one in readings.calls}) == [m.sequence for m in readings.calls]
+
+
+async def test_kept_messages_go_before_the_backlog_and_due_retries_do_not(broker, readings):
+    async def fail_or_hang(message):
+        await (hang(message) if message.payload == b"100" else readings.store(message))
+
+    readings.is_down = True
+    await add(broker, fail_or_hang, retry=[1])
+    await publish(broker, *range(40))
+    await idle(broker)
+    await publish(broker, 100, 101, qos=0)
+    await look(broker, after_ms=5000)
+    await broker.restart()
+    await publish(broker, 102)
+    readings.is_down = False
+    await add(broker, readings.store)
+    await idle(broker)
+    assert readings.stored[:2] == [100, 101]
+    assert readings.stored.index(102) < 20
+    assert len(readings.stored) == 43
+
+
+@pytest.mark.usefixtures("readings")
+@pytest.mark.parametrize("reason", ["queue_qos0 is off", "the store cannot write"])
+async def test_a_stop_logs_the_qos0_messages_that_it_cannot_keep(broker, caplog, reason):
+    await broker.restart(queue_qos0=reason != "queue_qos0 is off")
+    await add(broker, hang)
+    await publish(broker, *range(5), qos=0)
+    if reason == "the store cannot write":
+        broker.store.fail_submit(StoreUnavailable("the disk has failed"), times=1)
+    await broker.restart()
+    assert f"loses 5 queued QoS 0 messages at this stop, because {reason}" in caplog.text
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("options", [{"retry": []}, {"reject_on": Exception}])
+async def test_a_call_that_fails_during_a_stop_leaves_its_message_queued(broker, qos, options):
+    readings = Readings()
+
+    async def end_with_the_stop(message):
+        readings.calls.append(message)
+        await until(lambda: broker.core.handlers.runners[CLIENT_ID].policy.is_stopping)
+        raise BrokenPipeError
+
+    await add(broker, end_with_the_stop, **options)
+    await publish(broker, 0, 1, qos=qos)
+    await until(lambda: readings.calls)
+    await deploy(broker, readings.store)
+    assert readings.stored == [0, 1]
+
+
+# ----------------------------------------------------------------------------------- retries
+
+
+async def test_each_start_tries_the_waiting_retries_once_without_using_one_up(broker, readings):
+    readings.is_down = True
+    await add(broker, readings.store, retry=["1h"])
+    await publish(broker, *range(40))
+    await idle(broker)
+    for starts in (2, 3):
+        await deploy(broker, readings.store, retry=["1h"])
+        assert (len(readings.calls), (await queue(broker)).waiting) == (40 * starts, 40)
+    readings.is_down = False
+    await deploy(broker, readings.store, retry=["1h"])
+    assert (sorted(readings.stored), problems(broker)) == (list(range(40)), {})
+
+
+async def test_a_retry_that_fails_after_the_start_is_not_swept(broker, readings):
+    readings.is_down = True
+    await add(broker, readings.store, retry=[1, "1h"])
+    await publish(broker, 1)
+    await idle(broker)
+    await broker.restart()
+    broker.clock.advance(ms=5000)
+
+    async def take_a_moment(message):
+        broker.clock.advance(ms=1)
+        await readings.store(message)
+
+    await add(broker, take_a_moment, retry=[1, "1h"])
+    await idle(broker)
+    await idle(broker)
+    assert len(readings.calls) == 2
+
+
+# ----------------------------------------------------------------------------------- filters
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_a_mistyped_filter_loses_nothing_across_restarts(durable_broker, readings, qos):
+    broker = durable_broker
+    await add(broker, readings.store)
+    for number, typo in enumerate(["typo/#", "typo/#", "typo/+"]):
+        await deploy(broker, readings.store, filters=[typo])
+        await asyncio.sleep(0.01)
+        await publish(broker, number, qos=qos)
+        await idle(broker)
+        assert f"['{typo}'] have matched no message" in problems(broker)["handler_rejects"]
+    await deploy(broker, readings.store)
+    await until(lambda: stored_filters(broker) == [b"s/#"])
+    assert REISSUE in problems(broker)["handler_fails"]
+    await reissue_all(broker)
+    assert (readings.stored, problems(broker)) == ([0, 1, 2], {})
+
+
+async def test_a_replaced_filter_goes_when_its_replacement_has_matched(broker, readings):
+    await add(broker, readings.store, filters=["s/#", "other"])
+    await deploy(broker, readings.store, filters=["t/#", "other"])
+    await publish(broker, 1, topic=b"other")
+    await idle(broker)
+    assert (b"s/#" in stored_filters(broker), problems(broker)) == (True, {})
+    await publish(broker, 2, topic=b"t/1")
+    await until(lambda: stored_filters(broker) == [b"other", b"t/#"])
+    await deploy(broker, readings.store, filters=["t/#"])
+    assert stored_filters(broker) == [b"t/#"], "the replacement has not to prove itself again"
+
+
+@pytest.mark.parametrize("remaining", [["other"], ["other", "s/+/temperature"]])
+async def test_a_removed_or_narrowed_filter_collects_nothing(broker, readings, remaining):
+    await add(broker, readings.store, filters=["s/#", "other"])
+    await deploy(broker, readings.store, filters=remaining)
+    await until(lambda: b"s/#" not in stored_filters(broker))
+    await publish(broker, 1)
+    await idle(broker)
+    assert (await dead_letters(broker), problems(broker)) == ([], {})
+
+
+# ----------------------------------------------------------------------------------- reports
+
+
+@pytest.mark.parametrize("end", ["reissue", "a day"])
+async def test_the_dead_letters_of_a_bad_release_are_reported_after_the_rollback(
+    broker, readings, end
+):
+    async def reject_every_second(message):
+        if int(message.payload) % 2:
+            message.reject()
+
+    await add(broker, reject_every_second)
+    await publish(broker, *range(50))
+    await idle(broker)
+    assert list(problems(broker)) == ["handler_rejects"]
+    await broker.restart()
+    await add(broker, readings.store, reject_on=ValueError)
+    assert REISSUE in problems(broker)["handler_rejects"], "even before the first periodic check"
+    await publish(broker, *["bad", *range(9)] * 25)  # a trickle does not hide the burst
+    await idle(broker)
+    assert (await look(broker, after_ms=23 * HOUR_MS)).state == "rejecting"
+    if end == "reissue":
+        await reissue_all(broker)
+    else:
+        await look(broker, after_ms=HOUR_MS + 1)
+    assert ((await look(broker)).state, problems(broker)) == ("working", {})
+
+
+async def test_a_trickle_of_bad_payloads_is_not_reported_and_hides_no_burst(
+    broker, readings, monkeypatch
+):
+    monkeypatch.setattr(watch, "PAGES_MAX", 1)
+    await add(broker, readings.store, reject_on=ValueError)
+    await publish(broker, *["bad", *range(5)] * 50, *range(100))
+    await idle(broker)
+    assert problems(broker) == {}
+    await deploy(broker, readings.store, reject_on=ValueError)
+    await publish(broker, *["bad"] * 19)
+    await idle(broker)
+    assert problems(broker) == {}
+    await publish(broker, "bad")
+    await idle(broker)
+    await deploy(broker, readings.store, reject_on=ValueError)
+    await look(broker)
+    assert list(problems(broker)) == ["handler_rejects"]
+
+
+async def test_a_failed_last_attempt_is_reported_for_a_while_across_restarts(broker, readings):
+    await add(broker, readings.store, retry=[])
+    await publish(broker, "bad")
+    await idle(broker)
+    await deploy(broker, readings.store, retry=[])
+    assert REISSUE in problems(broker)["handler_fails"]
+    await look(broker, after_ms=HOUR_MS // 4)
+    assert problems(broker) == {}
+    await deploy(broker, readings.store, retry=[])
+    assert problems(broker) == {}
