@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from broker_ext import StoreUnavailable
-from broker_ext.handlers import policy, runner
+from broker_ext.handlers import runner
 from broker_ext.sessions.peer import DISCONNECTED
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
@@ -22,8 +22,7 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-async def broker(durable_broker, monkeypatch):
-    monkeypatch.setattr(policy, "WAIT_S_MAX", 0.002)
+async def broker(durable_broker):
     await durable_broker.offline_session(b"device", b"out")
     await create(durable_broker)
     return durable_broker
