@@ -31,6 +31,7 @@ RUN_BY = {
     "acl": (2, [PATH]),
     "amqtt": (1, [INLINE]),
     "backup": (5, [CLI]),
+    "batches": (1, [INLINE]),
     "commands": (
         5,
         [
