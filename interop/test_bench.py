@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from broker_ext.shards.log.writer import SPACING_S
+from interop.bench.databases.programs import APPLICATIONS
 from interop.bench.shards.costs import RECORDS_PER_S
 
 pytestmark = [pytest.mark.campaign, pytest.mark.nightly]
@@ -174,8 +175,26 @@ def test_the_handlers_benchmark_measures_a_whole_application():
     command = [sys.executable, "-m", "interop.bench.handlers", "--only", "applications", *sizes]
     text = subprocess.check_output(command, cwd=ROOT, text=True)
     rows = [line.strip("| ").split("|") for line in text.strip().splitlines()[2:]]
-    assert {"async def", "def", "def, wait=False"} <= {name.strip() for name, *_ in rows}
+    names = {name.strip() for name, *_ in rows}
+    assert {"async def", "def", "def, batch=500", "def, broker.publish, wait=False"} <= names
     assert all(float(cell.replace(",", "")) > 0 for row in rows for cell in row[1:])
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--databases sqlite --sync-ms 0 --applications batch --jobs backlog latency",
+        "--databases sqlite --sync-ms 5 --applications handler subscribe paho",
+        "--databases postgresql --sync-ms 0 --applications raising expert --one-statement",
+    ],
+)
+def test_the_databases_benchmark_counts_the_rows_of_each_application(arguments):
+    sizes = "--devices 5 --seconds 1 --backlog 200 --repeat 1 --bad 0.05"
+    command = [sys.executable, "-m", "interop.bench.databases", *f"{arguments} {sizes}".split()]
+    tables = subprocess.check_output(command, cwd=ROOT, text=True).strip().split("\n\n")
+    rows = [line.strip("| ").split("|") for text in tables for line in text.splitlines()[2:]]
+    assert {name.strip() for name, *_ in rows} == APPLICATIONS.keys() & arguments.split()
+    assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
 
 
 def test_the_dashboard_benchmark_reports_delivery_rates(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@
     python -m interop.bench store        the store alone: commits, entries, CPU
     python -m interop.bench page         the same load with and without an open page
     python -m interop.bench.handlers     a handler beside Mosquitto with paho, and `subscribe`
+    python -m interop.bench.databases    readings that reach SQLite or PostgreSQL, beside Mosquitto
 
 Figures of different days or machines say nothing about each other: brokers and repetitions take
 turns within one run, and the second table has ratios.

@@ -4,20 +4,24 @@ All devices report at once. The next round begins when the application has handl
 
     ingest    the application parses each reading, and answers only the last of a round
     reply     the application answers each reading with a QoS 1 command
+
+A handler answers with ``message.publish``, unless its row names ``broker.publish``.
 """
 
 from __future__ import annotations
 
+import argparse
+import os
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from interop.bench.brokers import Kind, fresh, rss_bytes
+from interop.bench.brokers import Kind, fresh, installed, rss_bytes
 from interop.bench.client import Lost
 from interop.bench.fleet.load import Fleet, raise_file_limit
 from interop.bench.table import median, number, table
@@ -43,6 +47,18 @@ broker = DurableBroker(sys.argv[3], bind=f"127.0.0.1:{{port}}")
 
 broker.run()
 """
+_BATCH_HANDLER: Final = """
+from broker_ext import DurableBroker
+broker = DurableBroker(sys.argv[3], bind=f"127.0.0.1:{{port}}")
+
+@broker.handler("app", "f/+/up", batch=500)
+{define} handle(messages):
+    for message in messages:
+        if topic := reply_topic(message.payload):
+            message.publish(topic, message.payload)
+
+broker.run()
+"""
 _PAHO: Final = """
 import socket
 from paho.mqtt.client import CallbackAPIVersion, Client
@@ -62,24 +78,74 @@ client.loop_forever()
 
 
 @dataclass(frozen=True)
-class HandlerProgram(Kind):
-    """A program with an embedded broker. ``program`` is the source of its handler."""
+class Program(Kind):
+    """A program with an embedded broker. ``program`` is its source.
+
+    The program's arguments are the port, the option ``argument`` and the data directory.
+    """
 
     def command(self, directory: Path, port: int, options: dict[str, Any]) -> Sequence[str]:
-        arguments = str(port), str(options["answers_every"]), str(directory / "data")
-        return (sys.executable, "-c", _PARSER + self.program, *arguments)
+        arguments = str(port), str(options["argument"]), str(directory / "data")
+        return (sys.executable, "-c", self.program, *arguments)
 
 
-def handler_programs(*, waits: bool) -> list[Kind]:
-    """Return the programs with an ``async def`` and with a plain ``def``."""
+def _program(name: str, template: str, **parts: str) -> Kind:
+    return Program(name, "", _PARSER + template.format(**parts))
+
+
+def answering_programs() -> list[Kind]:
+    """Return the programs that answer with ``message.publish``, with and without ``batch``."""
+    forms = ("async def", "def")
+    single = [
+        _program(define, _HANDLER, define=define, publish="message.publish", options="")
+        for define in forms
+    ]
+    return single + [_program(f"{form}, batch=500", _BATCH_HANDLER, define=form) for form in forms]
+
+
+def publishing_programs(*, waits: bool) -> list[Kind]:
+    """Return the programs that answer through the broker's own methods."""
     options = "" if waits else ", wait=False"
     forms = {"async def": "await broker.publish", "def": "broker.publish_blocking"}
     return [
-        HandlerProgram(
-            define + options, "", _HANDLER.format(define=define, publish=publish, options=options)
+        _program(
+            f"{define}, broker.publish{options}",
+            _HANDLER,
+            define=define,
+            publish=publish,
+            options=options,
         )
         for define, publish in forms.items()
     ]
+
+
+def add_peer_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that ``peer`` reads."""
+    add = parser.add_argument
+    add("--mosquitto", type=os.path.abspath, metavar="PROGRAM", help="instead of the installed one")
+    add(
+        "--mosquitto-sqlite", type=os.path.abspath, metavar="PLUGIN", help="makes Mosquitto durable"
+    )
+
+
+def peer(arguments: argparse.Namespace) -> Kind | None:
+    """Return the Mosquitto that runs beside a paho program, or None if there is no Mosquitto."""
+    name = "mosquitto sqlite" if arguments.mosquitto_sqlite else "mosquitto"
+    for kind in installed((), arguments.mosquitto_sqlite, mosquitto=arguments.mosquitto):
+        if kind.name == name:
+            settings = kind.settings + "max_inflight_messages 100\n"  # as in this broker
+            return replace(kind, name=f"{name} with paho", settings=settings)
+    return None
+
+
+def start_client(stack: ExitStack, source: str, port: int, argument: object) -> int:
+    """Start a paho program, and return its pid once it has subscribed. Raises Lost."""
+    command = sys.executable, "-c", source, str(port), str(argument)
+    paho = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+    stack.callback(paho.kill)
+    if paho.stdout is None or not paho.stdout.readline():
+        raise Lost("the paho application has not subscribed")
+    return paho.pid
 
 
 class Application:
@@ -90,15 +156,10 @@ class Application:
 
     def __init__(self, stack: ExitStack, kind: Kind, job: str, devices: int) -> None:
         every = self._answers_every = devices if job == "ingest" else 1
-        broker = stack.enter_context(fresh(kind, {"answers_every": every}))
+        broker = stack.enter_context(fresh(kind, {"argument": every}))
         self._pids = [broker.pid]
-        if not isinstance(kind, HandlerProgram):
-            command = sys.executable, "-c", _PARSER + _PAHO, str(broker.port), str(every)
-            paho = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-            stack.callback(paho.kill)
-            if paho.stdout is None or not paho.stdout.readline():
-                raise Lost("the paho application has not subscribed")
-            self._pids.append(paho.pid)
+        if not isinstance(kind, Program):
+            self._pids.append(start_client(stack, _PARSER + _PAHO, broker.port, every))
         self._fleet = stack.enter_context(closing(Fleet(broker.port)))
         self._clients = self._fleet.connect("device", devices, "f/{n}/cmd")
 

@@ -271,6 +271,12 @@ def rss_bytes(pid: int) -> tuple[int, int]:
     return found["VmRSS"], found["RssAnon"]
 
 
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time that one process has used, user and system."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / _TICKS
+
+
 class Broker:
     """A broker process. ``start_s`` is the time that it took to answer its first CONNECT."""
 

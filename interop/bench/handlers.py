@@ -11,12 +11,10 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import re
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -24,7 +22,7 @@ from typing import Final, NamedTuple
 from broker_ext import DurableBroker, InlineMessage
 from broker_ext.wire import publish_head
 from interop.bench import applications
-from interop.bench.brokers import Kind, free_port, installed, of_checkout
+from interop.bench.brokers import Kind, free_port, of_checkout
 from interop.bench.client import Link, publish
 from interop.bench.packets import Shape
 from interop.bench.processes import Process
@@ -139,15 +137,13 @@ def _beside_subscribe(repeat: int) -> str:
 
 
 def _application_kinds(arguments: argparse.Namespace) -> list[Kind]:
-    waiting = applications.handler_programs(waits=True)
-    kinds = applications.handler_programs(waits=False) + waiting
+    waiting = applications.publishing_programs(waits=True)
+    kinds = applications.answering_programs() + waiting
+    kinds += applications.publishing_programs(waits=False)
     if arguments.checkout:
         kinds += [of_checkout(kind, arguments.checkout.resolve()) for kind in waiting]
-    peer = "mosquitto sqlite" if arguments.mosquitto_sqlite else "mosquitto"
-    for kind in installed((), arguments.mosquitto_sqlite, mosquitto=arguments.mosquitto):
-        if kind.name == peer:
-            settings = kind.settings + "max_inflight_messages 100\n"  # as in this broker
-            kinds.append(replace(kind, name=f"{peer} with paho", settings=settings))
+    if peer := applications.peer(arguments):
+        kinds.append(peer)
     return kinds
 
 
@@ -158,10 +154,7 @@ def main() -> None:
     add("--repeat", type=int, default=3, help="medians of so many  [3]")
     add("--devices", type=int, default=500, help="of an application  [500]")
     add("--seconds", type=float, default=3, help="of each run of an application  [3]")
-    add("--mosquitto", type=os.path.abspath, metavar="PROGRAM", help="instead of the installed one")
-    add(
-        "--mosquitto-sqlite", type=os.path.abspath, metavar="PLUGIN", help="makes Mosquitto durable"
-    )
+    applications.add_peer_arguments(parser)
     add("--checkout", type=Path, metavar="FOLDER", help="also run another version of this broker")
     arguments = parser.parse_args()
     if arguments.only != "subscribe":
