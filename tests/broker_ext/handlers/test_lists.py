@@ -1,4 +1,4 @@
-"""Handlers with ``batch``. ``test_batches.py`` has the batches of ``subscribe``."""
+"""Handlers with ``batch``. ``inline/test_batches.py`` has the batches of ``subscribe``."""
 
 import asyncio
 
