@@ -102,7 +102,8 @@ async def test_a_thread_that_has_timed_out_adds_no_answer(broker):
     assert await answers(broker) == [f"call {len(calls)}"]
 
 
-async def test_a_call_that_outlasts_its_session_answers_only_in_its_redelivery(broker):
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_call_that_outlasts_its_session_answers_only_in_its_redelivery(broker, fails):
     calls = []
 
     async def relay(message):
@@ -110,10 +111,12 @@ async def test_a_call_that_outlasts_its_session_answers_only_in_its_redelivery(b
         message.publish("out", f"call {len(calls)}")
         if len(calls) == 1:
             broker.core.inline.open[CLIENT_ID]._peer.finish(DISCONNECTED)
+            assert not fails
 
     await publish(broker, 1)
     await add(broker, relay)
     await idle(broker)
+    await idle(broker, after_ms=10_000)
     assert await answers(broker) == ["call 2"]
 
 

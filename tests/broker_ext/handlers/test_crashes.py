@@ -185,21 +185,32 @@ async def test_normal_stops_during_a_call_leave_no_count(broker, program, data_d
     assert program.stored == list(range(30))
 
 
-async def test_kills_during_an_outage_do_not_count_against_a_retry(broker, program):
-    await fail_all(broker, program)
-    calls = []
-
-    async def wait_for_database(message):
-        calls.append(message)
-        if len(calls) > 1:
-            await asyncio.Event().wait()
-        raise ConnectionError
+async def test_a_message_that_meets_an_outage_before_each_crash_is_postponed(broker, program):
+    async def connect_first(message):
+        if message.payload == program.payload and not program.calls.count(message.id):
+            program.calls.append(message.id)
+            raise ConnectionError
+        await program.store(message)
 
     for _ in range(3):
-        calls.clear()
-        await add(broker, wait_for_database, wait_on=ConnectionError)
-        await until(lambda: len(calls) == 2)
+        program.is_reached, program.calls = False, []
+        await add(broker, connect_first, wait_on=ConnectionError)
+        await until(lambda: program.is_reached)
         await crash_and_restart(broker)
+    await add(broker, connect_first, wait_on=ConnectionError)
+    await idle(broker)
+    assert (set(program.stored), (await queue(broker)).waiting) == (OTHERS, 1)
+
+
+async def test_kills_between_the_calls_of_an_outage_count_against_nothing(broker, program):
+    await fail_all(broker, program)
+    program.is_down = True
+    for _ in range(3):
+        program.calls.clear()
+        await add(broker, program.store, wait_on=ConnectionError)
+        await until(lambda: program.calls)
+        await crash_and_restart(broker)
+    program.is_down = False
     program.payload = None
     await add(broker, program.store)
     await idle(broker)
