@@ -24,6 +24,8 @@ async def test_a_name_that_is_not_opened_after_a_start_is_listed_until_it_is(bro
     for _ in range(2):
         await broker.core.inline.unopened.look()
     assert problems(broker)["not_opened"].startswith("2 messages are queued")
+    advice = problems(broker)["not_opened"]
+    assert advice.index("under both names") < advice.index("forget"), "forget deletes the backlog"
     assert caplog.text.count("no handler or subscription has this name open") == 1
     async with subscribe(broker) as messages:
         assert await numbers(messages, 2) == [1, 2]

@@ -43,6 +43,21 @@ def test_a_device_resumes_and_is_told_of_409_and_410(mqtt_broker):
         device.loop_stop()
 
 
+def test_kick_disconnects_a_client(mqtt_broker):
+    device = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "lamp", reconnect_on_failure=False)
+    events = queue.Queue()
+    device.on_connect = lambda *_: events.put("connected")
+    device.on_disconnect = lambda *_: events.put("disconnected")
+    device.connect(mqtt_broker.host, mqtt_broker.port)
+    device.loop_start()
+    try:
+        assert events.get(timeout=20) == "connected"
+        assert (mqtt_broker.kick("lamp"), mqtt_broker.kick("nobody")) == (True, False)
+        assert (events.get(timeout=20), mqtt_broker.clients()) == ("disconnected", {})
+    finally:
+        device.loop_stop()
+
+
 def test_an_inline_subscription_is_told_of_409_and_keeps_its_backlog(mqtt_broker):
     async def receive(count):
         async with mqtt_broker.plugin.subscribe("app", "a") as messages:
