@@ -200,8 +200,18 @@ class Outcome(NamedTuple):
     in_flight: bool
 
 
+class Started(NamedTuple):
+    """A process of the program with the handlers begins. release: its flaw, or "" for none."""
+
+    at: float
+    release: str
+
+
 class Called(NamedTuple):
-    """A handler's function is called. The fields after ``key`` are those of its message."""
+    """A handler's function is called. The fields from ``topic`` to ``dup`` are the message's.
+
+    Each message of a list has a fact and a number, ``call``. together: the numbers of the list.
+    """
 
     at: float
     call: int
@@ -213,13 +223,14 @@ class Called(NamedTuple):
     publisher: str
     sequence: int
     dup: bool
+    together: tuple
 
 
 class CallEnded(NamedTuple):
     """A call has ended. A call that a kill interrupts has no such fact.
 
-    result: "handled", "rejected" by ``reject()``, "fatal" for the process, "cancelled" by a stop,
-        or the name of an exception.
+    result: "handled", "rejected" by ``reject()``, "wrongly rejected" by a bad release, "fatal" for
+        the process, "cancelled" by a stop, or the name of an exception.
     """
 
     at: float

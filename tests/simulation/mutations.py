@@ -78,6 +78,13 @@ def _route_later(route_message, *args):
     asyncio.get_running_loop().call_later(1, route_message, *args)
 
 
+async def _store_answers_first(_, outlet, outputs):
+    for of_message in outputs:
+        outlet.route(of_message)
+        of_message.clear()
+    await outlet._broker.committer.barrier()
+
+
 async def _ignore_the_outbox(_real, _broker, _client_id, _offset, of_session):
     return of_session
 
@@ -126,6 +133,13 @@ MUTATIONS = {
     ),
     "handler-acknowledges-before-its-output": Mutation(
         "broker_ext.plugin.publish.route_message", _route_later, "lost-output", "kills", "handlers"
+    ),
+    "answer-precedes-its-acknowledgement": Mutation(
+        "broker_ext.plugin.publish.BrokerOutlet.prepare",
+        _store_answers_first,
+        "answered-twice",
+        "kills",
+        "handlers",
     ),
     "handler-forgets-a-failed-message": Mutation(
         "broker_ext.inline.retries.Retries.add", lambda *_: None, "lost", kind="handlers"

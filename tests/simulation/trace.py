@@ -83,7 +83,10 @@ def _sentence(fact, links):
         kinds.Called: lambda: (
             f"call {fact.call}: {fact.handler} gets {fact.key} {fact.topic} (QoS {fact.qos}, "
             f"{'DUP, ' if fact.dup else ''}id {fact.id}, sequence {fact.sequence})"
+            + f" in a list of {len(fact.together)}"
+            * (len(fact.together) > 1)
         ),
+        kinds.Started: lambda: f"the program starts with a release that {fact.release or 'works'}",
         kinds.CallEnded: lambda: f"call {fact.call}: {fact.result}",
         kinds.Noted: lambda: fact.text,
         kinds.Ended: lambda: "the end",

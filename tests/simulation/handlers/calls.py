@@ -6,9 +6,13 @@ from collections import defaultdict
 from math import inf
 from typing import NamedTuple
 
-from tests.simulation.facts import Called, CallEnded
+from tests.simulation.facts import Called, CallEnded, Started
+from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
+
+STOPPING_S = 0.001
+"""The handlers know of a stop within this time."""
 
 
 def offset_of(message_id):
@@ -22,13 +26,20 @@ class Call(NamedTuple):
     got: the fact of its beginning.
     ended: when the call or its process ended.
     result: as in ``CallEnded``, or "killed".
-    meaning: the result, with "waits", "rejected" or "failed" in place of an exception.
+    meaning: the result, with "waits", "rejected" or "failed" in place of an exception. An
+        exception for a list means "halved", and an exception during a stop means "kept".
+    uptime_s: how long the process had been up when the call began.
     """
 
     got: Called
     ended: float
     result: str
     meaning: str
+    uptime_s: float
+
+    @property
+    def has_crashed(self):
+        return self.meaning in ("fatal", "killed")
 
 
 class HandlerCalls:
@@ -36,6 +47,7 @@ class HandlerCalls:
 
     by_id, by_key: the calls of each message. A message that its publisher resent has several ids.
     letters: the QoS 1 and 2 dead letters at the end, by offset.
+    busy: the spans of the calls and of trouble, in their order.
     """
 
     def __init__(self, evidence, name, traits):
@@ -49,24 +61,38 @@ class HandlerCalls:
         for call in self.calls:
             self.by_id[call.got.id].append(call)
             self.by_key[call.got.key].append(call)
+        spans = ((one.got.at, one.ended) for one in self.calls)
+        self.busy = sorted([*spans, *evidence.time.troubles])
         self.letters = {}
-        for answer in self.answers("outbox_dead_letters", queue=self.client_id):
+        for answer in self.answers("outbox_dead_letters", queue=self.client_id, limit=PAGE):
             if answer.status == 200:
                 rows = answer.result["dead_letters"]
                 self.letters = {row["offset"]: row for row in rows if row["qos"]}
 
     def _call(self, got):
+        uptime_s = got.at - max(one.at for one in self._evidence.of(Started) if one.at < got.at)
         if (end := self._ends.get(got.call)) is None:
             downs = self._evidence.time.downs
             kills = (one.at for one in downs if one.how == "killed" and one.at > got.at)
-            return Call(got, next(kills, inf), "killed", "killed")
-        if end.result in ("handled", "rejected", "fatal", "cancelled"):
-            meaning = end.result
-        elif end.result in self.traits["wait_on"]:
-            meaning = "waits"
-        else:
-            meaning = "rejected" if end.result in self.traits["reject_on"] else "failed"
-        return Call(got, end.at, end.result, meaning)
+            return Call(got, next(kills, inf), "killed", "killed", uptime_s)
+        return Call(got, end.at, end.result, self._meaning(got, end), uptime_s)
+
+    def _meaning(self, got, end):
+        if end.result in ("handled", "rejected", "wrongly rejected", "fatal", "cancelled"):
+            return end.result.removeprefix("wrongly ")
+        if self._is_stopping(end.at, STOPPING_S):
+            return "kept"
+        if end.result in self.traits["wait_on"]:
+            return "waits"
+        if len(got.together) > 1:
+            return "halved"
+        return "rejected" if end.result in self.traits["reject_on"] else "failed"
+
+    def _is_stopping(self, at, for_s):
+        """Whether the process that runs at a time was told to stop ``for_s`` seconds before."""
+        started = max(one.at for one in self._evidence.of(Started) if one.at < at)
+        downs = self._evidence.time.downs
+        return any(one.how == "stopped" and started < one.at < at - for_s for one in downs)
 
     def finding(self, rule, text, at):
         return Finding(rule, f"handler {self.name}: {text}", at, self.client_id)
@@ -91,8 +117,10 @@ class HandlerCalls:
         """Whether the result of a call may never have been stored."""
         time = self._evidence.time
         stored, sent = time.by(call.ended), self._evidence.messages[call.got.key].sent
+        may_be_kept = call.meaning != "handled" and self._is_stopping(call.ended, 0)
         return bool(
             time.crashes(call.got.at, stored)
+            or may_be_kept
             or time.restores_in(call.ended, inf)
             or self.may_have_reopened(sent, stored)
         )

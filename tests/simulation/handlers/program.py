@@ -9,7 +9,7 @@ from functools import partial
 
 from storage.api.errors import StoreUnavailable
 from tests.simulation.clients import SECRET
-from tests.simulation.facts import Called, CallEnded
+from tests.simulation.facts import Called, CallEnded, Started
 from tests.simulation.loop import CURRENT
 
 TRAITS = {
@@ -17,19 +17,25 @@ TRAITS = {
     "retry": [1],
     "concurrency": 1,
     "by_topic": False,
+    "batch": None,
     "timeout": None,
     "reject_on": [],  # names from EXCEPTIONS
     "wait_on": [],
     "call_s": 0,  # the longest time that an ordinary call takes
-    "output": None,  # the keyword arguments with which the handler publishes for each message
+    "output": None,  # the keyword arguments of the `plugin.publish` that follows each message
+    "answers": 0,  # how often the handler calls `message.publish` for each message
 }
 EXCEPTIONS = {
     one.__name__: one for one in (ValueError, ConnectionError, TimeoutError, StoreUnavailable)
 }
 COLLECTOR = "collector"
 """The handler that receives the outputs of the other handlers, and never fails."""
+RECEIVER = "receiver"
+"""The client whose persistent session subscribes to the answers with QoS 2."""
 HANG_S = 7.0
 """Longer than a stop waits for a call."""
+MINUTE_S, HOUR_S = 1.5, 5.0
+"""What a world uses for the minute and the hour of uptime that a postponed message waits for."""
 
 
 def handlers_of(plan):
@@ -38,6 +44,11 @@ def handlers_of(plan):
     if any(traits["output"] for traits in handlers.values()):
         handlers[COLLECTOR] = TRAITS | {"filters": ["out/#"]}
     return handlers
+
+
+def mistyped(filters):
+    """Return the filters of a release that mistypes the first filter."""
+    return [filters[0].replace("/", "x/", 1), *filters[1:]]
 
 
 class Program:
@@ -49,73 +60,109 @@ class Program:
     slow: the first call hangs.
     fatal: each call that gets this far ends the process.
 
+    A bad release "raises" KeyError, "rejects" or "crashes" for every message, or "mistypes" a
+    filter.
+
+    release: the release that the next start runs, or "" for the good release.
+    running: the release of the latest start.
     outage_ends_s: until this time the program's database is down, and calls raise ConnectionError.
     is_repaired: bad messages no longer fail.
-    busy_s: when a call last began or ended.
+    busy_s: when the program last started, or a call last began or ended.
     """
 
     def __init__(self, world, kill):
         self.handlers = handlers_of(world.plan)
+        self.release = self.running = ""
         self.outage_ends_s = self.busy_s = 0.0
         self.is_repaired = False
         self._world = world
         self._kill = kill
         self._chance = world.plan.chance("calls")
         self._numbers = itertools.count(1)
-        self._calls = Counter()
+        self._met = Counter()
 
     def add_to(self, plugin):
+        self.running = self.release
+        self._note(Started, self.release)
         for name, traits in self.handlers.items():
-            options = {key: traits[key] for key in ("retry", "concurrency", "by_topic", "timeout")}
+            keys = "retry", "concurrency", "by_topic", "batch", "timeout"
+            options = {key: traits[key] for key in keys}
             for key in ("reject_on", "wait_on"):
                 options[key] = tuple(EXCEPTIONS[one] for one in traits[key])
-            plugin.handler(name, *traits["filters"], **options)(partial(self._call, plugin, name))
+            filters = traits["filters"]
+            if self._release_of(name) == "mistypes":
+                filters = mistyped(filters)
+            plugin.handler(name, *filters, **options)(partial(self._call, plugin, name))
+
+    def _release_of(self, name):
+        return "" if name == COLLECTOR else self.running
 
     def _note(self, *fact):
         self.busy_s = self._world.loop.time()
         self._world.facts.add(*fact)
 
-    async def _call(self, plugin, name, message):
-        loop, number = self._world.loop, next(self._numbers)
-        began_s, timeout_s = loop.time(), self.handlers[name]["timeout"]
-        key, _, *flaws = message.payload.decode().split()
-        fields = message.topic, message.qos, message.id, message.publisher, message.sequence
-        self._note(Called, number, name, key, *fields, message.dup)
+    async def _call(self, plugin, name, argument):
+        loop, traits = self._world.loop, self.handlers[name]
+        began_s, timeout_s = loop.time(), traits["timeout"]
+        messages = argument if traits["batch"] else [argument]
+        unsettled = {next(self._numbers): message for message in messages}
+        for number, message in unsettled.items():
+            key = message.payload.decode().split()[0]
+            fields = message.topic, message.qos, message.id, message.publisher, message.sequence
+            self._note(Called, number, name, key, *fields, message.dup, tuple(unsettled))
         try:
-            result = await self._work(plugin, name, key, flaws)
+            result = await self._work(plugin, name, unsettled)
         except asyncio.CancelledError:
             is_late = timeout_s and loop.time() >= began_s + timeout_s
-            self._note(CallEnded, number, "TimeoutError" if is_late else "cancelled")
+            self._end(unsettled, "TimeoutError" if is_late else "cancelled")
             raise
         except Exception as error:
-            self._note(CallEnded, number, type(error).__name__)
+            self._end(unsettled, type(error).__name__)
             raise
-        self._note(CallEnded, number, result)
-        if result == "rejected":
-            message.reject()
-        elif result == "fatal":
+        self._end(unsettled, result)
+        if result == "fatal":
             CURRENT.get().pause()  # a process can be killed only between two callbacks
             loop.later(0, self._kill)
             await loop.create_future()
 
-    async def _work(self, plugin, name, key, flaws):
-        traits = self.handlers[name]
-        self._calls[name, key] += 1
-        is_first = self._calls[name, key] == 1
-        if "slow" in flaws and is_first:
+    def _end(self, numbers, result):
+        for number in numbers:
+            self._note(CallEnded, number, result)
+
+    async def _work(self, plugin, name, unsettled):
+        """Handle the messages of a call, and remove the rejected messages from the dictionary."""
+        traits, release = self.handlers[name], self._release_of(name)
+        if [one for one in unsettled.values() if self._meets_first(name, one, "slow")]:
             await asyncio.sleep(HANG_S)
         elif traits["call_s"]:
             await asyncio.sleep(traits["call_s"] * self._chance.random())
-        if "flaky" in flaws and is_first:
-            raise RuntimeError(SECRET)
-        if "bad" in flaws and not self.is_repaired:
-            raise ValueError(SECRET)
-        if "fatal" in flaws:
-            return "fatal"
-        if "unwanted" in flaws:
-            return "rejected"
-        if name != COLLECTOR and self._world.loop.time() < self.outage_ends_s:
+        for number, message in list(unsettled.items()):
+            flaws = message.payload.decode().split()[2:]
+            # These answers must not be published if the call fails below. The leading space tells
+            # the common rules that no client has published the payload.
+            for part in range(traits["answers"]):
+                message.publish(f"answer/{name}", b" %d %d %s" % (number, part, SECRET), qos=2)
+            if release == "raises":
+                raise KeyError(SECRET)
+            if self._meets_first(name, message, "flaky"):
+                raise RuntimeError(SECRET)
+            if "bad" in flaws and not self.is_repaired:
+                raise ValueError(SECRET)
+            if "fatal" in flaws or release == "crashes":
+                return "fatal"
+            if "unwanted" in flaws or release == "rejects":
+                del unsettled[number]
+                self._end([number], "rejected" if "unwanted" in flaws else "wrongly rejected")
+                message.reject()
+        if unsettled and name != COLLECTOR and self._world.loop.time() < self.outage_ends_s:
             raise ConnectionError(SECRET)
-        if traits["output"]:
-            await plugin.publish(f"out/{name}", key.encode() + b" " + SECRET, **traits["output"])
+        for message in unsettled.values() if traits["output"] else ():
+            key = message.payload.split()[0]
+            await plugin.publish(f"out/{name}", key + b" " + SECRET, **traits["output"])
         return "handled"
+
+    def _meets_first(self, name, message, flaw):
+        """Whether a message has a flaw that a handler meets for the first time."""
+        key, _, *flaws = message.payload.decode().split()
+        self._met[name, key, flaw] += 1
+        return flaw in flaws and self._met[name, key, flaw] == 1

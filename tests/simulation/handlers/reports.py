@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from math import inf
-
-from tests.simulation.facts import Called, CallEnded
+from tests.simulation.facts import Started
+from tests.simulation.handlers import crashes
 from tests.simulation.handlers.calls import offset_of
-from tests.simulation.handlers.rules import CRASHES_MAX
-from tests.simulation.oracle import manual
+from tests.simulation.handlers.program import mistyped
+from tests.simulation.oracle.timeline import matches
 
+JITTER = 0.1
+"""A retry may be due earlier by this share of its delay."""
 STATES = (
     *(f"dead letter: {why}" for why in ("reject()", "ValueError", "TimeoutError", "ProcessEnded")),
     *(f"traced as {what}" for what in ("delivered", "dead letter", "waits", "under way")),
+    "dead letter of a mistyped filter",
 )
 
 
@@ -21,13 +23,14 @@ def findings(evidence, handler):
         for row in answer.result if answer.at > time.ended - 1 else ():
             if row["queue"] == handler.client_id and row["backlog"]:
                 yield handler.finding("unfinished", f"{row['backlog']} messages stay", answer.at)
+    yield from _unwanted(evidence, handler)
     if time.restores:  # offsets repeat
         return
     by_offset = {offset_of(key): calls for key, calls in handler.by_id.items() if calls[0].got.qos}
     for offset, letter in handler.letters.items():
         said = letter["said"].partition(":")[0] or "reject()"
         evidence.reached[f"dead letter: {said}"] += 1
-        if (letter["failure"], said) not in _reasons(evidence, handler, by_offset.get(offset, [])):
+        if (letter["failure"], said) not in _reasons(handler, by_offset.get(offset, [])):
             text = f"the message at {offset} is a dead letter as {letter['failure']}, for {said}"
             yield handler.finding("false-dead-letter", text, time.last)
     for answer in handler.answers("trace"):
@@ -40,35 +43,49 @@ def findings(evidence, handler):
                 yield handler.finding("false-trace", text, answer.at)
 
 
-def _reasons(evidence, handler, calls):
-    """Yield each failure and exception with which these calls can make a dead letter."""
+def _unwanted(evidence, handler):
+    """A message becomes a dead letter without a call only while no filter matches its topic."""
+    for answer in handler.answers("outbox_dead_letters", queue=handler.client_id):
+        for row in answer.result["dead_letters"] if answer.status == 200 else ():
+            if row["said"].startswith("FilterRemoved"):
+                evidence.reached["dead letter of a mistyped filter"] += 1
+                if not _may_be_unwanted(evidence, handler, row["topic"], answer.at):
+                    text = f"a message to {row['topic']} is a dead letter as unwanted"
+                    yield handler.finding("false-dead-letter", text, answer.at)
+
+
+def _may_be_unwanted(evidence, handler, topic, before):
+    was_mistyped = any(
+        one.release == "mistypes" and one.at < before for one in evidence.of(Started)
+    )
+    filters = mistyped(handler.traits["filters"])
+    return was_mistyped and not any(matches(name, topic) for name in filters)
+
+
+def _reasons(handler, calls):
+    """Yield each failure and exception with which these calls can make a dead letter.
+
+    A wrong rejection yields a reason that no dead letter has, because the operator reissues the
+    dead letters after the rollback.
+    """
     for call in calls:
         if call.meaning == "rejected":
             yield "rejected", "reject()" if call.result == "rejected" else call.result
-    failed = [one for one in calls if one.meaning == "failed"]
-    for call in failed[len(handler.traits["retry"]) :]:
+    for call in _last_attempts(handler, calls):
         yield "unexpected", call.result
-    if calls and _may_be_blamed(evidence, calls):
+    if crashes.may_be_blamed(calls):
         yield "rejected", "ProcessEnded"
 
 
-def _may_be_blamed(evidence, calls):
-    """Whether the broker may take a message for the cause of crashes.
-
-    If one other message has caused all crashes, the broker has to tell the two messages apart.
-    """
-    time, got = evidence.time, calls[0].got
-    sent = evidence.messages[got.key].sent
-    if sum(one.at > sent for one in time.downs) < CRASHES_MAX:
-        return False
-    fatal = {one.call for one in evidence.of(CallEnded) if one.result == "fatal" and one.at > sent}
-    culprits = {(one.handler, one.id) for one in evidence.of(Called) if one.call in fatal}
-    has_other_cause = len(culprits) > 1 or len(time.crashes(sent, inf)) > len(fatal)
-    if has_other_cause or (got.handler, got.id) in culprits:
-        return True
-    is_retry = any(one.meaning in ("failed", "rejected") for one in calls)
-    is_of_other_handler = any(name != got.handler for name, _ in culprits)
-    return evidence.grants(manual.RETRY_BLAMED if is_retry and is_of_other_handler else None)
+def _last_attempts(handler, calls):
+    """Yield the failures that may use up the retries. A call ahead of its time uses up none."""
+    delays_s, due = list(handler.traits["retry"]), 0.0
+    for call in calls:
+        if call.meaning == "failed" and call.ended >= due:
+            if delays_s:
+                due = call.ended + delays_s.pop(0) * (1 - JITTER) - crashes.ROUNDING_S
+            else:
+                yield call
 
 
 def _true_outcomes(evidence, handler, calls, answer):
@@ -79,7 +96,8 @@ def _true_outcomes(evidence, handler, calls, answer):
     is_final, is_dead = answer.at > time.ended - 1, answer.arguments["offset"] in handler.letters
     if any(one.meaning == "handled" for one in ended) and not (is_final and is_dead):
         yield "delivered"
-    if any(_reasons(evidence, handler, ended)) and (is_dead or not is_final):
+    was_unwanted = _may_be_unwanted(evidence, handler, message.topic, answer.at)
+    if (was_unwanted or any(_reasons(handler, ended))) and (is_dead or not is_final):
         yield "dead letter"
     is_settled = calls[-1].meaning in ("handled", "rejected") and not handler.may_be_forgotten(
         calls[-1]

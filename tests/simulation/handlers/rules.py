@@ -6,19 +6,22 @@ from itertools import combinations, pairwise
 from math import inf
 
 from tests.simulation.facts import Called
+from tests.simulation.handlers import crashes, exemptions
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import COLLECTOR
 from tests.simulation.oracle import manual
 from tests.simulation.oracle.timeline import matches
 
-CRASHES_MAX = 3
-"""A message that ends the process this often becomes a dead letter."""
+TRANSIT_S = 0.01
+"""A call begins within this time after the broker has checked the expiry of its message."""
 STATES = (
     *(f"call after one that {what}" for what in ("failed", "waits", "killed", "handled")),
+    *(f"call after one that {what}" for what in ("halved", "kept")),
     *(f"output with wait={wait}" for wait in (True, False)),
     "order after a wait",
     "order by topic",
-    "QoS 0 through a restart",
+    "QoS 0 through a kill",
+    "QoS 0 through a stop",
 )
 
 
@@ -55,6 +58,9 @@ def _attributes(evidence, handler):
             yield handler.finding("not-subscribed", f"{message} is not for it", got.at)
         if got.publisher != message.publisher:
             yield handler.finding("wrong-publisher", f"{message} is from {got.publisher!r}", got.at)
+        expired = message.routed + evidence.lifetime_s(message)[1]
+        if got.at > expired + TRANSIT_S and not handler.may_be_reissued(message.sent, got.at):
+            yield handler.finding("expired", f"{message} has expired", got.at)
         if got.key != first.key:
             yield handler.finding("wrong-id", f"{message} has the id of {first.key}", got.at)
     for key, calls in handler.by_key.items():
@@ -75,8 +81,8 @@ def _conserved(evidence, handler):
             continue
         calls = handler.by_key.get(message.key, [])
         if not message.qos:
-            if _is_owed_qos0(evidence, handler, message) and not calls:
-                yield handler.finding("lost-qos0", f"never got {message}", time.ended)
+            if _has_lost_qos0(evidence, handler, message, calls):
+                yield handler.finding("lost-qos0", f"never finished {message}", time.ended)
             continue
         is_dead = any(offset_of(one.got.id) in handler.letters for one in calls)
         if is_dead or (message.accepted == inf and not calls):
@@ -95,24 +101,39 @@ def _exemption(evidence, message):
     return manual.EXPIRED if evidence.lifetime_s(message)[0] < inf else None
 
 
-def _is_owed_qos0(evidence, handler, message):
-    """QoS 0 is kept while the broker runs, and through restarts while the handler waits."""
+def _has_lost_qos0(evidence, handler, message, calls):
+    """QoS 0 is kept while the broker runs, through stops, and through a crash during an outage."""
     time = evidence.time
-    if message.link.alive < message.routed or handler.may_have_reopened(message.sent, inf):
+    if not _is_routed(evidence, message) or handler.may_have_reopened(message.sent, inf):
         return False
     if "commit_bytes_max" in time.options()[0] or False in time.values("queue_qos0"):
         return False
-    if time.next_down(message.sent) == inf:
-        return True
-    if len([one for one in time.downs if one.at > message.sent]) > 1:
-        return False
-    if handler.traits["by_topic"] and handler.traits["concurrency"] > 1:
-        return not evidence.grants(manual.SET_ASIDE)
+    if time.crashes(message.sent, inf):
+        return _waits_until_crash(evidence, handler, message) and not calls
+    ends = [one.ended for one in calls if one.meaning in ("handled", "rejected", "failed")]
+    evidence.reached["QoS 0 through a stop"] += time.next_up(message.sent) < min(ends, default=0)
+    return not ends
+
+
+def _is_routed(evidence, message):
+    """Whether the broker has certainly read a QoS 0 message."""
+    return message.link.alive >= message.routed or any(
+        one.link is message.link and one.sent > message.sent and one.accepted < one.link.alive
+        for one in evidence.messages.values()
+    )
+
+
+def _waits_until_crash(evidence, handler, message):
+    """Whether a message has met a waiting handler, which takes nothing until the only restart."""
+    time, traits = evidence.time, handler.traits
     down = time.next_down(message.sent)
+    takes_ahead = traits["by_topic"] and traits["concurrency"] > 1
+    if takes_ahead or message.link.alive < message.routed or time.next_down(down) < inf:
+        return False
     before = [one for one in handler.calls if one.ended < message.sent][-1:]
     during = [one for one in handler.calls if one.ended > message.sent and one.got.at < down]
     waits = bool(before) and all(one.meaning == "waits" for one in before + during)
-    evidence.reached["QoS 0 through a restart"] += waits
+    evidence.reached["QoS 0 through a kill"] += waits
     return waits
 
 
@@ -120,11 +141,14 @@ def _is_owed_qos0(evidence, handler, message):
 
 
 def _repetitions(evidence, handler, calls):
-    """A settled message does not come again, and any other repetition but a wait has ``dup``."""
+    """A settled message does not come again, and any other repetition has ``dup``.
+
+    Only a call that is repeated in place, after a wait or for half of a list, needs no ``dup``.
+    """
     for call, following in pairwise(calls):
         got = following.got
         evidence.reached[f"call after one that {call.meaning}"] += 1
-        if call.meaning != "waits" and not got.dup:
+        if call.meaning not in ("waits", "halved") and not got.dup:
             yield handler.finding("no-dup", f"{got.key} comes again without dup", got.at)
         is_dead = call.meaning == "rejected" and not handler.may_be_reissued(call.ended, got.at)
         if (call.meaning == "handled" or is_dead) and not handler.may_be_forgotten(call):
@@ -132,18 +156,14 @@ def _repetitions(evidence, handler, calls):
 
 
 def _attempts(evidence, handler, calls):
-    """A message fails no more often than ``retry`` allows, and ends at most three processes."""
+    """A message fails no more often than ``retry`` allows, and once more after each start."""
     first, last = calls[0].got, calls[-1]
     if handler.may_be_reissued(first.at, last.ended) or evidence.time.restores:
         return
-    crashes = sum(one.meaning == "fatal" for one in calls)
-    if crashes > CRASHES_MAX and not handler.may_have_reopened(first.at, last.ended):
-        yield handler.finding("crash-loop", f"{first.key} ends {crashes} processes", last.ended)
-    failures = sum(one.meaning == "failed" and not handler.may_be_forgotten(one) for one in calls)
-    # With reject_on, a full retry queue gets an additional attempt after each start.
-    starts = sum(first.at < one.at for one in evidence.time.ups)
-    if failures > 1 + len(handler.traits["retry"]) + (starts if handler.traits["reject_on"] else 0):
-        yield handler.finding("twice", f"{first.key} has failed {failures} times", last.ended)
+    failed = [one for one in calls if one.meaning == "failed" and not handler.may_be_forgotten(one)]
+    runs = {evidence.time.next_down(one.got.at) for one in failed}
+    if len(failed) > len(handler.traits["retry"]) + len(runs):
+        yield handler.finding("twice", f"{first.key} has failed {len(failed)} times", last.ended)
 
 
 # ------------------------------------------------------------------------------------------- order
@@ -153,6 +173,10 @@ def _concurrent(handler):
     running = []
     for call in handler.calls:
         got = call.got
+        if got.call != got.together[0]:
+            continue
+        if len(got.together) > (handler.traits["batch"] or 1):
+            yield handler.finding("beyond-window", f"a list has {len(got.together)} items", got.at)
         running = [one for one in running if one.ended > got.at]
         if len(running) >= handler.traits["concurrency"]:
             yield handler.finding("beyond-window", f"{len(running) + 1} calls run", got.at)
@@ -174,7 +198,12 @@ def _may_swap(evidence, handler, earlier, later):
         may_swap = not later.qos and evidence.time.has_fault(earlier.sent, called)
     else:
         may_swap = later.qos and later.topic != earlier.topic and called > earlier.sent + 1
-    return evidence.grants(manual.CHANGED_PLACES if may_swap else None)
+    if may_swap:
+        return evidence.grants(exemptions.CHANGED_PLACES)
+    last = handler.by_key[earlier.key][-1].got.at
+    stops = (one.at for one in evidence.time.downs if one.how == "stopped")
+    is_kept = earlier.qos and not later.qos and any(later.sent < at < last for at in stops)
+    return evidence.grants(exemptions.KEPT_FIRST if is_kept else None)
 
 
 def _sequence(handler, earlier, later):
@@ -194,7 +223,7 @@ def _order(evidence, handler, earlier, later):
     if not (is_serial or (handler.traits["by_topic"] and earlier.topic == later.topic)):
         return
     old, new = handler.by_key[earlier.key], handler.by_key[later.key]
-    if any(one.meaning in ("failed", "rejected", "fatal") for one in old):
+    if any(one.meaning in ("failed", "rejected") for one in old) or crashes.may_be_postponed(old):
         return
     if evidence.time.restores or handler.may_be_reissued(earlier.sent, old[-1].got.at):
         return

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from tests.simulation import swarm
+from tests.simulation.handlers.program import RECEIVER
+from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.script import SENDER, Script
 
 FEATURES = {
@@ -11,19 +13,22 @@ FEATURES = {
 }
 """The features of ``swarm.FEATURES`` that these worlds may have, apart from FAULTS. A webhook is
 left out, because the many crashes would use up its few attempts."""
-FAULTS = {"kills": 0.6, "stops": 0.4, "disk_faults": 0.35}
+FAULTS = {"kills": 0.6, "stops": 0.4, "disk_faults": 0.35, "deploys": 0.4}
 """The share of the seeds that have each fault."""
 FLAWS = ("bad", "bad", "unwanted", "flaky", "flaky", "slow", "fatal", "flaky fatal")
+RELEASES = ("raises", "rejects", "crashes", "mistypes")
 TRAITS = {
     "filters": [["cmd/#", "dash/#"], ["cmd/#", "dash/#"], ["cmd/+", "cmd/a", "+/t"]],
-    "retry": [[], [0.1], [1, 1], [0.5, 2, 3]],
+    "retry": [[], [0.1], [1, 1], [0.5, 2, 3], [10]],
     "concurrency": [1, 1, 2, 8],
     "by_topic": [False, True],
+    "batch": [None, None, None, 1, 4, 50],
     "timeout": [None, 0.5, 2],
     "reject_on": [[], ["ValueError"], ["ValueError", "ConnectionError", "TimeoutError"]],
     "wait_on": [[], ["ConnectionError"], ["ConnectionError", "StoreUnavailable", "TimeoutError"]],
     "call_s": [0, 0, 0.003, 0.1],
     "output": [None, {"wait": True}, {"wait": False}, {"wait": False, "qos": 2}],
+    "answers": [0, 0, 1, 2],
 }
 
 
@@ -40,9 +45,15 @@ class HandlerScript(Script):
         chance, clients = self.chance, self.plan.clients
         clients[SENDER] = {"version": chance.choice([4, 5])}
         clients |= {name: self.traits(name) for name in self.devices}
+        if any(traits["answers"] for traits in self.plan.handlers.values()):
+            clients[RECEIVER] = {"version": chance.choice([4, 5])}
+            self.add(RECEIVER, "subscribe", 0, filters=[["answer/#", 2]])
         self.begin_episode()
         moves = [self.burst, self.burst, self.outage, self.outage, self.reissue, self.kick]
+        moves += [self.deploy] * 4 * self.has("deploys") + [self.stop_in_call] * self.has("stops")
         for _ in range(chance.choice([2, 4, 6])):
+            if RECEIVER in clients and self.maybe(0.3):
+                self.add(RECEIVER, "connect", 0)
             chance.choice(moves)()
             if self.maybe(0.5):
                 self.add("operator", "trace", count=3)
@@ -57,6 +68,28 @@ class HandlerScript(Script):
         self.add(SENDER, "publish", 0, topic=self.topic)
         self.add(SENDER, "publish", 0.5, topic=self.topic, qos=0, count=3)
         self.add("operator", self.chance.choice(["kill", "stop"]), 2.5)
+
+    def stop_in_call(self):
+        """The program stops while a call hangs or fails, and further messages are queued."""
+        qos = 0 if self.maybe(0.7, "qos0") else 1
+        flaw = self.chance.choice(["slow", "bad"])
+        self.add(SENDER, "publish", topic=self.topic, qos=qos, flaw=flaw)
+        self.add(SENDER, "publish", 0, topic=self.topic, qos=qos, count=3)
+        self.publish(SENDER, 0)
+        self.add("operator", "stop", self.chance.choice([0.03, 0.2]))
+        self.wait(self.chance.choice([0.5, 6]))
+
+    def deploy(self):
+        """A bad release gets good messages, perhaps through further faults, and is rolled back."""
+        chance = self.chance
+        self.publish()
+        self.add("operator", "deploy", release=chance.choice(RELEASES))
+        self.publish(after_s=0.4)
+        chance.choice([self.publish, self.publish, self.burst])()
+        self.add("operator", "deploy", chance.choice([0.1, 1, 3]))
+        self.publish(after_s=0.4)
+        if self.maybe(0.3):
+            self.add("operator", "reissue", limit=PAGE)
 
     def burst(self):
         """Good and flawed messages arrive together, and a fault may interrupt their calls."""
@@ -101,7 +134,9 @@ def draw(plan):
     chance = plan.chance("handlers")
     plan.features += (name for name, share in FAULTS.items() if chance.random() < share)
     for name in ("first", "second")[: chance.choice([1, 1, 2])]:
-        plan.handlers[name] = {trait: chance.choice(values) for trait, values in TRAITS.items()}
+        traits = {trait: chance.choice(values) for trait, values in TRAITS.items()}
+        in_order = {"concurrency": 1, "by_topic": False} if traits["batch"] else {}
+        plan.handlers[name] = traits | in_order
     for constant, values in swarm.OF_HANDLERS.items():
         if chance.random() < 0.3:
             plan.constants[constant] = chance.choice(values)

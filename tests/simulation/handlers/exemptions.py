@@ -1,0 +1,22 @@
+"""The sentences that allow the exemptions from the rules for handlers."""
+
+from __future__ import annotations
+
+from tests.simulation.oracle.manual import cite
+
+CHANGED_PLACES = cite("QoS 0 out of place", "handlers", "QoS 0 messages can change places")
+KEPT_FIRST = cite(
+    "kept QoS 0 comes first",
+    "broker_ext/inline/keeping.py",
+    "from which they come first after the next start",
+)
+SWEEP_ENDS = cite(
+    "sweep ends at a crash",
+    "broker_ext/inline/retries.py",
+    "and try no more messages early",
+)
+ANSWERS_UNCOUNTED = cite(
+    "backlog of answers",
+    "tests/simulation/handlers/answers.py",
+    "The common rules count only what clients have published",
+)
