@@ -31,7 +31,7 @@ def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
 
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
-@pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18")
+@pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18", "P20")
 @pytest.mark.parametrize("kind", SEEDS)
 def test_the_first_fixed_seeds_break_no_promise(simulate, kind):
     last = SEEDS[kind] // (8 if kind in {"bridge", "shards", "cluster"} else 4)

@@ -192,17 +192,24 @@ def _arrived_before(earlier, later):
 
 
 def _may_swap(evidence, handler, earlier, later):
-    """QoS 0 overtakes on a faulty disk. QoS 0 that waits long is overtaken by other topics."""
-    called = handler.by_key[earlier.key][0].got.at
-    if earlier.qos:
-        may_swap = not later.qos and evidence.time.has_fault(earlier.sent, called)
+    """QoS 0 overtakes stored messages on a faulty disk, and QoS 1 when a stop keeps it.
+
+    QoS 0 that waits long is overtaken by other topics.
+    """
+    time, calls = evidence.time, handler.by_key[earlier.key]
+    called = calls[0].got.at
+    if later.qos:
+        may_swap = not earlier.qos and later.topic != earlier.topic and called > earlier.sent + 1
+    elif earlier.qos:
+        may_swap = time.has_fault(earlier.sent, called)
     else:
-        may_swap = later.qos and later.topic != earlier.topic and called > earlier.sent + 1
+        may_swap = time.has_fault(later.sent, min(later.routed, called))
     if may_swap:
         return evidence.grants(exemptions.CHANGED_PLACES)
-    last = handler.by_key[earlier.key][-1].got.at
-    stops = (one.at for one in evidence.time.downs if one.how == "stopped")
-    is_kept = earlier.qos and not later.qos and any(later.sent < at < last for at in stops)
+    stops = (one.at for one in time.downs if one.how == "stopped")
+    is_kept = (
+        earlier.qos and not later.qos and any(later.sent < at < calls[-1].got.at for at in stops)
+    )
     return evidence.grants(exemptions.KEPT_FIRST if is_kept else None)
 
 
