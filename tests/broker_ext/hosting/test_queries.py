@@ -7,7 +7,7 @@ import pytest
 
 from broker_ext import DurableBroker
 from broker_ext.testing import BackgroundBroker
-from broker_ext.wire import ConnectWill, Disconnect, Reason
+from broker_ext.wire import Connack, Connect, ConnectWill, Disconnect, Reason
 from tests.broker_ext.access.deployment import dial, users, write
 from tests.support.waiting import until, wait_until
 
@@ -71,6 +71,22 @@ async def test_kick_disconnects_a_client_publishes_its_will_and_keeps_its_sessio
             client.abort()
     with pytest.raises(RuntimeError, match="not running"):
         broker.kick("lamp")
+
+
+async def test_kick_refuses_a_login_that_is_being_checked(tmp_path):
+    async def check(_user, _password, client_id):
+        if client_id == "lamp":  # the program revokes the device while the database answers
+            assert not broker.kick("lamp")
+        return True
+
+    broker = DurableBroker(tmp_path, bind="127.0.0.1:0", login=check)
+    async with broker:
+        lamp = await dial(broker.port)
+        lamp.send(Connect(4, b"lamp", True, username=b"lamp", password=b"secret"))
+        assert (await lamp.next(Connack)).reason
+        await asyncio.sleep(0.05)
+        assert broker.clients() == {}
+        lamp.abort()
 
 
 @pytest.mark.parametrize("is_async", [False, True])
