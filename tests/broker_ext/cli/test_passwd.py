@@ -36,7 +36,9 @@ def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> N
     file.write_text("# people\nbob:some hash\n" + file.read_text())
     assert passwd(file, "alice", typed="another one\r\n").output == f"alice is changed in {file}\n"
     assert verifies(file, "alice", "another one")
-    assert passwd(file, "alice", "--delete").exit_code == 0
+    deleted = passwd(file, "alice", "--delete")
+    assert deleted.exit_code == 0
+    assert "stay online. `amqtt-durable reload` disconnects them" in deleted.output
     assert file.read_text() == "# people\nbob:some hash\n"
     again = passwd(file, "alice", "--delete")
     assert again.exit_code == 1
