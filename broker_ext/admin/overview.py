@@ -66,6 +66,7 @@ async def history(broker: Broker) -> responses.History:
         "bytes_per_s": round(growth),
         "full_ms": full_ms,
         "writing": broker.is_writing,
+        "commit_hangs_s": round(broker.committer.duration.hanging_s),
     }
 
 

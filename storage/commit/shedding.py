@@ -15,6 +15,7 @@ import logging
 from math import inf
 from typing import Final
 
+from storage.commit.duration import CommitDuration
 from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.store")
@@ -34,28 +35,12 @@ this. So a video stream does not displace sensor readings."""
 
 
 class Shedding:
-    """Watches the duration of commits."""
+    """Decides from the duration of commits which QoS 0 messages are shed."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, duration: CommitDuration) -> None:
         self._clock = clock
-        self._began_s = inf
-        """When the running commit began, or infinity if no commit is running."""
-        self._last_took_s = 0.0
+        self._duration = duration
         self._last_shed_s = -inf
-
-    def note_began(self) -> None:
-        """Note that a commit begins."""
-        self._began_s = self._clock.monotonic()
-
-    def note_ended(self) -> None:
-        """Note that the running commit has succeeded."""
-        self._last_took_s = self.running_s
-        self._began_s = inf
-
-    @property
-    def running_s(self) -> float:
-        """For how long the current commit has run, or 0 if no commit is running."""
-        return max(self._clock.monotonic() - self._began_s, 0)
 
     def sheds(self, size: int, backlog: float, open_messages: int) -> bool:
         """Return whether a QoS 0 message is delivered without being stored.
@@ -65,10 +50,10 @@ class Shedding:
         open_messages: the number of messages in the open batch.
         """
         is_spared = size <= SPARED_BYTES and open_messages < SPARED_MESSAGES
-        if backlog <= SHORT_BACKLOG or is_spared:
+        if backlog <= SHORT_BACKLOG or is_spared or not self._duration.is_running:
             return False
         now_s = self._clock.monotonic()
-        lag_s = self._last_took_s + now_s - self._began_s  # -inf while the disk is idle
+        lag_s = self._duration.previous_s + self._duration.running_s
         if now_s < self._last_shed_s + RECOVERY_S:
             if lag_s <= SHORT_LAG_S:
                 return False

@@ -22,6 +22,7 @@ NOT_SUMMED: Final[dict[str, Callable[[Sequence[Any]], Any]]] = {
     "refused_retained": max,
     "retained_full": max,
     "writing": all,
+    "commit_hangs_s": max,
     "age_max_s": max,
     "full_ms": _earliest,
     "next_due_ms": _earliest,

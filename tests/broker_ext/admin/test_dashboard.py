@@ -55,6 +55,12 @@ async def test_the_dashboard_updates_without_a_reload(
         await asyncio.to_thread(page.shows, "There are none yet.")
         await broker.offline_session(b"device-7", b"a")
         await asyncio.to_thread(page.shows, "device-7", "table")
+        gate = broker.store.hang_submit()
+        broker.core.committer.append(b"a", b"1", 1)
+        await broker.turns(lambda: broker.core.committer.duration.is_running)
+        broker.clock.advance(ms=20_000)
+        await asyncio.to_thread(page.shows, "A commit has not finished for", ".verdict.loss")
+        gate.release()
         broker.core.committer.failing_since = 0.0
         await asyncio.to_thread(page.shows, "The store cannot write.", ".verdict.loss")
 

@@ -1,11 +1,14 @@
 """The backlog, the state and the dead letters of a handler, as operators see them."""
 
+import re
 from types import SimpleNamespace
 
 import pytest
 
+from broker_ext.admin import metrics
 from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_backlog
+from broker_ext.admin.problems import problems
 from broker_ext.admin.session_changes import forget
 from broker_ext.admin.sessions import session
 from storage.api import Entry
@@ -15,6 +18,7 @@ from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.handler_steps import APP, Application
 from tests.broker_ext.admin.steps import outcomes, samples, traced
 from tests.broker_ext.inline.programs import publish
+from tests.support.mqtt import running
 from tests.support.waiting import until
 
 
@@ -38,6 +42,41 @@ async def test_each_report_has_the_whole_backlog(broker, name, failed):
     assert [(one["backlog"], one["waiting"]) for one in queues] == [(5 + failed, failed)] * 2
     assert described["waits"] == deleted["waits"] == 5 + failed
     assert described.get("retrying", 0) == failed
+
+
+async def test_scrapes_reuse_the_count_of_a_large_backlog_and_not_the_state(broker, monkeypatch):
+    monkeypatch.setattr(metrics, "LARGE_BACKLOG", 3)
+    scrapes = metrics.BrokerScrapes(broker.core, list)
+
+    async def scraped():
+        text = (await scrapes.answer(""))[0].decode()
+        pattern = r"^amqtt_durable_handler_(?:handled_total|backlog_messages)\S* (\d+)"
+        return [int(value) for value in re.findall(pattern, text, re.MULTILINE)]
+
+    program = await Application(broker).start()
+    program.may_return.clear()
+    await publish(broker, 1, 2)
+    assert await scraped() == [0, 2]
+    await publish(broker, *range(4))
+    assert await scraped() == [0, 6]
+    program.may_return.set()
+    await program.idle(after_ms=int(metrics.LARGE_BACKLOG_REUSE_S * 1000))
+    assert await scraped() == [6, 6]
+    await program.idle(after_ms=int(metrics.LARGE_BACKLOG_REUSE_S * 1000) + 1)
+    assert await scraped() == [6, 0]
+    await scrapes.stop()
+
+
+async def test_a_handler_that_drops_qos0_is_not_advised_to_have_a_persistent_session():
+    async with running(max_queued_bytes=1000) as broker:
+        program = await Application(broker).start()
+        program.may_return.clear()
+        await publish(broker, *["1" * 500] * 300, qos=0)
+        rows = (await problems(broker.core))["problems"]
+        program.may_return.set()
+    (text,) = (row["text"] for row in rows if row["kind"] == "queue_full")
+    assert "persistent session" not in text
+    assert all(remedy in text for remedy in ("QoS 1", "batch", "max_queued_bytes"))
 
 
 @pytest.mark.parametrize("is_outage", [False, True], ids=["slow", "outage"])

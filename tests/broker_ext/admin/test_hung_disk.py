@@ -1,6 +1,12 @@
-"""``health`` notices a commit that neither fails nor ends."""
+"""``health``, the log, the metrics and ``history`` show a commit that neither fails nor ends."""
 
 from broker_ext.admin.health import Health
+from broker_ext.admin.overview import history
+from broker_ext.cli.printing import history_line
+from storage.commit import duration
+from tests.broker_ext.admin.steps import samples
+from tests.support.mqtt import running
+from tests.support.waiting import until
 
 
 async def test_a_hanging_commit_is_a_warning_and_a_slow_commit_is_not(broker, tmp_path):
@@ -22,3 +28,29 @@ async def test_a_hanging_commit_is_a_warning_and_a_slow_commit_is_not(broker, tm
     commit.release()
     await broker.settled()
     assert await store_check(after_ms=60_000) == ("ok", "the store writes")
+
+
+async def test_a_hanging_commit_is_logged_once_and_measured(monkeypatch, caplog):
+    monkeypatch.setattr(duration, "HANGING_S", 0.01)
+    async with running() as broker:
+
+        async def reported():
+            found = await history(broker.core)
+            is_printed = "A COMMIT HAS NOT FINISHED" in history_line(found, {"largest": ""})
+            seconds = (await samples(broker))["store_commit_running_seconds",]
+            return round(seconds), found["commit_hangs_s"], is_printed
+
+        await broker.offline_session(b"device", b"cmd")
+        await broker.settled()
+        monkeypatch.setattr("broker_ext.retention.urgent_sessions.INDEX_S_MAX", 0.01)
+        commit = broker.store.hang_submit()
+        broker.core.router.publish(b"cmd", b"1", 1)
+        await commit.reached.wait()
+        broker.clock.advance(ms=40_000)
+        await until(lambda: "a commit has not finished for 40 s" in caplog.text)
+        assert await reported() == (40, 40, True)
+        commit.release()
+        await broker.settled()
+        assert await reported() == (0, 0, False)
+    assert caplog.text.count("a commit has not finished") == 1
+    assert caplog.text.count("the commit has finished after 40 s") == 1

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from storage.commit.duration import CommitDuration
 from storage.commit.shedding import LAG_S, RECOVERY_S, Shedding
 from tests.support.clock import ManualClock
 from tests.support.mqtt import running
@@ -52,15 +53,16 @@ async def test_a_burst_or_a_stream_without_viewers_only_slows_its_publisher(topi
         assert await broker.history() == FRAMES
 
 
-def test_shedding_keeps_the_backlog_short_until_the_disk_has_recovered():
+async def test_shedding_keeps_the_backlog_short_until_the_disk_has_recovered():
     clock = ManualClock()
-    shedding = Shedding(clock)
+    duration = CommitDuration(clock, lambda: False)
+    shedding = Shedding(clock, duration)
 
     def sheds_at(commit_ms, backlog):
-        shedding.note_began()
+        duration.note_began()
         clock.advance(ms=commit_ms)
-        shedding.note_ended()
-        shedding.note_began()
+        duration.note_ended()
+        duration.note_began()
         return shedding.sheds(100_000, backlog, 0)
 
     assert not sheds_at(3000, backlog=0.5)
