@@ -16,9 +16,10 @@ import typer
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker, OperationRefused
 from broker_ext.cli.command_group import refuse_on_windows
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, ShardOption, directory
+from broker_ext.cli.options import DataOption, JsonOption, ShardOption, directory
 from broker_ext.cli.printing import print_json, readable, warn_if_incomplete
 from broker_ext.cli.tables import print_table
+from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
 

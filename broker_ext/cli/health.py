@@ -5,8 +5,9 @@ from __future__ import annotations
 import typer
 
 from broker_ext.admin.client import readiness
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption
+from broker_ext.cli.options import DataOption, JsonOption
 from broker_ext.cli.printing import escaped, print_json
+from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
 

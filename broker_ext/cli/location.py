@@ -20,7 +20,7 @@ from typer.models import CommandInfo
 
 from broker_ext.admin.client import readiness
 from broker_ext.admin.errors import CannotOperate, NoBroker
-from broker_ext.cli.options import DATA_VARIABLE, DEFAULT_DATA, default_data
+from broker_ext.config.data_directory import DATA_VARIABLE, DEFAULT_DATA, default_data
 
 ConfigOption = Annotated[
     Path | None,

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Literal, NamedTup
 
 import typer
 
+from broker_ext.config.data_directory import DATA_VARIABLE, DEFAULT_DATA
+
 if TYPE_CHECKING:  # commands load what they need when they run
     from storage.encryption.keys import Keyring
 
 P = ParamSpec("P")
 
-DEFAULT_DATA = Path("amqtt-durable-data")
-DATA_VARIABLE = "AMQTT_DURABLE_DATA"
 DATA_HELP = f"Data directory. Can also be set with {DATA_VARIABLE}."
 
 Kind = Literal["lmdb", "sqlite"]
@@ -62,11 +62,6 @@ KeyEnvOption = Annotated[
         show_default=False,
     ),
 ]
-
-
-def default_data() -> Path:
-    """Return the data directory to use if neither `--data` nor a file names a directory."""
-    return Path(os.environ.get(DATA_VARIABLE) or DEFAULT_DATA).expanduser()
 
 
 def duration(text: str) -> int:

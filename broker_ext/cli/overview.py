@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from broker_ext.admin.client import ANSWER_S, call, pages
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, LimitOption
+from broker_ext.cli.options import DataOption, JsonOption, LimitOption
 from broker_ext.cli.printing import (
     date,
     event_line,
@@ -26,6 +26,7 @@ from broker_ext.cli.printing import (
     warn_if_incomplete,
 )
 from broker_ext.cli.tables import print_wrapped
+from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
 

@@ -11,8 +11,9 @@ import typer
 
 from broker_ext.admin.client import PAYLOAD_BYTES_MAX, call
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption, duration
+from broker_ext.cli.options import DataOption, JsonOption, duration
 from broker_ext.cli.printing import print_json
+from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
 

@@ -9,7 +9,8 @@ from typing import Annotated, Literal
 import typer
 
 from broker_ext.cli.command_group import refuse_on_windows
-from broker_ext.cli.options import DATA_HELP, DEFAULT_DATA, Kind, SealTopicsOption, directory
+from broker_ext.cli.options import DATA_HELP, Kind, SealTopicsOption, directory
+from broker_ext.config.data_directory import DEFAULT_DATA
 
 
 def serve(  # noqa: PLR0913 - each is an option

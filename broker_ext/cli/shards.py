@@ -8,9 +8,10 @@ from typing import Annotated, Any, Final
 import typer
 
 from broker_ext.admin.client import call
-from broker_ext.cli.options import DEFAULT_DATA, DataOption, JsonOption
+from broker_ext.cli.options import DataOption, JsonOption
 from broker_ext.cli.printing import escaped, lasting, print_json, readable, size
 from broker_ext.cli.tables import print_table, print_wrapped
+from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
 

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from broker_ext.admin.catalog import ON_NODE, ON_SHARD
 from broker_ext.cli import app
-from broker_ext.cli.options import DATA_VARIABLE
+from broker_ext.config.data_directory import DATA_VARIABLE
 from broker_ext.history.resume import is_blank
 from storage import open_store
 from storage.encryption.keys import add_key

@@ -11,7 +11,7 @@ import pytest
 from amqtt.errors import BrokerError
 
 from broker_ext import DurableBroker
-from broker_ext.cli.options import default_data
+from broker_ext.config.data_directory import default_data
 from tests.broker_ext.access.deployment import TLS, Authority, dial, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.ports import free_port, is_listening
