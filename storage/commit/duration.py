@@ -32,7 +32,6 @@ class CommitDuration:
         self._began_s: float | None = None
         self._is_logged = False
         self._timer: asyncio.TimerHandle | None = None
-        """Outlives its commit, so that a busy store needs no timer for each commit."""
 
     @property
     def is_running(self) -> bool:
@@ -53,12 +52,12 @@ class CommitDuration:
     def note_began(self) -> None:
         """Note that a commit begins."""
         self._began_s = self._clock.monotonic()
-        if self._timer is None:
-            self._look_after(HANGING_S)
+        self._timer = asyncio.get_running_loop().call_later(HANGING_S, self._log_hanging)
 
     def note_ended(self) -> None:
         """Note that the running commit has succeeded."""
         self.previous_s, self._began_s = self.running_s, None
+        self.stop()
         if self._is_logged:
             self._is_logged = False
             log.warning("the commit has finished after %.0f s", self.previous_s)
@@ -69,19 +68,11 @@ class CommitDuration:
             self._timer.cancel()
             self._timer = None
 
-    def _look_after(self, seconds: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._look)
-
-    def _look(self) -> None:
-        self._timer = None
-        if not self.is_running or self._is_failing():
-            return
-        if not self.hanging_s:
-            self._look_after(HANGING_S - self.running_s)
-            return
-        self._is_logged = True
-        log.error(
-            "a commit has not finished for %.0f s: nothing is acknowledged until it does; "
-            "does the disk hang?",
-            self.running_s,
-        )
+    def _log_hanging(self) -> None:
+        if not self._is_failing():
+            self._is_logged = True
+            log.error(
+                "a commit has not finished for %g s: nothing is acknowledged until it does; "
+                "does the disk hang?",
+                HANGING_S,
+            )

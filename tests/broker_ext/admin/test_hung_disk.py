@@ -31,7 +31,6 @@ async def test_a_hanging_commit_is_a_warning_and_a_slow_commit_is_not(broker, tm
 
 
 async def test_a_hanging_commit_is_logged_once_and_measured(monkeypatch, caplog):
-    monkeypatch.setattr(duration, "HANGING_S", 0.01)
     async with running() as broker:
 
         async def reported():
@@ -42,13 +41,15 @@ async def test_a_hanging_commit_is_logged_once_and_measured(monkeypatch, caplog)
 
         await broker.offline_session(b"device", b"cmd")
         await broker.settled()
+        monkeypatch.setattr(duration, "HANGING_S", 0.01)
         monkeypatch.setattr("broker_ext.retention.urgent_sessions.INDEX_S_MAX", 0.01)
         commit = broker.store.hang_submit()
         broker.core.router.publish(b"cmd", b"1", 1)
         await commit.reached.wait()
         broker.clock.advance(ms=40_000)
-        await until(lambda: "a commit has not finished for 40 s" in caplog.text)
+        await until(lambda: "a commit has not finished for 0.01 s" in caplog.text)
         assert await reported() == (40, 40, True)
+        monkeypatch.undo()
         commit.release()
         await broker.settled()
         assert await reported() == (0, 0, False)
