@@ -13,6 +13,8 @@ from collections import deque
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from storage.commit.duration import CommitDuration
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator, Iterator
     from contextvars import Context
@@ -72,6 +74,8 @@ class ControlledLoop(asyncio.AbstractEventLoop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
+        if isinstance(getattr(callback, "__self__", None), CommitDuration):
+            return handle  # it only logs, and would add a choice to every step of every commit
         self._made += 1
         heapq.heappush(self._timers, (when, self._made, handle))
         return handle

@@ -158,7 +158,7 @@ def test_a_connect_is_refused_after_a_timeout_when_the_store_hangs() -> None:
         for n in range(50):
             link = world.link(f"dev/{n}", will=b"w")
             arrive(link)
-            while world.loop.ready or not link.refused:
+            while world.loop.ready or world.loop.next_timer_s is not None:
                 if world.loop.ready:
                     world.loop.run_next()
                 else:
