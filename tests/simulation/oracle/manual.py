@@ -67,15 +67,6 @@ MEMBER_CONGESTED = cite(
     "member congested", "broker_ext/sessions/README.md", "is skipped while its send buffer is full"
 )
 
-# Why a good message becomes a handler's dead letter
-SET_ASIDE = cite("QoS 0 set aside", "handlers", "the messages that `by_topic` has set aside")
-CHANGED_PLACES = cite("QoS 0 out of place", "handlers", "QoS 0 messages can change places")
-RETRY_BLAMED = cite(
-    "retry blamed for another handler",
-    "broker_ext/handlers/crashes.py",
-    "the broker cannot tell why the process has died",
-)
-
 # Why a CONNACK gives no reason
 REPORTS_END = cite("reports end", "guarantees", "if it loses three CONNACKs in a row")
 SESSION_MISSING = cite(
