@@ -34,8 +34,12 @@ def findings(evidence, handler):
     called = [one for one in evidence.messages.values() if one.key in handler.by_key]
     for earlier, later in combinations(called, 2):
         if _arrived_before(earlier, later) and not _may_swap(evidence, handler, earlier, later):
-            yield from _sequence(handler, earlier, later)
-            yield from _order(evidence, handler, earlier, later)
+            may_come_first = _may_come_first(evidence, handler, earlier, later)
+            # A kept message is numbered by its arrival, and a stored message by its commit.
+            if not (may_come_first and later.sent < earlier.routed):
+                yield from _sequence(handler, earlier, later)
+            if not may_come_first:
+                yield from _order(evidence, handler, earlier, later)
     if evidence.time.ended < inf:
         yield from _conserved(evidence, handler)
 
@@ -192,24 +196,27 @@ def _arrived_before(earlier, later):
 
 
 def _may_swap(evidence, handler, earlier, later):
-    """QoS 0 overtakes stored messages on a faulty disk, and QoS 1 when a stop keeps it.
+    """QoS 0 overtakes stored messages on a faulty disk.
 
     QoS 0 that waits long is overtaken by other topics.
     """
-    time, calls = evidence.time, handler.by_key[earlier.key]
-    called = calls[0].got.at
+    time, called = evidence.time, handler.by_key[earlier.key][0].got.at
     if later.qos:
         may_swap = not earlier.qos and later.topic != earlier.topic and called > earlier.sent + 1
     elif earlier.qos:
         may_swap = time.has_fault(earlier.sent, called)
     else:
         may_swap = time.has_fault(later.sent, min(later.routed, called))
-    if may_swap:
-        return evidence.grants(exemptions.CHANGED_PLACES)
-    stops = (one.at for one in time.downs if one.how == "stopped")
-    is_kept = (
-        earlier.qos and not later.qos and any(later.sent < at < calls[-1].got.at for at in stops)
+    return evidence.grants(exemptions.CHANGED_PLACES if may_swap else None)
+
+
+def _may_come_first(evidence, handler, earlier, later):
+    """A QoS 0 message that a stop has kept comes before the session's QoS 1 messages."""
+    time, called = evidence.time, handler.by_key[earlier.key][-1].got.at
+    starts = (
+        time.next_up(one.at) for one in time.downs if one.how == "stopped" and one.at < called
     )
+    is_kept = earlier.qos and not later.qos and any(later.sent < at for at in starts)
     return evidence.grants(exemptions.KEPT_FIRST if is_kept else None)
 
 
