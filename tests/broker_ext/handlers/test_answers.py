@@ -120,6 +120,13 @@ async def test_a_call_that_outlasts_its_session_answers_only_in_its_redelivery(b
     assert await answers(broker) == ["call 2"]
 
 
+async def test_a_qos0_message_gets_its_answer(broker):
+    await add(broker, lambda message: message.publish("out", message.payload))
+    await publish(broker, 1, 2, qos=0)
+    await idle(broker)
+    assert await answers(broker) == ["1", "2"]
+
+
 async def test_answers_wait_for_the_store(broker):
     committer, waiting_bytes = broker.core.committer, []
 

@@ -141,6 +141,29 @@ async def test_only_the_culprit_of_a_list_is_postponed(broker, program):
     assert (set(program.stored), (await queue(broker)).waiting) == (OTHERS, 1)
 
 
+async def test_new_messages_in_a_list_do_not_hide_its_crashes(broker, program):
+    for number in range(30, 33):
+        await publish(broker, number, qos=0)  # such a message is never a redelivery
+        await program.crash(broker, batch=100)
+    await add(broker, program.store, batch=100)
+    await idle(broker)
+    assert (set(program.stored) - {30, 31, 32}, (await queue(broker)).waiting) == (OTHERS, 1)
+
+
+async def test_the_crashes_of_one_handler_postpone_nothing_for_another(broker, program):
+    other, program.payload = Fatal(), b"30"
+    other.payload = program.payload
+    await add(broker, other.store, name="other")
+    await publish(broker, 30)
+    await until(lambda: other.is_reached)
+    for _ in range(3):
+        await program.crash(broker)
+    other.payload = None
+    await add(broker, other.store, name="other")
+    await idle(broker)
+    assert other.stored == [30]
+
+
 async def test_postponed_messages_are_handled_one_at_a_time(broker, program):
     running = []
 

@@ -5,7 +5,15 @@ import asyncio
 import pytest
 
 from broker_ext.handlers import runner
-from tests.broker_ext.inline.programs import Readings, add, create, idle, queue
+from tests.broker_ext.inline.programs import (
+    HOUR_MS,
+    Readings,
+    add,
+    crash_and_restart,
+    create,
+    idle,
+    queue,
+)
 from tests.support.waiting import until
 
 
@@ -53,3 +61,28 @@ async def test_a_claimed_retry_that_expires_during_another_call_is_not_handled(b
     await idle(broker, after_ms=2000)
     assert (len(readings.stored), (await queue(broker)).expired) == (1, 2)
     assert broker.core.metrics.expired_messages == 2
+
+
+async def test_a_postponed_message_that_expires_before_its_turn_is_not_handled(broker, monkeypatch):
+    monkeypatch.setattr(runner, "STOP_S", 0.001)
+    readings, hanging = Readings(), []
+
+    async def hang(message):
+        hanging.append(message)
+        await asyncio.Event().wait()
+
+    async def take_an_hour(message):
+        await broker.core.committer.barrier()  # the other worker takes its message meanwhile
+        await asyncio.sleep(0.01)
+        broker.clock.advance(ms=HOUR_MS)
+        await readings.store(message)
+
+    await queue_messages(broker, HOUR_MS, HOUR_MS)
+    for calls in (2, 4, 6):
+        await add(broker, hang, concurrency=2)
+        await until(lambda calls=calls: len(hanging) == calls)
+        await crash_and_restart(broker)
+    await add(broker, take_an_hour, concurrency=2)
+    await idle(broker)
+    await idle(broker, after_ms=60_000)
+    assert (len(readings.stored), (await queue(broker)).expired) == (1, 1)

@@ -1,4 +1,4 @@
-"""What a handler takes and reserves while its calls fail."""
+"""What a handler takes and reserves while its calls fail or wait."""
 
 import asyncio
 
@@ -42,3 +42,17 @@ async def test_retries_and_dead_letters_release_their_reserved_bytes(broker):
     assert (max(reserved) > 0, broker.core.committer.reserved_bytes) == (True, 0)
     await idle(broker, after_ms=2000)
     assert (len(readings.calls), broker.core.committer.reserved_bytes) == (5, 0)
+
+
+async def test_by_topic_takes_messages_again_as_soon_as_it_has_room(broker):
+    readings = Readings()
+
+    async def store(message):
+        for _ in range(5):  # the other worker sets messages aside meanwhile
+            await asyncio.sleep(0)
+        await readings.store(message)
+
+    await add(broker, store, concurrency=2, by_topic=True)
+    await publish(broker, *range(200), qos=0)
+    await until(lambda: len(readings.stored) == 200)  # ``idle`` would wake the workers
+    assert readings.stored == list(range(200))

@@ -98,9 +98,24 @@ async def test_a_list_that_is_too_long_for_the_database_is_halved_in_the_end(bro
     assert (table.sizes, table.rows) == ([20, 20, 20, 10, 10], list(range(20)))
 
 
-async def test_a_stop_keeps_both_halves_in_order(broker, table):
+async def test_the_broker_gets_turns_while_a_list_is_halved(broker, table):
+    calls_at_turn = []
+
+    async def store(messages):
+        if not table.sizes:
+            asyncio.get_running_loop().call_soon(lambda: calls_at_turn.append(len(table.sizes)))
+        await table.store(messages)
+
+    await publish(broker, *["bad"] * 16)
+    await add(broker, store, batch=16, reject_on=ValueError)
+    await idle(broker)
+    assert (len(table.sizes), calls_at_turn) == (31, [1])
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_a_stop_keeps_both_halves_in_order(broker, table, qos):
     table.size_max = 0
-    await publish(broker, *range(20))
+    await publish(broker, *range(20), qos=qos)
     await add(broker, table.store, batch=20, wait_on=ConnectionError)
     await until(lambda: 1 in table.sizes)
     await broker.restart()

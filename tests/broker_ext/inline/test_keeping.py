@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
+from broker_ext import StoreUnavailable
 from broker_ext.handlers import runner
+from broker_ext.handlers.declaration import Handler
 from broker_ext.inline import keeping
+from broker_ext.metrics.counters import DropReason
 from tests.broker_ext.inline.programs import Readings, add, create, idle, look, publish
 from tests.support.waiting import until
 
@@ -59,3 +62,58 @@ async def test_stored_qos0_stays_ahead_of_live_qos0_across_a_stop(broker, stored
     await add(broker, readings.store)
     await idle(broker)
     assert readings.stored == [0, 1, 2, *range(2, stored + 3)]
+
+
+async def test_a_nearly_full_disk_keeps_nothing_and_the_drops_are_counted(broker, caplog):
+    await add(broker, hang)
+    await publish(broker, *range(5), qos=0)
+    metrics = broker.core.metrics
+    broker.core.committer.is_nearly_full = True
+    await broker.restart()
+    assert "because the store cannot write, or is full" in caplog.text
+    assert getattr(metrics, DropReason.SLOW_CLIENT) == 5
+    assert await broker.core.store.outbox.backlog() == []
+
+
+async def test_a_second_stop_keeps_new_messages_behind_the_kept_message(broker):
+    readings = Readings()
+
+    async def note_and_hang(message):
+        readings.calls.append(message)
+        await hang(message)
+
+    await add(broker, hang)
+    await publish(broker, 0, qos=0)
+    await broker.restart()
+    await add(broker, note_and_hang, concurrency=2)
+    await until(lambda: readings.calls)
+    await look(broker)
+    await publish(broker, 1, qos=0)
+    await until(lambda: len(readings.calls) == 2)
+    await broker.restart()
+    await add(broker, readings.store)
+    await idle(broker)
+    assert readings.stored == [0, 1]
+
+
+@pytest.mark.promise("P11")
+async def test_live_qos0_does_not_wait_for_kept_messages_that_cannot_be_claimed(broker):
+    await add(broker, hang)
+    await publish(broker, 0, qos=0)
+    await broker.restart()
+    readings, handlers = Readings(), broker.core.handlers
+    handlers.add(Handler("app", ["s/#"], readings.store))
+    await handlers.subscribed()
+    await broker.settled()
+    broker.store.fail_submit(StoreUnavailable("the disk has failed"), times=100)
+    handlers.start()
+    await until(lambda: broker.core.committer.failing_since is not None)
+    broker.core.router.publish(b"s/1", b"1", 0)
+    try:
+        await until(lambda: readings.stored == [1])
+    finally:
+        broker.store.heal()
+    await broker.restart()
+    await add(broker, readings.store)
+    await idle(broker)
+    assert readings.stored == [1, 0]
