@@ -1,4 +1,4 @@
-"""The PostgreSQL examples store each reading once, although a program or the database is killed."""
+"""`examples/readings.py` stores each reading once, although a program or the database is killed."""
 
 import json
 import re
@@ -11,8 +11,6 @@ import pytest
 
 from interop.support.checked_resume import command, publish, running
 from interop.support.postgresql import postgresql
-from tests.support.device import Device
-from tests.support.ports import free_port, is_listening
 from tests.support.processes import background
 from tests.support.waiting import TIMEOUT_S, wait_until
 
@@ -104,31 +102,3 @@ def test_readings_received_just_before_a_gap_are_stored(tmp_path, capfd):
         gaps = re.findall(r"skipping .* position (\d+), floor (\d+)", capfd.readouterr().err)
         assert gaps
         assert len(stored()) + sum(int(floor) - int(position) for position, floor in gaps) == 1001
-
-
-def test_a_handler_with_a_pool_keeps_the_order_across_a_restart_of_the_database(
-    tmp_path, monkeypatch
-):
-    def stored():
-        rows = database.rows("SELECT value FROM readings ORDER BY xmin::text::bigint")
-        return [value for (value,) in rows]
-
-    pytest.importorskip("psycopg_pool")
-    port, log = free_port(), tmp_path / "log"
-    text = EXAMPLE.with_name("pool_readings.py").read_text().replace("1883", str(port))
-    with postgresql() as database, log.open("w") as stderr:
-        monkeypatch.setenv("DATABASE_URL", database.address)
-        with background([sys.executable, "-c", text], cwd=tmp_path, stderr=stderr) as program:
-            wait_until(lambda: is_listening(port))
-            with Device(port, "sensor") as sensor:
-                sensor.deliver("sensors/1", "n/a", *range(5))
-                wait_until(lambda: len(stored()) == 5)
-                database.crash()
-                sensor.deliver("sensors/1", *range(5, 15))
-                wait_until(lambda: "OperationalError" in log.read_text())
-                database.start()
-                sensor.deliver("sensors/1", *range(15, 25))
-            wait_until(lambda: len(stored()) >= 25, timeout_s=60)
-            assert stored() == list(range(25))
-            program.terminate()
-            assert program.wait(TIMEOUT_S) == 0

@@ -1,154 +1,316 @@
-"""`examples/web_readings.py` stores every good reading, despite kills, bad payloads and an outage.
+"""`examples/web_readings.py` loses no reading, repeats no alarm, and reports true outcomes.
 
-WEB_READINGS_KILLS in the environment sets the number of kills.
+The first tests run the example in this process, and the others under uvicorn.
+WEB_READINGS_KILLS in the environment sets the number of kills of the nightly test.
 """
 
 import json
 import os
 import random
-import shutil
-import sqlite3
-import sys
-from contextlib import ExitStack, closing, contextmanager, suppress
-from pathlib import Path
-from urllib.request import urlopen
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from uuid import uuid4
 
-import paho.mqtt.client as mqtt
+import psycopg
 import pytest
 
+from broker_ext.testing import BackgroundBroker
+from interop.examples import web_readings as example
+from interop.support.postgresql import postgresql
+from interop.support.web_readings import TIMEOUT_S, Backend, install_wheel
 from tests.support.device import Device
-from tests.support.ports import HOST, free_port, is_listening
-from tests.support.processes import background
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
-EXAMPLE = Path(__file__).parent / "examples" / "web_readings.py"
-KILLS = int(os.environ.get("WEB_READINGS_KILLS", "2"))
-DEVICES, READINGS_PER_KILL, TIMEOUT_S = 4, 40, 60
+KILLS = int(os.environ.get("WEB_READINGS_KILLS", "10"))
+BAD_PAYLOADS = ("n/a", "nan", "", b"\xff", "-inf", "1e999")
+LONG_LEVEL = random.Random(1).randbytes(2000).hex()  # noqa: S311 - PostgreSQL compresses its keys
+NOT_AUTHORIZED = 0x87
 
 
-def install(folder, mqtt_port):
-    (folder / EXAMPLE.name).write_text(EXAMPLE.read_text().replace("1883", str(mqtt_port)))
-    shutil.copy(EXAMPLE.with_name("fleet.acl"), folder)
+@pytest.fixture(scope="module")
+def server():
+    with postgresql() as server:
+        yield server
 
 
-def request(port, path, body=None):
-    """Send a GET request, or a POST request if there is a body."""
-    with urlopen(f"http://{HOST}:{port}{path}", body) as response:
-        return json.load(response)
+@pytest.fixture
+def database(server):
+    """The server, without tables."""
+    with psycopg.connect(server.address) as db:
+        db.execute("DROP TABLE IF EXISTS devices, readings, latest, commands")
+    return server
 
 
-def register(port, name):
-    """Return the user name and the password of a new device."""
-    return name, request(port, f"/devices/{name}", b"")["password"]
+@pytest.fixture
+def broker(database, monkeypatch):
+    """The example's handlers, without logins."""
+    monkeypatch.setenv("DATABASE_URL", database.address)
+    with BackgroundBroker.of(example.broker, login=None, receipts=["cmd/#"]) as broker:
+        yield broker
+
+
+def stored(database):
+    """Return the values in the order of their inserts."""
+    query = "SELECT value FROM readings ORDER BY xmin::text::bigint, cmin::text::bigint"
+    return [value for (value,) in database.rows(query)]
 
 
 @contextmanager
-def application(folder, port):
-    command = [sys.executable, "-m", "uvicorn", "web_readings:app", "--port", str(port)]
-    with (folder / "log").open("a") as log, background(command, cwd=folder, stderr=log) as process:
-        wait_until(lambda: is_listening(port), timeout_s=TIMEOUT_S)
-        yield process
-
-
-@contextmanager
-def device(name, password, port, acknowledged):
-    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, name, clean_session=False)
-    client.username_pw_set(name, password)
-    client.on_publish = lambda _client, _userdata, packet_id, *_: acknowledged.append(packet_id)
-    client.reconnect_delay_set(0.1, 0.1)
-    client.connect_async(HOST, port)
-    client.loop_start()
+def crashed(database):
+    database.crash()
     try:
-        yield client
+        yield
     finally:
-        client.disconnect()
-        client.loop_stop()
+        database.start()
 
 
-def stored(folder):
-    with closing(sqlite3.connect(folder / "readings.db")) as db, suppress(sqlite3.OperationalError):
-        return {value for (value,) in db.execute("SELECT value FROM readings")}
-    return set()
+@contextmanager
+def read_only(database):
+    with psycopg.connect(database.address, autocommit=True) as db:
+        db.execute("SET default_transaction_read_only = off")
+        db.execute("ALTER SYSTEM SET default_transaction_read_only = on")
+        db.execute("SELECT pg_reload_conf()")
+        wait_until(lambda: database.rows("SHOW transaction_read_only") == [("on",)])
+        try:
+            yield
+        finally:
+            db.execute("ALTER SYSTEM RESET default_transaction_read_only")
+            db.execute("SELECT pg_reload_conf()")
 
 
-def rename_table(folder, old, new):
-    with closing(sqlite3.connect(folder / "readings.db", timeout=TIMEOUT_S)) as db:
-        db.execute(f"ALTER TABLE {old} RENAME TO {new}")
+@pytest.mark.parametrize(
+    ("outage", "error"), [(read_only, "ReadOnlySqlTransaction"), (crashed, "OperationalError")]
+)
+def test_an_outage_keeps_the_order_of_readings_and_delays_no_alarm(
+    broker, database, caplog, outage, error
+):
+    with Device(broker.port, "boiler") as boiler:
+        boiler.subscribe("alarms/boiler", qos=2)
+        boiler.deliver("sensors/boiler/heat", 96, 97)
+        wait_until(lambda: stored(database) == [96, 97])
+        with outage(database):
+            boiler.deliver("sensors/boiler/heat", 98, 99, 100, 101)
+            assert json.loads(*boiler.take(1))["value"] == 101
+            wait_until(lambda: error in caplog.text)
+        boiler.deliver("sensors/boiler/heat", 1, 2)
+    wait_until(lambda: len(stored(database)) == 8)
+    assert stored(database) == [96, 97, 98, 99, 100, 101, 1, 2]
+    assert broker.run(example.latest_values()) == {"sensors/boiler/heat": 2}
 
 
-def failed(folder):
-    """Whether the handler has failed on a good reading."""
-    return "OperationalError" in (folder / "log").read_text()
+def test_a_late_reading_does_not_replace_a_newer_value(broker, database):
+    broker.publish("sensors/boiler", "1")
+    broker.handlers_idle()
+    database.rows("UPDATE latest SET sequence = sequence + 1e12 RETURNING 1")  # a later arrival
+    broker.publish("sensors/boiler", "2")
+    broker.handlers_idle()
+    assert stored(database) == [1, 2]
+    assert broker.run(example.latest_values()) == {"sensors/boiler": 1}
 
 
-@pytest.mark.timeout(120 + 30 * KILLS)
-def test_every_good_reading_is_stored(tmp_path):
-    mqtt_port, http_port, chance = free_port(), free_port(), random.Random(1)  # noqa: S311
-    install(tmp_path, mqtt_port)
-    names = [f"sensor-{number}" for number in range(DEVICES)]
-    acknowledged, total = [], KILLS * READINGS_PER_KILL
-    with ExitStack() as stack:
-        devices = []
-        for first in range(0, total, READINGS_PER_KILL):
-            with application(tmp_path, http_port):
-                if not devices:
-                    for name in names:
-                        client = device(*register(http_port, name), mqtt_port, acknowledged)
-                        devices.append(stack.enter_context(client))
-                wait_until(lambda: all(one.is_connected() for one in devices))
-                if is_outage := first == 0:
-                    rename_table(tmp_path, "readings", "hidden")
-                devices[0].publish("sensors/sensor-0", chance.choice(["n/a", "", b"\xff"]), qos=1)
-                for number in range(first, first + READINGS_PER_KILL):
-                    sender = number % DEVICES
-                    devices[sender].publish(f"sensors/{names[sender]}", number, qos=1)
-                if is_outage:
-                    wait_until(lambda: failed(tmp_path))
-                    rename_table(tmp_path, "hidden", "readings")
-                kill_at = first + chance.randrange(2, READINGS_PER_KILL)
-                wait_until(lambda kill_at=kill_at: len(acknowledged) >= kill_at)
-            wait_until(lambda: not any(one.is_connected() for one in devices))
-        with application(tmp_path, http_port) as process:
-            # On a slow disk, the handler needs long for its backlog, so wait for each step.
-            while len(before := stored(tmp_path)) < total:
-                wait_until(lambda before=before: stored(tmp_path) > before, timeout_s=TIMEOUT_S)
-            assert stored(tmp_path) == set(range(total))
-            counts = request(http_port, "/counts")
-            assert counts.keys() == {f"sensors/{name}" for name in names}
-            assert sum(counts.values()) >= total
-            process.terminate()
-            process.wait(TIMEOUT_S)
+def send(broker, device):
+    return broker.run(example.send_command(device, "on"))["id"]
 
 
-def test_a_device_logs_in_is_listed_and_acknowledges_a_command_after_a_kill(tmp_path):
-    def send(name):
-        return request(http_port, f"/devices/{name}/commands?payload=on", b"")["id"]
+def outcome(broker, command):
+    return tuple(broker.run(example.outcome(command)).values())
+
+
+def test_a_dropped_command_is_unknown_if_it_was_sent(broker):
+    lamp = Device(broker.port, "lamp")
+    lamp.paho.manual_ack_set(True)
+    with lamp:
+        lamp.subscribe("cmd/lamp")
+        sent = send(broker, "lamp")
+        lamp.take(1)
+    wait_until(lambda: not broker.clients())
+    queued = send(broker, "lamp")
+    broker.forget("lamp")
+    wait_until(lambda: "pending" not in outcome(broker, sent) + outcome(broker, queued))
+    assert outcome(broker, sent) == ("unknown", "session_reset")
+    assert outcome(broker, queued) == ("dropped", "session_reset")
+
+
+def test_a_command_is_unknown_after_a_gap_or_when_overdue_until_its_receipt_arrives(
+    broker, database
+):
+    lamp = Device(broker.port, "lamp")
+    with lamp:
+        lamp.subscribe("cmd/lamp")
+    wait_until(lambda: not broker.clients())
+    before = send(broker, "lamp")
+    broker.new_generation()
+    wait_until(lambda: outcome(broker, before) == ("unknown", "gap"))
+    after = send(broker, "lamp")
+    assert outcome(broker, after) == ("pending", None)
+    database.rows("UPDATE commands SET due = now() RETURNING 1")
+    assert outcome(broker, after) == ("unknown", "no_receipt")
+    with lamp:
+        wait_until(lambda: outcome(broker, after) == ("delivered", None))
+    assert outcome(broker, before) == ("delivered", None)
+
+
+def test_a_device_is_registered_commanded_and_revoked_after_a_start_without_the_database(
+    database, tmp_path
+):
+    def send(device):
+        return backend.request("POST", f"/devices/{device}/commands?payload=on")["id"]
 
     def state(command):
-        return request(http_port, f"/commands/{command}")["state"]
+        return backend.request("GET", f"/commands/{command}")["state"]
 
-    mqtt_port, http_port = free_port(), free_port()
-    install(tmp_path, mqtt_port)
-    lamp, curious = Device(mqtt_port, "lamp"), Device(mqtt_port, "curious")
-    with application(tmp_path, http_port):
-        credentials = register(http_port, "lamp")
-        lamp.paho.username_pw_set("lamp", "wrong")
-        assert lamp.connect_refused() == 0x87
-        lamp.paho.username_pw_set(*credentials)
+    backend = Backend(tmp_path, database.address)
+    with ExitStack() as stack:
+        with crashed(database):
+            stack.enter_context(backend.running())
+            assert backend.request("GET", "/online") == []
+        wait_until(lambda: backend.request("GET", "/latest") == {})
+        lamp = backend.register("lamp")
+        assert backend.device("lamp", "wrong").connect_refused() == NOT_AUTHORIZED
         with lamp:
             lamp.subscribe("cmd/lamp")
-            assert request(http_port, "/online") == ["lamp"]
-        wait_until(lambda: request(http_port, "/online") == [])
-        curious.paho.username_pw_set(*register(http_port, "curious"))
+            assert backend.request("GET", "/online") == ["lamp"]
+        wait_until(lambda: backend.request("GET", "/online") == [])
         unheard = send("nobody")
         wait_until(lambda: state(unheard) == "dropped")
-        with curious:
+        with backend.register("curious") as curious:
             curious.subscribe("cmd/#")
             queued = send("lamp")
             curious.settle()
-        assert (state(queued), curious.payloads) == ("no receipt", [])
-    with application(tmp_path, http_port), lamp:
-        assert lamp.take(1) == [b"on"]
-        wait_until(lambda: state(queued) == "delivered")
+            assert (state(queued), curious.payloads) == ("pending", [])
+            backend.register("curious")
+            curious.wait_until_closed()
+        assert backend.request("GET", f"/commands/{uuid4()}") == 404
+        with lamp:
+            assert lamp.take(1) == [b"on"]
+            wait_until(lambda: state(queued) == "delivered")
+            backend.request("DELETE", "/devices/lamp")
+            lamp.wait_until_closed()
+        assert lamp.connect_refused() == NOT_AUTHORIZED
+        with crashed(database):
+            assert backend.request("GET", "/latest") == 503
+
+
+class Fleet:
+    """Devices that publish with QoS 1 and QoS 2 in turn, and receive their alarms with QoS 2.
+
+    Each good reading has its own value, and about a tenth of the readings cause an alarm.
+    Every hundredth payload is bad.
+    """
+
+    def __init__(self, devices):
+        self.devices = devices
+        self.qos_of_value, self.bad_topics = {}, set()
+        self.published = 0
+
+    def publish(self, count):
+        for number in range(self.published, self.published + count):
+            index = number % len(self.devices)
+            device, qos = self.devices[index], 1 + index % 2
+            topic = f"sensors/{device.client_id}"
+            if number % 100 == 50:
+                self.bad_topics.add(topic := f"{topic}/{number}")
+                payload = BAD_PAYLOADS[number // 100 % len(BAD_PAYLOADS)]
+            else:
+                payload = -number if number % 11 else example.ALARM_ABOVE + 1 + number
+                self.qos_of_value[payload] = qos
+            device.publish(topic, payload, qos)
+        self.published += count
+
+    def publish_long_topic(self):
+        device = self.devices[0]
+        self.bad_topics.add(topic := f"sensors/{device.client_id}/{LONG_LEVEL}")
+        device.publish(topic, 0.5)
+        self.published += 1
+
+    def acknowledged(self):
+        return sum(len(device.acknowledged) for device in self.devices)
+
+    def alarms(self):
+        """Return the device's topic and the reading's id for each received alarm."""
+        return [
+            (f"sensors/{device.client_id}", json.loads(payload)["reading"])
+            for device in self.devices
+            for payload in device.payloads
+        ]
+
+
+def wait_until_stored(database, fleet):
+    query = "SELECT count(DISTINCT value) FROM readings"
+    wait_until(lambda: database.rows(query) >= [(len(fleet.qos_of_value),)], timeout_s=TIMEOUT_S)
+
+
+def endure(backend, database, *, kills, devices, per_kill, restarts_database):
+    """Kill the backend amid each burst of readings, and check the tables and the alarms."""
+    chance = random.Random(1)  # noqa: S311
+    with ExitStack() as stack:
+        fleet = Fleet([])
+        for kill in range(kills):
+            with backend.running():
+                for number in range(len(fleet.devices), devices):
+                    device = backend.register(f"sensor-{number}", reconnects=True)
+                    stack.enter_context(device).subscribe(f"alarms/sensor-{number}", qos=2)
+                    fleet.devices.append(device)
+                wait_until(lambda: all(device.is_online for device in fleet.devices))
+                if kill % 2:  # the other kills may also meet a backlog
+                    wait_until_stored(database, fleet)
+                if restarts_database and kill == kills // 2:
+                    fleet.publish(per_kill // 2)
+                    with crashed(database):
+                        fleet.publish(per_kill // 2)
+                        wait_until(lambda: fleet.acknowledged() == fleet.published)
+                        wait_until(lambda: "the handler waits" in backend.log.read_text())
+                kill_at = fleet.published + chance.randrange(per_kill // 2, per_kill)
+                fleet.publish(per_kill // 4)
+                if kill == kills // 3:
+                    fleet.publish_long_topic()
+                fleet.publish(per_kill - per_kill // 4)
+                wait_until(lambda kill_at=kill_at: fleet.acknowledged() >= kill_at)
+            wait_until(lambda: not any(device.is_online for device in fleet.devices))
+        with backend.running() as process:
+            check(backend, database, fleet)
+            process.terminate()
+            process.wait(TIMEOUT_S)
+    assert "Application shutdown complete" in backend.log.read_text()
+
+
+def check(backend, database, fleet):
+    wait_until(lambda: fleet.acknowledged() == fleet.published, timeout_s=TIMEOUT_S)
+    # Both handlers have finished when they have reached each device's last reading.
+    newest = {}
+    for value, device in enumerate(fleet.devices, example.ALARM_ABOVE + 1 + fleet.published):
+        topic = f"sensors/{device.client_id}"
+        newest[topic], fleet.qos_of_value[value] = value, 2
+        device.deliver(topic, value, qos=2)
+    wait_until_stored(database, fleet)
+    copies = Counter(stored(database))
+    assert copies.keys() == fleet.qos_of_value.keys()
+    # A QoS 1 publisher's resend is a new message, with its own row and its own alarm.
+    assert {copies[value] for value, qos in fleet.qos_of_value.items() if qos == 2} == {1}
+    high = database.rows(f"SELECT topic, id FROM readings WHERE value > {example.ALARM_ABOVE}")  # noqa: S608
+    wait_until(lambda: set(fleet.alarms()) >= set(high), timeout_s=TIMEOUT_S)
+    assert sorted(fleet.alarms()) == sorted(high)
+    assert backend.request("GET", "/latest") == newest
+    letters = backend.dead_letters()
+    assert {letter["topic"] for letter in letters} == fleet.bad_topics
+    assert all(all(device.session_present_flags[1:]) for device in fleet.devices)
+    print(
+        f"{len(copies)} good readings, {copies.total()} rows, {len(high)} alarms, "
+        f"{len(fleet.bad_topics)} bad messages, {len(letters)} dead letters"
+    )
+
+
+def test_every_good_reading_is_stored_and_each_alarm_arrives_once(database, tmp_path):
+    backend = Backend(tmp_path, database.address)
+    endure(backend, database, kills=2, devices=4, per_kill=100, restarts_database=False)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(300 + 30 * KILLS)
+def test_the_same_holds_from_a_wheel_through_many_kills_and_a_restart_of_the_database(
+    database, tmp_path
+):
+    backend = Backend(tmp_path, database.address, install_wheel(tmp_path / "packages"))
+    endure(backend, database, kills=KILLS, devices=20, per_kill=2000, restarts_database=True)
