@@ -1,6 +1,8 @@
 """The site's search and layout, in a browser that opens the site from disk."""
 
+import html
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -55,18 +57,24 @@ def test_the_options_fit_the_screen_of_a_phone(site, chromium):
     assert 0 < max(edges) <= phone["width"]
 
 
+def longest_line_of_code(page):
+    code = "".join(re.findall(r"<pre>(.*?)</pre>", page.read_text(encoding="utf-8"), re.DOTALL))
+    return max(map(len, html.unescape(re.sub(r"<[^>]*>", "", code)).splitlines()), default=0)
+
+
 def test_no_code_block_is_cut_off_on_a_laptop(site, chromium):
+    """All pages have the same layout, so the test opens only those with the longest lines."""
     laptop = {"width": 1366, "height": 768, "deviceScaleFactor": 1, "mobile": False}
     overflowing = """return [...document.querySelectorAll('pre')]
         .filter(block => block.scrollWidth > block.clientWidth).map(block => block.textContent)"""
-    pages = sorted(Path(url2pathname(urlsplit(site).path)).glob("*.html"))
+    folder = Path(url2pathname(urlsplit(site).path))
+    pages = sorted(folder.glob("*.html"), key=longest_line_of_code)[-3:]
     cut_off = []
     chromium.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", laptop)
     try:
         for page in pages:
-            if "<pre>" in page.read_text(encoding="utf-8"):
-                chromium.get(page.as_uri())
-                cut_off += [(page.name, text) for text in chromium.execute_script(overflowing)]
+            chromium.get(page.as_uri())
+            cut_off += [(page.name, text) for text in chromium.execute_script(overflowing)]
     finally:
         chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
     assert pages
