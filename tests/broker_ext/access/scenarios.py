@@ -68,6 +68,7 @@ SCENARIOS = {
     "bad device, uneven checks": DISTANT._replace(**TIMEOUTS, check_s=(0.5, 4)),
     "bad device, def": QUICK._replace(**TIMEOUTS, **PLAIN, spread_s=300),
     "bad device, one user": DISTANT._replace(**TIMEOUTS, user="fleet"),
+    "3 bad devices, one user": DISTANT._replace(bad_devices=3, begins_s=60, user="fleet"),
     "10 time out": QUICK._replace(bad_devices=10, fails_after_s=30, begins_s=60, spread_s=300),
     "10 hang": QUICK._replace(**HANGS, spread_s=300),
     "10 hang, def": QUICK._replace(**HANGS, **PLAIN, spread_s=300),

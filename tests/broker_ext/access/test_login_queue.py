@@ -27,6 +27,7 @@ class Fleet:
         self.workers = asyncio.Semaphore(workers)
         self.random = random.Random(1)  # noqa: S311 - jitter
         self.asked, self.reports = [], []
+        self.shared_user = None
 
     async def serve(self):
         async with self.workers:
@@ -44,7 +45,10 @@ class Fleet:
 
         async def ask():
             login = PendingLogin(
-                client_id, client_id, lambda: now() < leaves_s, self.reports.append
+                client_id,
+                self.shared_user or client_id,
+                lambda: now() < leaves_s,
+                self.reports.append,
             )
             with suppress(NotVerifiedError, TimeoutError):
                 return await self.queue.ask(login, check)
@@ -79,6 +83,12 @@ def test_a_fleet_gets_through_an_overloaded_check(run, check_s, workers, patienc
     assert 50 < max(fleet.reports) <= 100
 
 
+def test_the_growing_limit_does_not_overload_the_check_again(run):
+    fleet = Fleet(0.3, workers=1)
+    run(fleet.returns(100, patience_s=5))
+    assert len(fleet.asked) < 2.2 * 100  # the first login of most devices is wasted
+
+
 def test_a_check_with_a_limit_of_its_own_wastes_few_calls(run):
     fleet = Fleet(0.3, workers=1, calls_max=8)
     run(fleet.returns(100, patience_s=10))
@@ -102,10 +112,14 @@ def test_a_distant_server_regains_its_speed_after_an_outage(run, pause_s, rounds
     assert run(fleet.returns(100, patience_s=60)) == pytest.approx(2 * rounds)
 
 
-def test_timeouts_of_one_device_limit_no_other_device(run):
+@pytest.mark.parametrize(
+    ("shared_user", "bad_devices"), [(None, 1), (None, 10), (b"fleet", 1), (b"fleet", 2)]
+)
+def test_timeouts_of_a_few_devices_limit_no_other_device(run, shared_user, bad_devices):
     fleet = Fleet(20, timeout_s=2)
+    fleet.shared_user = shared_user
     for _ in range(3):
-        run(fleet.attempt(b"bad", 10))
+        run(fleet.attempts(*[(b"bad-%d" % number, 10) for number in range(bad_devices)]))
     fleet.check_s = 1.5
     assert run(fleet.returns(100, patience_s=10)) == pytest.approx(1.5)
 
