@@ -349,6 +349,8 @@ class Ledger:
         record.claimed |= {
             d.offset for c in after.claims for d in c.deliveries if not d.state & RETAINED_COPY
         }
+        if _is_group(after) and not self._has_member(after):
+            return  # the group ends, and its messages are owed to nobody
         for entry in memory.entries:
             if (
                 entry.qos
@@ -361,6 +363,17 @@ class Ledger:
                 if entry.offset <= before.consumer.cursor:
                     continue  # it was passed under other subscriptions, and judged then
                 self.broken(f"P3: the cursor passed {entry.offset}, which was never claimed")
+
+    def _has_member(self, group: Snapshot) -> bool:
+        """Whether a stored session or a connected client is in a group with QoS 1 or 2."""
+        world = self.world
+        name = next((s.filter for s in group.subscriptions if is_shared(s.filter)), b"")
+        stored = (s for record in world.store.memory.records for s in record.subscriptions)
+        return any(s.qos and s.filter == name for s in stored) or any(
+            self.belief(link.identity.client_id).certain(name)
+            for link in world.links
+            if link.accepted and link.connection in world.core.connection_set.connections
+        )
 
     # ---------------------------------------------------------------------- what is written
 

@@ -436,6 +436,13 @@ def the_last_online_member_unsubscribes(world: World) -> None:
 
 
 @scenario(faults=1)
+def the_only_member_unsubscribes(world: World) -> None:
+    """The group ends while messages arrive, and drops the messages that it has not sent."""
+    world.link("one/1", subscribe((JOBS, 2)), settled(), unsubscribe(JOBS))
+    world.link("pub/1", accepted("one/1"), *_four(2), publish(b"t", 1))
+
+
+@scenario(faults=1)
 def transient_members_beside_a_durable_one(world: World) -> None:
     """A group moves from memory to the history and back, as a durable member joins and leaves."""
     world.link("one/1", subscribe((JOBS, 2)), settled(), clean=True, droppable=True)
