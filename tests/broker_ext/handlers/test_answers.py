@@ -14,6 +14,8 @@ from tests.broker_ext.inline.programs import (
     crash_and_restart,
     create,
     idle,
+    look,
+    problems,
     publish,
     subscribe,
     take,
@@ -139,6 +141,25 @@ async def test_answers_wait_for_the_store(broker):
     await add(broker, relay)
     await idle(broker)
     assert (len(await answers(broker)), max(waiting_bytes) < 7000) == (60, True)
+
+
+async def test_answers_that_wait_for_disk_space_are_not_blamed_on_the_function(broker):
+    calls = []
+
+    async def relay(message):
+        calls.append(message)
+        message.publish("out", "on")
+        broker.core.committer.is_nearly_full = True
+
+    await publish(broker, 1)
+    await add(broker, relay)
+    await until(lambda: calls)
+    assert (await look(broker, after_ms=90_000)).state == "waiting"
+    assert "the store cannot take its answers" in problems(broker)["handler_waits"]
+    assert "handler_hangs" not in problems(broker)
+    broker.core.committer.is_nearly_full = False
+    await idle(broker)
+    assert (await answers(broker), problems(broker)) == (["on"], {})
 
 
 async def test_an_answer_has_its_options(broker):

@@ -112,6 +112,22 @@ async def test_the_broker_gets_turns_while_a_list_is_halved(broker, table):
     assert (len(table.sizes), calls_at_turn) == (31, [1])
 
 
+async def test_the_next_lists_stay_short_enough_for_the_database_and_grow_again(broker, table):
+    table.size_max = 20
+    await publish(broker, *range(600))
+    await add(broker, table.store, batch=100, wait_on=ConnectionError)
+    await idle(broker)
+    failed = [size for size in table.sizes if size > 20]
+    assert (table.rows, failed.count(100)) == (list(range(600)), 3)
+    assert len(failed) < len(table.sizes) / 4
+    table.size_max = 100
+    for _ in range(8):
+        for number in range(100):
+            broker.core.router.publish(b"s/1", b"%d" % number, 1)
+        await idle(broker)
+    assert table.sizes[-1] == 100
+
+
 @pytest.mark.parametrize("qos", [0, 1])
 async def test_a_stop_keeps_both_halves_in_order(broker, table, qos):
     table.size_max = 0
