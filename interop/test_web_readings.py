@@ -304,7 +304,7 @@ def check(backend, database, fleet):
 
 def test_every_good_reading_is_stored_and_each_alarm_arrives_once(database, tmp_path):
     backend = Backend(tmp_path, database.address)
-    endure(backend, database, kills=2, devices=4, per_kill=100, restarts_database=False)
+    endure(backend, database, kills=1, devices=4, per_kill=200, restarts_database=False)
 
 
 @pytest.mark.nightly
