@@ -243,9 +243,10 @@ def _order(evidence, handler, earlier, later):
         return
     evidence.reached["order by topic"] += not is_serial
     evidence.reached["order after a wait"] += old[0].meaning == "waits"
+    last_call = new[-1].ended  # a redelivery may fail, although the first call has succeeded
     old, new = ([one.ended for one in calls if one.meaning == "handled"] for calls in (old, new))
     if not (old and new):
         return
     is_redelivered = later.qos and not _exemption(evidence, later)
-    if old[0] > new[0] or (is_redelivered and old[-1] > new[-1]):
+    if old[0] > new[0] or (is_redelivered and old[-1] > last_call):
         yield handler.finding("out-of-order", f"{earlier} is handled after {later}", old[-1])
