@@ -198,15 +198,16 @@ def _arrived_before(earlier, later):
 def _may_swap(evidence, handler, earlier, later):
     """QoS 0 overtakes stored messages on a faulty disk.
 
-    QoS 0 that waits long is overtaken by other topics.
+    QoS 0 that waits long is overtaken by other topics, including their QoS 0 messages, because
+    each topic keeps its order (``broker_ext.delivery.priority``).
     """
     time, called = evidence.time, handler.by_key[earlier.key][0].got.at
-    if later.qos:
-        may_swap = not earlier.qos and later.topic != earlier.topic and called > earlier.sent + 1
-    elif earlier.qos:
-        may_swap = time.has_fault(earlier.sent, called)
+    if earlier.qos:
+        may_swap = not later.qos and time.has_fault(earlier.sent, called)
     else:
-        may_swap = time.has_fault(later.sent, min(later.routed, called))
+        is_behind = later.topic != earlier.topic and called > earlier.sent + 1
+        meets_fault = not later.qos and time.has_fault(later.sent, min(later.routed, called))
+        may_swap = is_behind or meets_fault
     return evidence.grants(exemptions.CHANGED_PLACES if may_swap else None)
 
 
