@@ -74,9 +74,11 @@ async def test_kick_disconnects_a_client_publishes_its_will_and_keeps_its_sessio
 
 
 async def test_kick_refuses_a_login_that_is_being_checked(tmp_path):
+    results = []
+
     async def check(_user, _password, client_id):
         if client_id == "lamp":  # the program revokes the device while the database answers
-            assert not broker.kick("lamp")
+            results.append(broker.kick("lamp"))
         return True
 
     broker = DurableBroker(tmp_path, bind="127.0.0.1:0", login=check)
@@ -85,7 +87,7 @@ async def test_kick_refuses_a_login_that_is_being_checked(tmp_path):
         lamp.send(Connect(4, b"lamp", True, username=b"lamp", password=b"secret"))
         assert (await lamp.next(Connack)).reason
         await asyncio.sleep(0.05)
-        assert broker.clients() == {}
+        assert (results, broker.clients()) == ([True], {})
         lamp.abort()
 
 
