@@ -33,7 +33,11 @@ def may_be_postponed(calls):
 
 
 def may_be_blamed(calls):
-    """Whether a message has had four crashes in a row, the last after an hour of uptime."""
+    """Whether a message has had four crashes in a row, the last after an hour of uptime.
+
+    A call that meets an outage proves nothing, and does not end the row.
+    """
+    calls = [one for one in calls if one.meaning != "waits"]
     return any(
         in_a_row >= CRASHES_MAX - 2 and call.has_crashed and call.uptime_s > HOUR_S - ROUNDING_S
         for call, in_a_row in _with_crashes_before(calls)
