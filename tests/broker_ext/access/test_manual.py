@@ -1,10 +1,13 @@
 """Runs the manual's examples of logins, ACLs, TLS and embedding, changing only addresses."""
 
 import asyncio
+import hashlib
 import re
 import shlex
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 
 import aiohttp
 import pytest
@@ -13,6 +16,7 @@ from paho.mqtt import client as mqtt
 
 from broker_ext.admin.problems import problems
 from broker_ext.client import AsyncCommander
+from broker_ext.hosting.broker import checked_config
 from tests.broker_ext.access.deployment import (
     client_context,
     dial,
@@ -127,15 +131,37 @@ async def test_denied_users_and_client_ids():
         await assert_acl_confines_device(await broker.login(b"sensor-1"), backend)
 
 
-async def test_the_clients_of_one_user_are_disconnected():
-    write("passwd", users("backend", "sensor-1"))
-    write("acl", ACL)
-    async with started(with_passwords()) as broker:
-        revoked = await broker.login(b"sensor-1", client_id=b"lamp")
-        await broker.login(b"backend")
-        made_by("users", "disconnect_user")(broker.plugin, "sensor-1")
-        await revoked.closed()
-        assert list(broker.plugin.clients()) == ["backend"]
+@pytest.mark.parametrize("is_logging_in", [False, True])
+async def test_a_revoked_device_is_disconnected_and_stays_out(is_logging_in):
+    check, revoke = made_by("users", "check"), made_by("users", "revoke")
+    digest = hashlib.sha256(b"pw").hexdigest()
+    with closing(sqlite3.connect("fleet.db")) as db, db:
+        db.execute("INSERT INTO devices VALUES ('lamp', ?), ('pump', ?)", [digest, digest])
+    has_read, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def slow_check(user, password, client_id):
+        is_accepted = check(user, password, client_id)
+        if user == "lamp" and is_accepted:
+            has_read.set()
+            await may_answer.wait()
+        return is_accepted
+
+    config = checked_config("data", "127.0.0.1:0", None, {"login": slow_check})
+    async with started(config) as broker, asyncio.timeout(20):
+        await broker.login(b"pump")
+        assert not await broker.admits(b"lamp", client_id=b"other")  # the recipe relies on this
+        login = asyncio.create_task(broker.login(b"lamp"))
+        await has_read.wait()
+        if not is_logging_in:
+            may_answer.set()
+            await login
+        revoke(broker.plugin, "lamp")
+        may_answer.set()
+        lamp = await login
+        assert (lamp.connack.reason != 0) == is_logging_in
+        await lamp.closed()
+        assert not await broker.admits(b"lamp")
+        assert list(broker.plugin.clients()) == ["pump"]
 
 
 async def test_tokens_beside_passwords(tmp_path):
