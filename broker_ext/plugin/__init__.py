@@ -7,7 +7,9 @@ certificates, authentication and topic plugins, events and ``$SYS``.
 ``requires`` lists the undocumented attributes that the plugin uses, and checks them before anything
 is replaced. An incompatible amqtt therefore stops the start with a clear error.
 
-    plugin          the class that users configure: its API, start and stop
+    plugin          the class that users configure: its API, and amqtt's hooks
+    service         starts, reloads and stops the parts behind the plugin
+    setup           reads and checks the files that the configuration names
     requires        the internals of amqtt that the plugin needs
     broker_methods  which methods of amqtt's Broker are kept, replaced or disabled
     process         failed starts, signals and process-wide settings

@@ -212,7 +212,7 @@ async def test_a_client_cannot_share_a_topic_that_a_plugin_denies_it():
 )
 async def test_only_shards_ask_a_plugin_who_may_receive_wildcards(options, user, may_join):
     broker = Broker({"listeners": {"default": TCP}, "plugins": PLUGINS | {DURABLE: options}})
-    plugins, _ = DurableSessionPlugin.of(broker)._load()
+    plugins, _ = DurableSessionPlugin.of(broker)._service.setup.load()
     view = SessionView()
     view.identify(user)
     assert await plugins.topics.ask_subscribe(view, JOBS) is may_join
