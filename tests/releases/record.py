@@ -16,7 +16,8 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 
 Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
 format 14 from fc2c9a22, format 15 from 9a024b9a, format 16 from 80af9657, and format 17 from
-4cad9deb. Releases 0.7.0 and 0.8.0, which also have format 17, are commits d4eeb524 and b3205d50.
+4cad9deb. Releases 0.7.0, 0.8.0 and 0.9.0, which also have format 17, are commits d4eeb524, b3205d50
+and 1138b5b3.
 """
 
 import asyncio
