@@ -28,7 +28,6 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     hooks           the plugin calls and events of one connection
     topic_checks    ACLs and topic plugins
     passwords       password files as authenticators, also in place of FileAuthPlugin
-    publish         ``plugin.publish``
     sys_topics      supplies metrics to amqtt's BrokerSysPlugin
     session_db      imports the database of amqtt's SessionDBPlugin
     context         implements amqtt's BrokerContext

@@ -74,15 +74,18 @@ def _retain_without_waiting(keep, *args, **named):
     return False
 
 
-def _route_later(route_message, *args):
-    asyncio.get_running_loop().call_later(1, route_message, *args)
+async def _route_later(publish, publisher, output, *, wait):
+    if wait:
+        await publish(publisher, output)
+    else:
+        asyncio.get_running_loop().call_later(1, publisher.route, [output])
 
 
 async def _store_answers_first(_, outlet, outputs):
     for of_message in outputs:
         outlet.route(of_message)
         of_message.clear()
-    await outlet._broker.committer.barrier()
+    await outlet._committer.barrier()
 
 
 async def _ignore_the_outbox(_real, _broker, _client_id, _offset, of_session):
@@ -132,10 +135,14 @@ MUTATIONS = {
         "max_history,no_local",
     ),
     "handler-acknowledges-before-its-output": Mutation(
-        "broker_ext.plugin.publish.route_message", _route_later, "lost-output", "kills", "handlers"
+        "broker_ext.inline.publishing.LocalPublisher.publish",
+        _route_later,
+        "lost-output",
+        "kills",
+        "handlers",
     ),
     "answer-precedes-its-acknowledgement": Mutation(
-        "broker_ext.plugin.publish.BrokerOutlet.prepare",
+        "broker_ext.inline.publishing.LocalPublisher.prepare",
         _store_answers_first,
         "answered-twice",
         "kills",

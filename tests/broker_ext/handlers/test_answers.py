@@ -8,6 +8,7 @@ import pytest
 from broker_ext import StoreUnavailable
 from broker_ext.handlers import runner
 from broker_ext.sessions.peer import DISCONNECTED
+from storage.commit.committer import ANSWERS_BYTES_MAX
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
     add,
@@ -143,7 +144,28 @@ async def test_answers_wait_for_the_store(broker):
     assert (len(await answers(broker)), max(waiting_bytes) < 7000) == (60, True)
 
 
-async def test_answers_that_wait_for_disk_space_are_not_blamed_on_the_function(broker):
+@pytest.mark.parametrize(("topic", "handled"), [("out", 3), ("nobody", 5)])
+async def test_stored_answers_use_a_limited_part_of_a_nearly_full_disk(
+    broker, monkeypatch, topic, handled
+):
+    async def relay(message):
+        calls.append(message)
+        message.publish(topic, bytes(ANSWERS_BYTES_MAX * 3 // 10))
+
+    calls, committer = [], broker.core.committer
+    await publish(broker, *range(5))
+    committer.note_space(is_nearly_full=True)
+    monkeypatch.setattr(committer, "note_space", lambda **_: None)
+    await add(broker, relay)
+    await until(lambda: len(calls) >= 4)
+    await broker.settled()
+    assert (await look(broker)).handled == handled
+    committer.is_nearly_full = False
+    await idle(broker)
+
+
+async def test_answers_that_wait_for_disk_space_are_not_blamed_on_the_function(broker, monkeypatch):
+    monkeypatch.setattr("storage.commit.committer.ANSWERS_BYTES_MAX", 0)
     calls = []
 
     async def relay(message):

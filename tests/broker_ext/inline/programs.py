@@ -6,7 +6,6 @@ from pathlib import Path
 from broker_ext.admin.problems import problems_of
 from broker_ext.handlers.crashes import COUNTS_FILE
 from broker_ext.handlers.declaration import Handler
-from broker_ext.plugin.publish import BrokerOutlet
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 CLIENT_ID = b"$inline/app"
@@ -35,7 +34,7 @@ class Readings:
 async def add(broker, function, name="app", filters=("s/#",), **options):
     handlers = broker.core.handlers
     is_first = not handlers.runners
-    handlers.add(Handler(name, filters, function, **options), BrokerOutlet(broker.core))
+    handlers.add(Handler(name, filters, function, **options), broker.core.publisher)
     await handlers.subscribed()
     if is_first:
         handlers.start()

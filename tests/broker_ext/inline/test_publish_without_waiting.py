@@ -1,26 +1,18 @@
 """``publish(wait=False)`` shares commits, and loses no output of a handler."""
 
 import asyncio
-from functools import partial
 
 import pytest
 
 from broker_ext import StoreUnavailable
-from broker_ext.plugin import publish as plugin
+from broker_ext.inline.publish_checks import encode_output
+from broker_ext.inline.publishing import TURN_MESSAGES
 from tests.broker_ext.inline.programs import add, crash_and_restart, create, idle, publish
 from tests.support.waiting import until
 
-send = partial(
-    plugin.publish,
-    qos=1,
-    retain=False,
-    expiry=None,
-    content_type=None,
-    response_topic=None,
-    correlation_data=None,
-    user_properties=(),
-    wait=False,
-)
+
+async def send(core, topic, payload):
+    await core.publisher.publish(encode_output(topic, payload), wait=False)
 
 
 @pytest.mark.promise("P11")
@@ -62,6 +54,6 @@ async def test_messages_share_commits_within_the_limit_of_memory(broker):
 async def test_a_loop_of_messages_gives_the_broker_a_turn(broker):
     turns = []
     asyncio.get_running_loop().call_soon(turns.append, None)
-    for _ in range(plugin.TURN_MESSAGES):
+    for _ in range(TURN_MESSAGES):
         await send(broker.core, "nobody", b"")
     assert turns

@@ -1,0 +1,142 @@
+"""Checks a message that a program or an operator publishes. The checks need only the options.
+
+Topics that begin with ``$`` are reserved for the broker. No ACL restricts such a publisher.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from broker_ext.config.settings import Settings
+from broker_ext.inline.outputs import Output, OutputOptions
+from broker_ext.sessions.plugin_subscriptions import STRING_BYTES_MAX
+from broker_ext.wire import (
+    PROPERTIES_MAX,
+    MalformedPacket,
+    Properties,
+    Property,
+    PropertyValue,
+    check_text,
+    check_topic,
+)
+from storage.api import RETAINED, Entry
+
+EXPIRY_S_MAX: Final = (1 << 32) - 1
+"""The largest Message Expiry Interval of MQTT 5."""
+
+
+class MessageTooLarge(ValueError):
+    """A message exceeds ``max_packet_bytes``."""
+
+
+def checked_answer(
+    settings: Settings, topic: str, payload: bytes | str, options: OutputOptions
+) -> Output:
+    """Check the arguments of ``message.publish``. Raises TypeError or ValueError."""
+    if unknown := options.keys() - OutputOptions.__optional_keys__:
+        raise TypeError(f"message.publish() has no argument {min(unknown)!r}")
+    output = encode_output(topic, payload, **options)
+    check_limits(settings, output[0])
+    return output
+
+
+def encode_output(
+    topic: str,
+    payload: bytes | str,
+    *,
+    qos: int = 1,
+    retain: bool = False,
+    expiry: float | None = None,
+    content_type: str | None = None,
+    response_topic: str | None = None,
+    correlation_data: bytes | None = None,
+    user_properties: Mapping[str, str] | Iterable[tuple[str, str]] = (),
+) -> Output:
+    """Return a message that is valid in MQTT. Raises TypeError or ValueError."""
+    if not isinstance(topic, str):
+        raise TypeError(f"topic must be str, not {type(topic).__name__}")
+    if not isinstance(qos, int) or qos not in {0, 1, 2}:
+        raise ValueError(f"qos must be 0, 1 or 2, not {qos!r}")
+    if expiry is not None and not 0 < expiry <= EXPIRY_S_MAX:
+        raise ValueError(f"expiry must be above 0 and at most {EXPIRY_S_MAX} seconds, or None")
+    content, properties = _bytes(payload, "payload"), b""
+    if content_type or response_topic or correlation_data or user_properties:
+        correlation = _bytes(correlation_data or b"", "correlation_data")
+        properties = _encode_properties(
+            content_type or "", response_topic or "", correlation, _pairs(user_properties)
+        )
+    name, flags = _string(topic, "topic", check_topic), RETAINED if retain else 0
+    return Entry(0, name, content, int(qos), flags, b"", 0, properties), float(expiry or 0)
+
+
+def check_limits(settings: Settings, message: Entry) -> None:
+    """Raise ValueError for a message that a client of this broker could not publish either."""
+    topic = message.topic
+    if topic.startswith(b"$"):
+        raise ValueError("topics that begin with $ are reserved for the broker")
+    if not settings.allows_name(topic):
+        options = "max_topic_bytes, max_topic_levels or control_characters"
+        raise ValueError(f"the topic is refused by {options}")
+    if message.qos > settings.max_qos:
+        raise ValueError(f"the QoS exceeds max_qos, which is {settings.max_qos}")
+    if message.flags == RETAINED and not settings.retain_available:
+        raise ValueError("this broker is configured without retained messages")
+    if len(topic) + len(message.payload) + len(message.properties) > settings.max_packet_bytes:
+        raise MessageTooLarge("the message exceeds max_packet_bytes")
+
+
+def _encode_properties(
+    content_type: str,
+    response_topic: str,
+    correlation_data: bytes,
+    user_properties: tuple[tuple[str, str], ...],
+) -> bytes:
+    """Encode the MQTT 5 properties that go with the message. Raises ValueError."""
+    pairs: list[tuple[int, PropertyValue]] = []
+    if content_type:
+        pairs.append((Property.CONTENT_TYPE, _string(content_type, "content_type")))
+    if response_topic:
+        pairs.append(
+            (Property.RESPONSE_TOPIC, _string(response_topic, "response_topic", check_topic))
+        )
+    if correlation_data:
+        pairs.append((Property.CORRELATION_DATA, _field(correlation_data, "correlation_data")))
+    for name, value in user_properties:
+        pair = _string(name, "user_properties"), _string(value, "user_properties")
+        pairs.append((Property.USER_PROPERTY, pair))
+    if len(pairs) >= PROPERTIES_MAX:  # the Message Expiry Interval may be one more
+        raise ValueError(f"a message must have fewer than {PROPERTIES_MAX} properties")
+    return Properties(tuple(pairs)).forwarded()
+
+
+def _field(value: bytes, argument: str) -> bytes:
+    if len(value) > STRING_BYTES_MAX:
+        raise ValueError(f"{argument} exceeds {STRING_BYTES_MAX:,} bytes")
+    return value
+
+
+def _string(text: str, argument: str, check: Callable[[bytes], object] = check_text) -> bytes:
+    try:
+        value = _field(text.encode(), argument)
+        check(value)
+    except UnicodeEncodeError:  # a surrogate, from undecodable bytes on the command line
+        raise ValueError("names must be valid UTF-8") from None
+    except MalformedPacket as error:
+        raise ValueError(f"{argument}: {error.what}") from None
+    return value
+
+
+def _pairs(given: Mapping[str, str] | Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+    pairs = tuple(given.items() if isinstance(given, Mapping) else given)
+    if not all(isinstance(text, str) for pair in pairs for text in pair):
+        raise TypeError("the names and values of user_properties must be str")
+    return pairs
+
+
+def _bytes(value: object, argument: str) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    raise TypeError(f"{argument} must be bytes or str, not {type(value).__name__}")

@@ -1,0 +1,185 @@
+"""Publishes without a connection: ``plugin.publish``, ``message.publish`` and the admin API.
+
+Like a PUBACK, the result follows the commit (P1). The ACL of each subscriber applies as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from broker_ext.inline.outputs import Output, OutputOptions
+from broker_ext.inline.publish_checks import check_limits, checked_answer
+from broker_ext.routing.waiting_calls import WaitingCalls
+from broker_ext.sessions.connect import Registry
+from storage.api import RETAINED, Entry
+from storage.api.errors import StoreUnavailable
+
+TURN_MESSAGES: Final = 128
+"""A program that publishes without waiting gives the broker a turn after this many messages."""
+LOOK_AGAIN_S: Final = 0.25
+"""How often the answers of a handler check whether the store can write again."""
+
+
+class RetainedFull(ValueError):
+    """The broker has no room for another retained message."""
+
+
+class PublishResult(NamedTuple):
+    """What has become of a message.
+
+    offset: the message's offset, or 0 if the message is not in the history.
+    """
+
+    offset: int
+    has_subscribers: bool
+
+
+class LocalPublisher:
+    """Publishes the results of ``publish_checks.encode_output``.
+
+    is_writing: tells whether the broker can store messages now.
+    on_published: gets the topic and the payload of each message of a program.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        waiting_calls: WaitingCalls,
+        is_writing: Callable[[], bool],
+        on_published: Callable[[str, bytes], None],
+    ) -> None:
+        self._registry = registry
+        self._router = registry.parts.router
+        self._committer = registry.committer
+        self._waiting_calls = waiting_calls
+        self._is_writing = is_writing
+        self._on_published = on_published
+
+    async def publish(self, output: Output, *, wait: bool = True) -> None:
+        """Implement ``DurableSessionPlugin.publish``."""
+        message, expiry_s = output
+        check_limits(self._registry.settings, message)
+        self._on_published(message.topic.decode(), message.payload)
+        # A shard's store could commit a handler's acknowledgement before the log has the message.
+        if wait or self._router.shared_log is not None or not self._has_capacity():
+            await self._waiting_calls.wait(self.store(message, expiry_s))
+        else:
+            self.check_retained(message)
+            self._route(message, expiry_s)
+            if self._router.metrics.published % TURN_MESSAGES:
+                return
+        await asyncio.sleep(0)  # a loop of messages that need no commit must not stall the broker
+
+    async def store(self, message: Entry, expiry_s: float) -> PublishResult:
+        """Publish a message that has passed ``check_limits``, and wait for its commit.
+
+        Raises RetainedFull or StoreUnavailable.
+        """
+        committer, router = self._committer, self._router
+        while not self._has_capacity():
+            await self._next_capacity(owes_acks=False)
+        # Nothing is awaited until the message is routed, so the checks remain valid.
+        self.check_retained(message)
+        if router.shared_log is not None:
+            await router.shared_log.publish(message._replace(expires_ms=self._accept(expiry_s)))
+            return PublishResult(0, has_subscribers=True)  # no shard knows the others' subscribers
+        audience = router.audience(message.topic)
+        assert audience is not None, "the limits of topics were checked"
+        has_subscribers, offset = not audience.is_empty, committer.last + 1
+        is_stored = self._route(message, expiry_s)
+        is_logged = audience.log and committer.last >= offset
+        if is_stored or is_logged or (message.qos and committer.confirm_ownership()):
+            committed = asyncio.Event()
+            committer.after(committed.set)
+            await committed.wait()
+        return PublishResult(offset if is_logged else 0, has_subscribers)
+
+    def check_retained(self, message: Entry) -> None:
+        """Raise RetainedFull for a retained message that the broker has no room for."""
+        if message.flags == RETAINED and not self._router.retained.takes(
+            message.topic, message.payload, message.properties
+        ):
+            raise RetainedFull("max_retained_messages or max_retained_bytes is reached")
+
+    def _has_capacity(self) -> bool:
+        """Return False while back pressure pauses publishers. Raises StoreUnavailable."""
+        if self._registry.stopping or not self._is_writing():
+            raise StoreUnavailable("the store cannot write; nothing was published")
+        if self._committer.is_nearly_full:
+            raise StoreUnavailable("the disk is nearly full; nothing was published")
+        return not self._committer.must_wait()
+
+    async def _next_capacity(self, *, owes_acks: bool) -> None:
+        freed = asyncio.Event()
+        self._committer.when_has_capacity(freed.set, owes_acks=owes_acks)
+        await freed.wait()
+
+    def _route(self, message: Entry, expiry_s: float) -> bool:
+        """Publish on a broker that is no shard. Returns whether the open batch has the message."""
+        return self._router.publish(
+            message.topic,
+            message.payload,
+            message.qos,
+            retain=message.flags == RETAINED,
+            expires_ms=self._accept(expiry_s),
+            properties=message.properties,
+        )
+
+    def _accept(self, expiry_s: float) -> int:
+        """Count a message as published, and return when the message expires."""
+        self._router.metrics.published += 1
+        return self._committer.clock.now_ms() + round(expiry_s * 1000) if expiry_s else 0
+
+    # ---------------------------------------------------------------- the answers of handlers
+
+    def checked(self, topic: str, payload: bytes | str, options: OutputOptions) -> Output:
+        """Return an answer. Raises TypeError or ValueError. Any thread may call this method."""
+        output = checked_answer(self._registry.settings, topic, payload, options)
+        self.check_retained(output[0])
+        return output
+
+    async def prepare(self, outputs: list[list[Output]]) -> None:
+        """Wait until the store can take the answers of a call. Await nothing before ``route``.
+
+        A shard publishes the answers here, and empties the lists.
+        """
+        committer = self._committer
+        if self._router.shared_log is not None:
+            for of_message in outputs:
+                while of_message:
+                    await self._publish_to_shards(of_message[0])
+                    del of_message[0]
+            return
+        while True:
+            if not self._is_writing():
+                await asyncio.sleep(LOOK_AGAIN_S)
+            elif committer.must_wait(owes_acks=True):
+                await self._next_capacity(owes_acks=True)
+            elif committer.is_nearly_full and not committer.allow_answers(
+                one for of_message in outputs for one, _ in of_message if self._needs_space(one)
+            ):
+                await asyncio.sleep(LOOK_AGAIN_S)
+            else:
+                return
+
+    def _needs_space(self, message: Entry) -> bool:
+        audience = self._router.audience(message.topic)
+        return message.flags == RETAINED or bool(message.qos and audience and audience.log)
+
+    async def _publish_to_shards(self, output: Output) -> None:
+        """A shard's store could commit the acknowledgement before the log has the answer."""
+        message, expiry_s = output
+        self._on_published(message.topic.decode(), message.payload)
+        while True:
+            try:
+                return await self._waiting_calls.wait(self.store(message, expiry_s))
+            except StoreUnavailable:  # an outage of the shared log is no failure of the handler
+                await asyncio.sleep(LOOK_AGAIN_S)
+
+    def route(self, outputs: list[Output]) -> None:
+        """Add answers to the open batch. Nothing can refuse an answer any more."""
+        for message, expiry_s in outputs:
+            self._on_published(message.topic.decode(), message.payload)
+            self._route(message, expiry_s)
