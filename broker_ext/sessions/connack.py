@@ -30,9 +30,11 @@ from broker_ext.wire import (
     Publish,
     Pubrec,
     Pubrel,
+    ReasonString,
     Subscribe,
 )
 from storage.api import NO_NOTICE
+from storage.rows.names import NameCache
 
 IS_BRIDGE: Final = b"client", b"bridge"
 """The User Property that marks a bridge's CONNECT. Before MQTT 5, the protocol level does."""
@@ -40,12 +42,42 @@ REPORTS_MAX: Final = 3
 TIMEOUT_MIN_S: Final = 30
 """Clients with a short Keep Alive may have a longer timeout for their CONNACK."""
 TIMEOUT_WITHOUT_KEEP_ALIVE_S: Final = 120
+UNANSWERED_MAX: Final = 2
+"""After this many reports without an answer, the client gets a short report."""
+CLIENTS_MAX: Final = 100_000
+CLIENT_ID_BYTES_MAX: Final = 8 << 20
+"""Limits of ``UnansweredReports``: the number of client ids, and their total size."""
 
 
 def comes_from_bridge(connect: Connect) -> bool:
     """Return whether the client says that it is a bridge, in any version of MQTT."""
     pairs = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
     return connect.is_bridge or IS_BRIDGE in pairs
+
+
+class UnansweredReports:
+    """Counts how often each client has hung up at a CONNACK that reports a notice.
+
+    A device may have a receive buffer of 128 bytes, and state no Maximum Packet Size. Such a device
+    fails at every full report, so its notice would never end. The counts are kept only in memory.
+    """
+
+    def __init__(self) -> None:
+        self._counts: NameCache[bytes, int] = NameCache(CLIENTS_MAX, CLIENT_ID_BYTES_MAX)
+
+    def connection_ended(self, client_id: bytes, watch: ConnackWatch) -> None:
+        """Count an unanswered report, or forget a client that has read its report."""
+        if watch.is_read:
+            self._counts.pop(client_id, None)
+        elif not watch.is_answered:
+            count = self._counts.get(client_id, 0)
+            self._counts.keep(client_id, count + 1, 0 if count else len(client_id))
+
+    def fit(self, client_id: bytes, report: ReasonString) -> ReasonString:
+        """Return the report, or only its property ``resume`` if the client keeps hanging up."""
+        if self._counts.get(client_id, 0) < UNANSWERED_MAX:
+            return report
+        return ReasonString(pairs=tuple(pair for pair in report.pairs if pair[0] == b"resume"))
 
 
 class ConnackWatch:
@@ -56,12 +88,14 @@ class ConnackWatch:
     keep_alive_s: the Keep Alive that the client asked for. A Server Keep Alive does not count,
         because it is in the CONNACK that the client may have lost.
     is_read: the client is known, or presumed, to have read the CONNACK.
+    is_answered: a packet other than DISCONNECT has arrived after the CONNACK was sent.
     """
 
     def __init__(
         self, record: Record, inbound: set[int], window: Window, keep_alive_s: int
     ) -> None:
         self.is_read = False
+        self.is_answered = False
         self._record = record
         self._inbound = inbound
         self._window = window
@@ -95,7 +129,9 @@ class ConnackWatch:
                 self._published(packet)
             elif type(packet.head if type(packet) is LongRequest else packet) is Subscribe:
                 self._is_active = True
-            is_read = is_read or (not are_early and self._shows_reading(packet))
+            if not are_early and type(packet) is not Disconnect:
+                self.is_answered = True
+                is_read = is_read or self._shows_reading(packet)
         if is_read:
             self._confirm()
 
@@ -126,8 +162,6 @@ class ConnackWatch:
                 return packet.packet_id in self._inbound
             case Publish() | Subscribe() if self._is_bridge:
                 return True
-            case Disconnect():
-                return False
         return self._record.committer.clock.monotonic() >= self._presumed_at_s
 
     def _published(self, packet: Publish) -> None:
