@@ -81,7 +81,7 @@ def read_only(database):
 
 
 @pytest.mark.parametrize(
-    ("outage", "error"), [(read_only, "ReadOnlySqlTransaction"), (crashed, "OperationalError")]
+    ("outage", "error"), [(read_only, "ReadOnlySqlTransaction"), (crashed, "PoolTimeout")]
 )
 def test_an_outage_keeps_the_order_of_readings_and_delays_no_alarm(
     broker, database, caplog, outage, error
@@ -98,6 +98,28 @@ def test_an_outage_keeps_the_order_of_readings_and_delays_no_alarm(
     wait_until(lambda: len(stored(database)) == 8)
     assert stored(database) == [96, 97, 98, 99, 100, 101, 1, 2]
     assert broker.run(example.latest_values()) == {"sensors/boiler/heat": 2}
+
+
+def test_no_login_fails_after_a_restart_of_the_database(broker, database):
+    password = broker.run(example.register("lamp"))["password"]
+    broker.run(example.pool.wait())
+    database.crash()
+    database.start()
+    for _ in range(example.pool.min_size + 1):
+        assert broker.run(example.check_login("lamp", password, "lamp"))
+
+
+def test_a_role_that_cannot_create_tables_uses_the_existing_tables(database, monkeypatch):
+    with psycopg.connect(database.address) as db:
+        db.execute(example.SCHEMA)
+        db.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+        db.execute("CREATE ROLE backend LOGIN")
+        db.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO backend")
+    monkeypatch.setenv("DATABASE_URL", database.address.replace("tester@", "backend@"))
+    with BackgroundBroker.of(example.broker, login=None, receipts=["cmd/#"]) as broker:
+        broker.publish("sensors/boiler", "1")
+        broker.handlers_idle()
+    assert stored(database) == [1]
 
 
 def test_a_late_reading_does_not_replace_a_newer_value(broker, database):

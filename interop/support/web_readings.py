@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -75,10 +76,11 @@ class Backend:
     def running(self) -> Iterator[subprocess.Popen[bytes]]:
         """Run the example during a block, and then kill it."""
         command = [sys.executable, "-m", "uvicorn", "web_readings:app", "--no-access-log"]
-        command += ["--port", str(self._http_port)]
+        command += ["--port", str(self._http_port), "--app-dir", str(self._folder)]
+        elsewhere = mkdtemp(dir=self._folder)  # the working directory must not matter
         with (
             self.log.open("a") as log,
-            background(command, cwd=self._folder, env=self._environment, stderr=log) as process,
+            background(command, cwd=elsewhere, env=self._environment, stderr=log) as process,
         ):
             wait_until(
                 lambda: is_listening(self._http_port) or process.poll() is not None,
