@@ -74,27 +74,6 @@ def duration(text: str) -> int:
     return int(seconds * 1000)
 
 
-def moment(text: str) -> int:
-    """Parse a time into milliseconds since the epoch.
-
-    text: An ISO 8601 time, in UTC unless it names a zone, or an age such as 2h.
-    """
-    import time  # noqa: PLC0415 - not for `--help`
-    from datetime import UTC, datetime  # noqa: PLC0415
-
-    from broker_ext.config.validation import Unit, amount  # noqa: PLC0415
-
-    seconds = amount(text, Unit.SECONDS)
-    if seconds is not None:
-        return int((time.time() - seconds) * 1000)
-    try:
-        when = datetime.fromisoformat(text)
-    except ValueError:
-        reason = f"{text!r} is not a time such as 2026-05-17T08:30, or 2h for two hours ago"
-        raise typer.BadParameter(reason) from None
-    return int((when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp() * 1000)
-
-
 class Keys(NamedTuple):
     """The source of an encrypted store's keys.
 

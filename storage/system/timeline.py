@@ -10,6 +10,7 @@ correction of the wall clock also corrects the dates since the machine's last bo
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from storage.system.clock import Clock
@@ -146,6 +147,12 @@ class Timeline(NamedTuple):
                 return time_ms if until_ms is None else min(time_ms, until_ms)
             until_ms = shift.since_ms - 1
         return max(date_ms - self.shifts[0].by_ms, 1)
+
+
+def iso_date(date_ms: int) -> str:
+    """Format a date exactly and as one word, such as 2026-05-17T08:30:00.000Z."""
+    seconds, ms = divmod(date_ms, 1000)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
 
 
 def _rounded(shift_ms: int) -> int:
