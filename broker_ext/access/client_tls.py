@@ -12,6 +12,8 @@ import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
+from broker_ext.access.tls import check_key_matches
+
 
 def client_context(
     *,
@@ -59,7 +61,8 @@ def _load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str) ->
     try:
         # without a password OpenSSL would ask the terminal for one
         context.load_cert_chain(cert_file, key_file or None, password="")
-    except ssl.SSLError:
+    except ssl.SSLError as error:
+        check_key_matches(error, where)
         reason = "expected a certificate and its key, in PEM format and without a pass phrase"
         raise ValueError(f"{where}: {reason}") from None
     except OSError as error:

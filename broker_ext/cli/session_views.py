@@ -42,15 +42,21 @@ class ProblemNames(NamedTuple):
 
 
 PROBLEMS: Final = {
+    "tls_fails": ProblemNames("TLS fails", "TLS handshakes keep failing"),
+    "fleet_denied": ProblemNames("fleet denied", "the ACL denies many of the fleet's messages"),
+    "crashes": ProblemNames("crashes", "a process keeps crashing or being killed"),
     "follower_gap": ProblemNames("follower gap", "followers that could not resume"),
     "handler_gap": ProblemNames("handler gap", "handlers that may have missed messages"),
+    "handler_blocks": ProblemNames("handler blocks", "handlers that have blocked the event loop"),
+    "handler_loops": ProblemNames("handler loops", "handlers that feed themselves"),
     "handler_fails": ProblemNames("handler fails", "handlers or subscriptions that fail"),
     "handler_hangs": ProblemNames("handler hangs", "handlers whose call does not return"),
     "handler_waits": ProblemNames("handler waits", "handlers that wait for an outage to end"),
-    "handler_rejects": ProblemNames("handler rejects", "handlers that reject most messages"),
     "handler_lags": ProblemNames("handler lags", "handlers that are behind"),
     "not_opened": ProblemNames("not opened", "subscriptions with a backlog that no code reads"),
     "locked_out": ProblemNames("locked out", "locked out, logins refused"),
+    "handler_rejects": ProblemNames("handler rejects", "handlers that have rejected many messages"),
+    "topics_rejected": ProblemNames("topics rejected", "handlers that reject whole topics"),
     "takeovers": ProblemNames("takeovers", "repeated takeovers of a client id"),
     "hangs_up": ProblemNames("hangs up", "hanging up at the same message"),
     "no_acks": ProblemNames("no acks", "not acknowledging messages"),

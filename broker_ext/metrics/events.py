@@ -16,6 +16,7 @@ from collections import OrderedDict
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
+from broker_ext.metrics.fleet import CertificateWatch, DenialWatch
 from broker_ext.metrics.problems import ClientProblems
 from storage.system.clock import Clock
 
@@ -134,11 +135,14 @@ class Events:
     """The newest events of one broker.
 
     problems: Detects client problems, such as repeated takeovers, from the events.
+    certificates, denials: Detect the problems of a whole fleet.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.problems = ClientProblems(UNAUTHENTICATED_TEXT_MAX)
+        self.certificates = CertificateWatch(self.problems, clock)
+        self.denials = DenialWatch(self.problems, clock)
         self._kept: OrderedDict[int, Event] = OrderedDict()
         self._by_source: dict[str, list[int]] = {}
         """The numbers of the kept events, by source: a client id, or NUL and a kind."""

@@ -16,6 +16,9 @@ log = logging.getLogger("amqtt_durable.store")
 
 HANGING_S: Final = 10.0
 """A commit that runs for this long counts as hanging."""
+LOOKS: Final = 10
+"""The log waits for HANGING_S in this many steps. A blocked event loop or a suspended machine
+prolongs only one step, and so is not blamed on the disk."""
 
 
 class CommitDuration:
@@ -52,7 +55,7 @@ class CommitDuration:
     def note_began(self) -> None:
         """Note that a commit begins."""
         self._began_s = self._clock.monotonic()
-        self._timer = asyncio.get_running_loop().call_later(HANGING_S, self._log_hanging)
+        self._look(LOOKS)
 
     def note_ended(self) -> None:
         """Note that the running commit has succeeded."""
@@ -68,8 +71,11 @@ class CommitDuration:
             self._timer.cancel()
             self._timer = None
 
-    def _log_hanging(self) -> None:
-        if not self._is_failing():
+    def _look(self, looks_left: int) -> None:
+        if looks_left:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(HANGING_S / LOOKS, self._look, looks_left - 1)
+        elif not self._is_failing():
             self._is_logged = True
             log.error(
                 "a commit has not finished for %g s: nothing is acknowledged until it does; "

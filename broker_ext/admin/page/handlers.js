@@ -14,7 +14,7 @@ const STATES = {
   waiting: { text: "waiting for an outage to end", tone: "warning" },
   hung: { text: "hung in a call", tone: "warning" },
   paused: { text: "paused after many failures", tone: "warning" },
-  rejecting: { text: "rejecting most messages", tone: "loss" },
+  rejecting: { text: "has rejected many messages", tone: "loss" },
   behind: { text: "behind", tone: "warning" },
   retrying: { text: "working, with retries", tone: "here" },
   working: { text: "working", tone: "here" },

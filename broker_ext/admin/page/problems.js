@@ -10,14 +10,22 @@ const SHOWN = 6;
 /** label: The name of the problem in a table.
     one, many: The end of a sentence that begins with one client, or with several.
     all: A whole sentence instead, for a problem that names no client.
-    tone: The CSS class, if it is not "warning". */
+    tone: The CSS class, if it is not "warning".
+    isOutage: Messages do not get through now, so the headline comes before past losses.
+    isPast: The cause may have ended hours ago. */
 const PROBLEMS = {
+  tls_fails: { label: "TLS fails", all: "Clients cannot connect: TLS handshakes keep failing.", tone: "loss", isOutage: true },
+  fleet_denied: { label: "fleet denied", all: "The ACL denies many of the fleet's messages.", tone: "loss", isOutage: true },
+  crashes: { label: "crashes", all: "A process keeps crashing or being killed.", isOutage: true },
+  handler_blocks: { label: "handler blocks", one: "has blocked the event loop", many: "have blocked the event loop" },
+  handler_loops: { label: "handler loops", one: "feeds itself in a loop", many: "feed themselves in a loop" },
   follower_gap: { label: "follower gap", one: "could not resume from its position", many: "could not resume from their positions", tone: "loss" },
   handler_gap: { label: "handler gap", one: "may have missed messages", many: "may have missed messages", tone: "loss" },
   handler_fails: { label: "handler fails", one: "has failed to handle messages", many: "have failed to handle messages" },
-  handler_hangs: { label: "handler hangs", one: "hangs in a call", many: "hang in a call" },
-  handler_waits: { label: "handler waits", one: "waits for the end of an outage", many: "wait for the end of an outage" },
-  handler_rejects: { label: "handler rejects", one: "rejects most messages", many: "reject most messages" },
+  handler_hangs: { label: "handler hangs", one: "hangs in a call", many: "hang in a call", isOutage: true },
+  handler_waits: { label: "handler waits", one: "waits for the end of an outage", many: "wait for the end of an outage", isOutage: true },
+  handler_rejects: { label: "handler rejects", one: "has rejected many messages", many: "have rejected many messages", isPast: true },
+  topics_rejected: { label: "topics rejected", one: "rejects every message of some topics", many: "reject every message of some topics" },
   handler_lags: { label: "handler lags", one: "is far behind", many: "are far behind" },
   not_opened: { label: "not opened", one: "has a backlog that no code reads", many: "have backlogs that no code reads" },
   locked_out: { label: "locked out", one: "is locked out", many: "are locked out" },
@@ -44,12 +52,12 @@ export const ClientName = ({ id }) => id ? html`<${Name} text=${id} href="#sessi
 /** Return a sentence and its tone for each kind of problem, naming the most affected client. */
 export function headlines({ counts, problems }) {
   return Object.keys(counts).flatMap((kind) => {
-    const { one, many, all, tone = "warning" } = problemNames(kind);
+    const { one, many, all, tone = "warning", isOutage, isPast } = problemNames(kind);
     const worst = problems.find((problem) => problem.kind === kind);
     if (!worst) return [];
-    if (all) return [{ tone, text: all }];
+    if (all) return [{ tone, isOutage, text: all }];
     const others = counts[kind] - 1;
-    return [{ tone, text: html`<${ClientName} id=${worst.client_id} /> ${others > 0 ? `and ${plural(others, "other")} ${many}` : one}.` }];
+    return [{ tone, isOutage, isPast, text: html`<${ClientName} id=${worst.client_id} /> ${others > 0 ? `and ${plural(others, "other")} ${many}` : one}.` }];
   });
 }
 
@@ -72,7 +80,7 @@ export function Problems({ counts, problems, now }) {
         ${head}
         <tbody>${shown.map((one) => html`
           <tr key="${one.kind}/${one.client_id}">
-            <th scope="row"><${ClientName} id=${one.client_id} /></th>
+            <th scope="row">${problemNames(one.kind).all ? "The broker" : html`<${ClientName} id=${one.client_id} />`}</th>
             <td class="${problemNames(one.kind).tone ?? "warning"} short">${problemNames(one.kind).label}</td>
             <td class="short">${duration(now - one.last_ms)} ago</td>
             <td class="soft"><p class="brief"><${Sentence} text=${one.text} /></p></td>
