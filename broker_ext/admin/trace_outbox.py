@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 from broker_ext.admin import responses
 from broker_ext.admin.handlers import qos0_in_memory
 from broker_ext.broker import Broker
-from broker_ext.inline.message import POSTPONED
-from broker_ext.inline.retries import is_kept, queue_of
+from broker_ext.inline.delivery import POSTPONED
+from broker_ext.inline.kept import is_kept
+from broker_ext.inline.retries import queue_of
 from broker_ext.wire.home import INLINE
 from storage.api import SINK_PREFIX, Store
 from storage.api.outbox import SESSIONS, State

@@ -12,7 +12,7 @@ from collections import deque
 from typing import Final
 
 from broker_ext.inline.client import InlineClient
-from broker_ext.inline.message import InlineMessage
+from broker_ext.inline.delivery import InlineDelivery
 from broker_ext.metrics.counters import DropReason
 from storage.api.errors import StoreUnavailable
 
@@ -41,7 +41,7 @@ async def keep_qos0(client: InlineClient) -> None:
         client.sessions.failures.dropped_at_stop(client.client_id, len(messages), reason)
 
 
-async def _store(client: InlineClient, messages: deque[InlineMessage]) -> None:
+async def _store(client: InlineClient, messages: deque[InlineDelivery]) -> None:
     """Remove the messages from the deque as they are committed."""
     assert client.retries is not None, "a handler has a name"
     committer, due_ms = client.sessions.registry.committer, client.retries.keeping_ms()
