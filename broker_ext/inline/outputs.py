@@ -30,10 +30,10 @@ class Outlet(Protocol):
         """Return an output. Raises TypeError or ValueError. Any thread may call this method."""
         ...
 
-    async def prepare(self, outputs: list[list[Output]]) -> None:
+    async def prepare(self, outputs: list[Output]) -> None:
         """Wait until the store can take the outputs of a call. Await nothing before ``route``.
 
-        A shard publishes the outputs here, and empties the lists.
+        A shard publishes the outputs here, and not in ``route``.
         """
         ...
 

@@ -140,17 +140,15 @@ class LocalPublisher:
         self.check_retained(output[0])
         return output
 
-    async def prepare(self, outputs: list[list[Output]]) -> None:
+    async def prepare(self, outputs: list[Output]) -> None:
         """Wait until the store can take the answers of a call. Await nothing before ``route``.
 
-        A shard publishes the answers here, and empties the lists.
+        A shard publishes the answers here, and not in ``route``.
         """
         committer = self._committer
         if self._router.shared_log is not None:
-            for of_message in outputs:
-                while of_message:
-                    await self._publish_to_shards(of_message[0])
-                    del of_message[0]
+            for output in outputs:
+                await self._publish_to_shards(output)
             return
         while True:
             if not self._is_writing():
@@ -158,7 +156,7 @@ class LocalPublisher:
             elif committer.must_wait(owes_acks=True):
                 await self._next_capacity(owes_acks=True)
             elif committer.is_nearly_full and not committer.allow_answers(
-                one for of_message in outputs for one, _ in of_message if self._needs_space(one)
+                one for one, _ in outputs if self._needs_space(one)
             ):
                 await asyncio.sleep(LOOK_AGAIN_S)
             else:
@@ -180,6 +178,8 @@ class LocalPublisher:
 
     def route(self, outputs: list[Output]) -> None:
         """Add answers to the open batch. Nothing can refuse an answer any more."""
+        if self._router.shared_log is not None:
+            return
         for message, expiry_s in outputs:
             self._on_published(message.topic.decode(), message.payload)
             self._route(message, expiry_s)

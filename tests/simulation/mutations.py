@@ -82,9 +82,7 @@ async def _route_later(publish, publisher, output, *, wait):
 
 
 async def _store_answers_first(_, outlet, outputs):
-    for of_message in outputs:
-        outlet.route(of_message)
-        of_message.clear()
+    outlet.route(outputs)
     await outlet._committer.barrier()
 
 

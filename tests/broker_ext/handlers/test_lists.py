@@ -95,7 +95,7 @@ async def test_a_list_that_is_too_long_for_the_database_is_halved_in_the_end(bro
     await publish(broker, *range(20))
     await add(broker, table.store, batch=20, wait_on=ConnectionError)
     await idle(broker)
-    assert (table.sizes, table.rows) == ([20, 20, 20, 10, 10], list(range(20)))
+    assert (table.sizes, table.rows) == ([20, 20, 20, 1, 9, 10], list(range(20)))
 
 
 async def test_the_broker_gets_turns_while_a_list_is_halved(broker, table):

@@ -55,7 +55,7 @@ def group(*errors):
         (DECLARED, KeyError(), {"size": 2}, 0, Action.HALVE, 0),
         (DECLARED, TypeError(), {"size": 2}, 20, Action.HALVE, 0),
         (DECLARED, ConnectionError(), {"size": 2, "waits": 4}, 0, Action.WAIT, 0.8),
-        (DECLARED, ConnectionError(), {"size": 2, "waits": 5}, 0, Action.WAIT_AND_HALVE, 1),
+        (DECLARED, ConnectionError(), {"size": 2, "waits": 5}, 0, Action.PROBE, 0),
         (DECLARED, KeyError(), {"is_stopping": True}, 0, Action.KEEP, 0),
         (DECLARED, TypeError(), {"is_stopping": True}, 0, Action.KEEP, 0),
         (DECLARED, TypeError(), {"is_stopping": True, "is_settled": True}, 0, Action.LEAVE, 0),

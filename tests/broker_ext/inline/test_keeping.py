@@ -25,7 +25,7 @@ async def hang(_message):
 async def test_a_stop_does_not_wait_for_a_slow_store_beyond_its_limit(broker, monkeypatch, caplog):
     monkeypatch.setattr(keeping, "KEEPING_S", 0.01)
     monkeypatch.setattr(keeping, "STEP", 2)
-    await add(broker, hang)
+    await add(broker, hang, wait_on=OSError)
     await publish(broker, *range(5), qos=0)
     await broker.core.handlers.stop()
     await broker.settled()
@@ -53,7 +53,7 @@ async def test_stored_qos0_stays_ahead_of_live_qos0_across_a_stop(broker, stored
 
     await create(broker)
     await publish(broker, *range(stored), qos=0)
-    await add(broker, hang_at_the_third)
+    await add(broker, hang_at_the_third, wait_on=OSError)
     await until(lambda: len(readings.stored) == 3)
     await look(broker)
     await publish(broker, stored, stored + 1, qos=0)
@@ -65,7 +65,7 @@ async def test_stored_qos0_stays_ahead_of_live_qos0_across_a_stop(broker, stored
 
 
 async def test_a_nearly_full_disk_keeps_nothing_and_the_drops_are_counted(broker, caplog):
-    await add(broker, hang)
+    await add(broker, hang, wait_on=OSError)
     await publish(broker, *range(5), qos=0)
     metrics = broker.core.metrics
     broker.core.committer.is_nearly_full = True
@@ -82,10 +82,10 @@ async def test_a_second_stop_keeps_new_messages_behind_the_kept_message(broker):
         readings.calls.append(message)
         await hang(message)
 
-    await add(broker, hang)
+    await add(broker, hang, wait_on=OSError)
     await publish(broker, 0, qos=0)
     await broker.restart()
-    await add(broker, note_and_hang, concurrency=2)
+    await add(broker, note_and_hang, wait_on=OSError, concurrency=2)
     await until(lambda: readings.calls)
     await look(broker)
     await publish(broker, 1, qos=0)
@@ -98,7 +98,7 @@ async def test_a_second_stop_keeps_new_messages_behind_the_kept_message(broker):
 
 @pytest.mark.promise("P11")
 async def test_live_qos0_does_not_wait_for_kept_messages_that_cannot_be_claimed(broker):
-    await add(broker, hang)
+    await add(broker, hang, wait_on=OSError)
     await publish(broker, 0, qos=0)
     await broker.restart()
     readings, handlers = Readings(), broker.core.handlers
