@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import takewhile
 from operator import attrgetter
@@ -26,6 +26,7 @@ from broker_ext.routing.options import options_of
 from broker_ext.routing.retained import SEARCH_PAUSE_S, RetainedQueue, RetainedStore
 from broker_ext.routing.topics import LOOKS_MAX
 from storage.api import RETAINED, Entry, RetainedDue, Subscription
+from storage.topics.filters import matches
 
 
 class RetainedRecipient(Protocol):
@@ -51,6 +52,7 @@ class RetainedBacklog:
     gates: a transient session's placeholders, by filter. A placeholder stays in the send queue
         until the messages for its filter and for all earlier filters are claimed.
     includes_own: No Local does not apply to these messages. A bridge can ask for that.
+    covering: filters whose topics are not sent again for another filter. Only a handler has any.
     """
 
     __slots__ = (
@@ -63,6 +65,7 @@ class RetainedBacklog:
         "_store",
         "_window",
         "changed",
+        "covering",
         "gates",
         "includes_own",
     )
@@ -75,6 +78,7 @@ class RetainedBacklog:
         self.changed: dict[bytes, RetainedQueue] = {}
         self.gates: dict[bytes, RetainedPlaceholder] | None = None
         self.includes_own = False
+        self.covering: Collection[bytes] = ()
         self._is_searching = self._is_woken = False
         self._looks = 0
         """How many topics the searches for all filters have examined since the last pause."""
@@ -236,11 +240,17 @@ class RetainedBacklog:
                 return False
             if not has_quota():
                 return False
-            if self.includes_own or not (queue.options.no_local and message.origin == client_id):
+            is_own = queue.options.no_local and message.origin == client_id
+            is_covered = self.covering and self._is_covered(message.topic)
+            if not is_covered and (self.includes_own or not is_own):
                 self._claim(queue, message)
             queue.after = message.topic
             self.changed[queue.filter] = queue
         return True
+
+    def _is_covered(self, topic: bytes) -> bool:
+        """Return whether a filter whose retained messages are all claimed matches a topic."""
+        return any(name not in self._queues and matches(name, topic) for name in self.covering)
 
     def _resume_search(self) -> None:
         self._is_searching, self._looks = False, 0
