@@ -13,6 +13,7 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `bridged` is for 0.4.0 alone: it leaves a gateway with retained changes that have not crossed.
 `handled` is for 0.7.0 alone: it runs handled.py on two new stores.
 `crashed` is for 0.8.0 alone: it does the same with crashed.py.
+`deployed` is for 0.9.0 alone: it does the same with deployed.py.
 
 Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
 format 14 from fc2c9a22, format 15 from 9a024b9a, format 16 from 80af9657, and format 17 from
@@ -152,6 +153,7 @@ if __name__ == "__main__":
             "dropped": partial(record_new_stores, "dropped"),
             "handled": partial(record_new_stores, "handled"),
             "crashed": partial(record_new_stores, "crashed"),
+            "deployed": partial(record_new_stores, "deployed"),
             "commands": record_commands,
             "notices": record_notices,
             "bridged": record_bridged,
