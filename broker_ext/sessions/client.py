@@ -20,6 +20,7 @@ from broker_ext.routing.router import Router
 from broker_ext.sessions.fingerprints import Fingerprints
 from broker_ext.sessions.peer import FENCED, CloseReason, ConnectRequest, reset_by
 from storage.api import is_client
+from storage.api.epochs import MessageIds
 from storage.api.errors import ResumeHistoryUnavailable
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class BrokerParts(NamedTuple):
     groups: Groups
     settings: Settings
     history: History
+    ids: MessageIds
     losses: Losses
     outcomes: DeliveryOutcomes
     problems: ClientProblems

@@ -153,7 +153,6 @@ _FREEING: Final = (
     outbox.ExpireWaiting,
     outbox.Purge,
     outbox.Trim,
-    api.TakeOver,
     api.SaveTimeline,
 )
 """Operations that free space. A batch with only these operations may use the reserved disk
@@ -225,7 +224,9 @@ def _outcomes(txn: WriteTxn, writer: WriterState, batch: Batch) -> list[Outcome]
 
 
 def frees(batch: Batch) -> bool:
-    """Return whether a batch only frees space."""
+    """Return whether a batch only frees space, or opens the store, which can then free space."""
+    if batch.ops and type(batch.ops[-1]) is api.TakeOver:
+        return True
     return not batch.entries and all(isinstance(op, _FREEING) for op in batch.ops)
 
 

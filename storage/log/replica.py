@@ -33,6 +33,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from storage.api import CREATED, Batch, Opened, Outcome, SaveTimeline, TakeOver
+from storage.api.epochs import begin_epoch
 from storage.api.errors import (
     LeadershipLost,
     StoreError,
@@ -384,9 +385,10 @@ class ReplicatedStore:
             minted,
             self.node.encode(),
         )
+        epoch = begin_epoch(state, await self.disk.state_keys(), op.boot)
         done: asyncio.Future[list[Outcome] | BaseException] = self._loop.create_future()
         self.disk.submit(
-            Batch([], [op, SaveTimeline(timeline)]),
+            Batch([], [*epoch, SaveTimeline(timeline), op]),
             partial(_settle, done),
             partial(self._log_behind, self.follower.at, upgrades=self.follower.upgrades),
         )
@@ -394,7 +396,7 @@ class ReplicatedStore:
         if isinstance(result, BaseException):
             raise result
         self.owns, self.follower.store, self._trouble = self._logged, store_of(op), ""
-        opened = replace(cast("Opened", result[0]), timeline=timeline)
+        opened = replace(cast("Opened", result[-1]), timeline=timeline)
         self._clock.go_on_from(timeline.time_at(int(self._clock.monotonic() * 1000)))
         return opened
 

@@ -27,6 +27,7 @@ from broker_ext.wire import (
     SubscribeFilter,
 )
 from broker_ext.wire.properties import Property
+from storage.api.expired_notices import EXPIRED_NOTICES
 from tests.broker_ext.shards.stores import command
 from tests.storage.harness import BACKENDS, scratch
 from tests.support.mqtt import running
@@ -230,7 +231,6 @@ async def test_only_the_newest_expired_notices_are_stored_until_their_clients_re
 ):
     monkeypatch.setattr("broker_ext.history.missing_sessions.EXPIRED_NOTICES_MAX", 2)
     await broker.restart()
-    others = broker.core.opened.states
     names = [b"z", b"y", b"x", b"w" * 1000]
     for name in names:
         await broker.offline_session(name, b"cmd")
@@ -240,7 +240,7 @@ async def test_only_the_newest_expired_notices_are_stored_until_their_clients_re
     notices = [notice((await broker.connect(name, version=5)).connack) for name in names]
     assert notices == [None, None, b"410 expired", b"410 expired"]
     await broker.restart()
-    assert broker.core.opened.states == others
+    assert EXPIRED_NOTICES.among(broker.core.opened.states) == []
 
 
 async def test_a_session_that_expires_with_an_unread_reset_leaves_a_notice(broker):

@@ -32,6 +32,7 @@ from broker_ext.shards.log.states import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
 from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
+from storage.api.epochs import EPOCHS
 from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.generations import is_later_generation
 from storage.api.outbox import SESSIONS
@@ -249,6 +250,7 @@ class ShardBuilder:
             SESSION_DB_IMPORTED,
             EXPIRED_NOTICES,
             RESTORED_THROUGH,
+            EPOCHS,
             FINGERPRINT_KEY,
             REMEMBERED_OPTIONS,
         )

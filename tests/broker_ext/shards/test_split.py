@@ -21,6 +21,7 @@ from broker_ext.shards.messages.outgoing import OUTGOING
 from broker_ext.wire import Properties, Property, Publish
 from broker_ext.wire.home import home_of
 from storage.api import GROUP, Position, Prune
+from storage.api.epochs import EPOCHS, MessageIds
 from storage.api.errors import StoreUnusable
 from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.expiry import APPLIED_EXPIRY
@@ -354,6 +355,18 @@ async def test_a_shard_that_has_got_no_queue_of_the_outbox_trims_its_dead_letter
         assert await broker.core.committer.apply(Trim(0, 0, 0, 0, limit=1)) == ((), False)
 
 
+async def test_stored_messages_keep_their_ids_and_new_messages_get_different_ids(old, new):
+    await write_fleet(old)
+    await split(old, 2, new)
+    last, following = set(), set()
+    for directory in (old, new / "shard-0", new / "shard-1"):
+        async with opened(directory) as (_, found):
+            ids = MessageIds(found.log, found.states)
+            last.add(ids.of_offset(found.log.head))
+            following.add(ids.of_offset(found.log.head + 1))
+    assert (len(last), len(following)) == (1, 3)
+
+
 async def test_every_shard_gets_the_expired_notices_and_the_restored_offset(old, new):
     await write_fleet(old)
     key = EXPIRED_NOTICES.prefix + bytes(24)
@@ -384,10 +397,10 @@ async def test_new_shards_drop_the_old_log_position_and_keep_unsent_events_once(
     await two_shards(old, 7, 7)
     await command("check", "--data", old)
     await split(old, 4, new)
-    rows, unrelated = [], {MISSING.prefix, APPLIED_EXPIRY.prefix}
+    rows, unrelated = [], (MISSING.prefix, APPLIED_EXPIRY.prefix, EPOCHS.prefix)
     for index in range(4):
         async with opened(new / f"shard-{index}") as (_, found):
-            rows.append(tuple(key for key in found.states if key not in unrelated))
+            rows.append(tuple(key for key in found.states if not key.startswith(unrelated)))
     assert rows == [(OUTGOING.prefix + b"1",)] * 2 + [()] * 2
 
 

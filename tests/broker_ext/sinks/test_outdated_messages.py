@@ -148,5 +148,5 @@ async def test_a_retry_and_a_reissue_keep_their_webhook_id_in_a_new_generation(b
         await publish(broker, b"new")
         first, retry, reissue, new = [one.event_id for one in await receiver.count(4)]
         assert first == retry == reissue
-        assert new.startswith(broker.core.opened.log.generation)
-        assert not first.startswith(broker.core.opened.log.generation)
+        assert new.startswith(broker.core.ids.epoch)
+        assert not first.startswith(broker.core.ids.epoch)

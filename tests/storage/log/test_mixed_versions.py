@@ -30,6 +30,7 @@ from storage.api import (
     Unsubscribe,
     Will,
 )
+from storage.api.epochs import EPOCHS
 from storage.api.reports import DROPPED_INCARNATION, REPORTING, UNREPORTED, backlog_name
 from storage.log.records import NUMBERED, digest, pack
 from storage.rows import meta
@@ -71,7 +72,8 @@ async def test_sessions_have_the_ids_of_the_owner_and_nothing_is_reported_twice(
     assert (new.consumer.id, new.subscriptions, new.inbound) == (70, commands, {5})
     assert not (await store.snapshot(b"idle")).inbound
     assert [one.client_id for one in await store.consumers()] == [REPORTING, b"idle", b"new"]
-    assert (opened.wills, opened.states) == ((), (b"\x002", UNREPORTED.prefix))
+    states = tuple(key for key in opened.states if not EPOCHS.has(key))
+    assert (opened.wills, states) == ((), (b"\x002", UNREPORTED.prefix))
     assert await store.state(b"\x002") == b"\1"
     assert await store.check() == []
     await second.stop()
