@@ -78,6 +78,11 @@ class ReasonString(NamedTuple):
 
 NO_REASON_STRING: Final = ReasonString()
 
+TEMPORARY_REFUSALS: Final = frozenset(
+    {Reason.SERVER_UNAVAILABLE, Reason.SERVER_BUSY, Reason.CONNECTION_RATE_EXCEEDED}
+)
+"""The CONNACK reason codes to which the option ``on_unavailable`` applies."""
+
 _RETURN_CODES: Final = {
     Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,
     Reason.CLIENT_IDENTIFIER_NOT_VALID: 2,

@@ -21,6 +21,7 @@ def findings(evidence, outcomes):
     for links in evidence.links.values():
         for link in links:
             yield from _refused_will(evidence, link)
+            yield from _refused_instead_of_closed(evidence, link)
     for message in evidence.messages.values():
         if message.reason == Reason.QUOTA_EXCEEDED:
             yield from _refused_message(evidence, message)
@@ -76,6 +77,16 @@ def _held(evidence, outcomes, request):
         and not outcomes.causes(one.client, one.granted, at)
         and not evidence.time.restores_in(one.asked, at)
     }  # fmt: skip
+
+
+def _refused_instead_of_closed(evidence, link):
+    """Check that no CONNACK refuses a client for the moment under ``on_unavailable: close``."""
+    if not link.is_refused or set(evidence.time.values("on_unavailable")) != {"close"}:
+        return
+    answer = next(one for one in link.packets if type(one.packet) is Connack)
+    if answer.packet.reason in (3, 0x88, 0x89, 0x9F):
+        text = f"{link} gets CONNACK {answer.packet.reason:#x} in spite of on_unavailable: close"
+        yield Finding("needless-refusal", text, answer.at, link.client)
 
 
 def _refused_will(evidence, link):
