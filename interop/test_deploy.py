@@ -223,8 +223,21 @@ def test_each_alert_fires_on_unhealthy_series_and_not_on_healthy_series(tmp_path
     check_alerts(tmp_path, [(healthy, []), (unhealthy, alerts)])
 
 
+def test_the_problems_of_a_whole_fleet_raise_alerts(tmp_path: Path) -> None:
+    cases = [
+        ("tls_fails", "0x75 1 1 0 1 1", ["FleetIsShutOut"]),
+        ("tls_fails", "0x79 1", []),
+        ("fleet_denied", "0x75 1x5", ["FleetIsShutOut"]),
+        ("acl_drops", "1x80", []),
+        ("crashes", "0x77 1 stale", ["ProcessKeepsCrashing"]),
+    ]
+    series = 'amqtt_durable_client_problems{kind="%s"}'
+    check_alerts(tmp_path, [({series % kind: values}, due) for kind, values, due in cases])
+
+
 def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path: Path) -> None:
     busy, quiet = {"handler_handled_total": "0+600x80"}, {"handler_handled_total": "0x80"}
+    old_burst = {'handler_state{state="rejecting"}': "0x9 1x70"}
     cases = [
         # one faulty sensor of a hundred
         (busy | {"handler_dead_total": "0+6x80", "handler_retrying_messages": "0+6x80"}, []),
@@ -236,7 +249,18 @@ def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path
         ({"handler_lag_seconds": "0+5x80"}, ["HandlerLags"]),
         (quiet | {"handler_dead_total": "0x70 500x10"}, ["HandlerDeadLetters"]),
         (busy | {"handler_dead_total": "0+200x80"}, ["HandlerDeadLetters"]),
-        ({'handler_state{state="rejecting"}': "1x80"}, ["HandlerDeadLetters"]),
+        # twenty bad payloads in a row: just now, an hour ago, and beside a large fleet's trickle
+        ({'handler_state{state="rejecting"}': "0x70 1x10"}, ["HandlerDeadLetters"]),
+        (busy | old_burst | {"handler_dead_total": "0x9 20x70"}, []),
+        (old_burst | {"handler_handled_total": "0+9000x80", "handler_dead_total": "0+90x80"}, []),
+        # a bad release that was rolled back, before and after the reissue
+        (busy | old_burst | {"handler_dead_total": "0x9 600 1200 0x68"}, ["HandlerDeadLetters"]),
+        (busy | {"handler_dead_total": "0x9 600 1200 0x68"}, []),
+        ({'client_problems{kind="topics_rejected"}': "1x80"}, []),
+        ({'client_problems{kind="handler_loops"}': "0x78 1x2"}, []),
+        ({'client_problems{kind="handler_loops"}': "0x70 1x10"}, ["HandlerLoops"]),
+        ({'client_problems{kind="handler_blocks"}': "0x64 1x15"}, []),
+        ({'client_problems{kind="handler_blocks"}': "0x50 1x30"}, ["HandlerBlocks"]),
         (busy | {"handler_retrying_messages": "0+200x80"}, ["HandlerRetriesGrow"]),
         (
             {
