@@ -45,9 +45,11 @@ from broker_ext.sinks.dispatcher import Outgoing
 from broker_ext.sinks.policy import SendResult
 from broker_ext.wire import MalformedPacket, Property, read_forwarded
 from storage.api import RETAINED, Entry
-from storage.api.outbox import SAID_BYTES_MAX, Failure
+from storage.api.outbox import Failure
 from storage.system.clock import Clock
 
+QUOTED_BYTES_MAX: Final = 200
+"""How much of a failed response's body is stored with the message."""
 SECRET_BYTES_MIN: Final = 16
 """A shorter secret can be guessed from one signed message."""
 ANSWER_BYTES_MAX: Final = 64 << 10
@@ -321,7 +323,7 @@ async def _first_line(answer: aiohttp.ClientResponse) -> bytes:
     try:
         async for chunk in answer.content.iter_chunked(16 << 10):
             read += len(chunk)
-            begin += chunk[: SAID_BYTES_MAX - len(begin)]
+            begin += chunk[: QUOTED_BYTES_MAX - len(begin)]
             if read > ANSWER_BYTES_MAX:
                 answer.close()
                 break

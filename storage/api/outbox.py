@@ -40,7 +40,7 @@ QUEUE_BYTES_MAX: Final = 255
 SESSIONS: Final = b"$sessions"
 """The queue of messages that sessions could not deliver. Message.destination is the client id."""
 
-SAID_BYTES_MAX: Final = 200
+SAID_BYTES_MAX: Final = 1000
 """How much of a receiver's answer a message keeps."""
 
 RETRY_DELAYS_MS: Final = (5_000, 30_000, 120_000, 600_000, 1_800_000)

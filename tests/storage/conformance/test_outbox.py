@@ -582,11 +582,11 @@ async def test_a_dead_letter_keeps_the_response_of_its_receiver(outbox: Outbox) 
         assert one.id == message_id
         is_last = message_id == ids[-1]
         failure = Failure.NONE if is_last else Failure.REJECTED
-        words = said * 10 if message_id == ids[1] else said
+        words = said * 40 if message_id == ids[1] else said
         await outbox.settle(one, failure, said=words)
     await outbox.db.reopen()
     letters = await outbox.db.store.outbox.dead_letters(HOOK)
-    assert [one.said for one in letters] == [said, (said * 10)[:SAID_BYTES_MAX]]
+    assert [one.said for one in letters] == [said, (said * 40)[:SAID_BYTES_MAX]]
     assert [one.message for one in letters] == [message()] * 2
     assert (await outbox.show(ids[-1])).said == b""
     fresh = await outbox.db.do(Reissue(ids[0], NOW_MS, b"ann"))
