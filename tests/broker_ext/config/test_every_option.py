@@ -83,7 +83,7 @@ CLASSES = {
             subscription_identifiers queue_qos0 checkpoint_interval retain_for max_downtime
             max_held_messages max_held_bytes on_history_pruned on_generation_change denial_grace
             max_delivery_attempts shared_order publish_wills_after_crash will_recovery_delay events
-            keep_done keep_dead max_dead_letters max_dead_bytes expand_env""",
+            keep_done keep_dead max_dead_letters max_dead_bytes log_exceptions expand_env""",
         takes_zero="""commit_interval max_qos max_retained_messages max_retained_bytes
             max_delayed_wills max_delayed_will_bytes max_failed_logins topic_alias_maximum
             max_keep_alive retain_for max_downtime max_bytes denial_grace max_delivery_attempts
