@@ -16,7 +16,7 @@ from broker_ext.inline.delivery import POSTPONED
 from broker_ext.inline.kept import is_kept
 from broker_ext.inline.retries import queue_of
 from broker_ext.wire.home import INLINE
-from storage.api import SINK_PREFIX, Store
+from storage.api import SINK_PREFIX, Entry, Store
 from storage.api.outbox import SESSIONS, State
 
 PAGE: Final = 500
@@ -86,3 +86,14 @@ async def handler_outcome(
             why = f"dead letter {copy.reissue_of} was reissued, and {why}"
         return TracedOutcome(outcome, f"{why}: see `outbox show {copy.id}`", copy.id)
     return of_session
+
+
+def with_replay(
+    broker: Broker, client_id: bytes, entry: Entry | None, first: TracedOutcome
+) -> TracedOutcome:
+    """Mention a handler's latest replay. The outcome stays, because a replay keeps no results."""
+    runner = broker.handlers.runners.get(client_id)
+    replay = None if runner is None else runner.client.replay
+    if entry is None or replay is None or not replay.has_passed(entry):
+        return first
+    return first._replace(why=f"{first.why}; a replay has passed the message to the handler")

@@ -104,7 +104,8 @@ def queue_line(queue: dict[str, Any]) -> str:
 def sink_state(queue: dict[str, Any]) -> str:
     """Describe whether a sink or handler works. Returns "-" if neither runs for the queue."""
     if "handler" in queue:
-        return str(queue["handler"]["state"])
+        state, percent = str(queue["handler"]["state"]), queue["handler"].get("replay_percent")
+        return state if percent is None else f"{state}, replay at {percent}%"
     if queue["trouble"]:
         return f"failing for {ago(queue['trouble_since_ms'])}, {readable(queue['trouble'])}"
     return "ok" if queue["destination"] else "-"

@@ -38,7 +38,8 @@ class DeliverySource(Protocol):
     def settle(self, delivery: InlineDelivery, failure: Failure, said: bytes) -> bool:
         """Store why the program has failed, with the text of the exception, or store SUCCESS.
 
-        Returns False if the result comes too late, so that the message may be delivered again.
+        Returns whether the message's answers may be published. They may not if the result comes too
+        late, so that the message may be delivered again, or if a replay discards answers.
         """
         ...
 
@@ -52,6 +53,7 @@ class InlineDelivery:
     ordinal: as in ``RetryEnvelope``.
     packet_id: the packet id in the session, or 0.
     claimed: the message of the outbox, if the delivery comes from there.
+    is_replayed: the delivery comes from a replay.
     result: how the delivery was settled, or None.
     postponed_ms: the time that ``postpone`` was given, or 0.
     """
@@ -65,6 +67,7 @@ class InlineDelivery:
     ordinal: int
     packet_id: int = 0
     claimed: Message | None = None
+    is_replayed: bool = False
     result: Failure | None = None
     postponed_ms: int = 0
 

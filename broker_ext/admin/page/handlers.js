@@ -29,7 +29,8 @@ const retrying = ({ waiting, claimed }) => waiting + claimed;
 function State({ handler }) {
   if (!handler) return html`<td class="soft">no running handler</td>`;
   const { text, tone } = STATES[handler.state] ?? { text: handler.state, tone: "warning" };
-  return html`<td class=${tone}>${text}${handler.behind_s >= LAG_SHOWN_S && `, lag ${duration(handler.behind_s * 1000)}`}</td>`;
+  const replay = "replay_percent" in handler && `, replay at ${handler.replay_percent}%`;
+  return html`<td class=${tone}>${text}${replay}${handler.behind_s >= LAG_SHOWN_S && `, lag ${duration(handler.behind_s * 1000)}`}</td>`;
 }
 
 export function Handlers({ queues, at_ms, now }) {

@@ -459,7 +459,7 @@ async def test_the_openapi_document_has_every_operation_with_its_arguments(
 def test_only_the_listed_operations_are_read_only() -> None:
     """A new operation must either be declared with ``writes``, or be added to this list."""
     assert {name for name, one in OPERATIONS.items() if not one.writes} == {
-        *("rekey_progress", "users", "about", "message_show", "retained_show"),
+        *("rekey_progress", "replay_progress", "users", "about", "message_show", "retained_show"),
         *("sessions", "session", "trace", "events", "groups", "figures", "retained"),
         *("history", "hour", "cluster", "losses", "problems", "session_counts", "bridges"),
         *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "shards"),

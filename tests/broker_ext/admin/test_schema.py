@@ -3,6 +3,8 @@
 ``controlled`` serves the control socket, through which commands reach the admin API.
 """
 
+import asyncio
+
 import jsonschema
 import pytest
 
@@ -12,6 +14,7 @@ from tests.broker_ext.admin.control_socket import controlled, post
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import ARGUMENTS, admin_listener_of
 from tests.broker_ext.admin.steps import dead_letter
+from tests.broker_ext.inline.programs import add, idle
 
 
 @pytest.mark.thorough
@@ -24,7 +27,15 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
     for topic in (b"x", b"y"):
         await dead_letter(broker, topic)
     await broker.connect(b"forgetful", version=5, expiry=0)
-    broker.core.cluster = FakeCluster()
+    is_finished, cluster = asyncio.Event(), FakeCluster()
+
+    async def hold_up_replay(message):
+        if message.replayed:
+            await is_finished.wait()
+
+    await add(broker, hold_up_replay)
+    await publisher.deliver(b"s/1", b"1")
+    await idle(broker)
     broker.core.shard = FakeShard(0, states_of("up", "down"))
     async with admin_listener_of(broker, tmp_path) as operator:
         _, document = await operator.ask("GET", "/openapi.json")
@@ -38,6 +49,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
 
         for name in [name for name in OPERATIONS if name != "rekey"]:  # it needs keys
             operation = document["paths"][f"/api/{name}"]["post"]
+            broker.core.cluster = None if name.startswith("replay") else cluster
             given = ARGUMENTS.get(name, {})
             validate(given, operation["requestBody"])
             status, answer = await operator.call(name, token=operator.token, **given)
@@ -47,6 +59,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
             status, answer = await operator.call(name, token=operator.token, misspelt=1)
             assert status == 400
             validate(answer, operation["responses"]["default"])
+    is_finished.set()
 
 
 @pytest.mark.unix_socket

@@ -133,7 +133,7 @@ COMMANDS = [
 ]
 HARMLESS_COMMANDS = {
     *("demo", "docs", "reload", "top", "health", "problems", "events", "history", "figures"),
-    *("sessions", "session", "groups", "trace"),
+    *("sessions", "session", "groups", "trace", "replay"),
     *("outbox backlog", "outbox dead-letters", "outbox show", "outbox audit"),
 }
 
@@ -185,6 +185,7 @@ HARMLESS_ROUTES = {
     *("sessions", "placed_sessions", "session", "session_counts", "problems", "users", "about"),
     *("reload", "events", "figures", "history", "hour", "groups", "losses", "trace", "bridges"),
     *("message_show", "retained", "retained_show", "rekey_progress"),
+    *("replay", "replay_progress", "replay_cancel"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit"),
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up"),
 }

@@ -324,10 +324,13 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
             operation, given = document["paths"][f"/api/{name}"]["post"], arguments.get(name, {})
             response = await session.post(f"/api/{name}", json=given)
             needs_all = name in {"outbox_purge", "rekey", "rekey_progress", "reload"}
-            assert (response.status == 200) != needs_all, (name, await response.text())
+            is_replay = name.startswith("replay")
+            assert is_replay == ("needs a single broker" in await response.text())
+            is_refused = needs_all or is_replay
+            assert (response.status == 200) != is_refused, (name, await response.text())
             for value, described in (
                 (given, operation["requestBody"]),
-                (await response.json(), operation["responses"]["default" if needs_all else "200"]),
+                (await response.json(), operation["responses"]["default" if is_refused else "200"]),
             ):
                 schema = described["content"]["application/json"]["schema"]
                 jsonschema.validate(value, {**schema, "components": components})
