@@ -98,6 +98,41 @@ async def test_a_list_that_is_too_long_for_the_database_is_halved_in_the_end(bro
     assert (table.sizes, table.rows) == ([20, 20, 20, 1, 9, 10], list(range(20)))
 
 
+async def test_lists_stay_long_beside_a_rate_limit_and_after_an_outage(broker, table):
+    async def store(messages):
+        calls = len(table.sizes)
+        table.size_max = 100 if calls >= 20 and calls % 3 == 2 else 0
+        await table.store(messages)
+
+    await publish(broker, *range(400))
+    await add(broker, store, batch=100, wait_on=ConnectionError)
+    await idle(broker)
+    assert (table.rows, set(table.sizes[20:])) == (list(range(400)), {100})
+
+
+async def test_a_long_list_that_also_spoils_its_probe_is_halved_in_the_end(
+    broker, table, monkeypatch
+):
+    """The connection works again only after one of the runner's delays."""
+    sleep = asyncio.sleep
+
+    async def reconnect(delay_s):
+        if delay_s == policy.WAIT_S_MAX:
+            table.size_max = 10
+        await sleep(delay_s)
+
+    async def store(messages):
+        if len(messages) > 10:
+            table.size_max = 0
+        await table.store(messages)
+
+    await publish(broker, *range(20))
+    monkeypatch.setattr(asyncio, "sleep", reconnect)
+    await add(broker, store, batch=20, wait_on=ConnectionError)
+    await idle(broker)
+    assert (table.sizes.count(1), table.rows) == (4, list(range(20)))
+
+
 async def test_the_broker_gets_turns_while_a_list_is_halved(broker, table):
     calls_at_turn = []
 
