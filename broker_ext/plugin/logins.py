@@ -44,7 +44,7 @@ from broker_ext.plugin.authenticators import (
     misleads_ldap,
     overrides_certificate_plugin,
 )
-from broker_ext.plugin.login_function import FunctionLogin
+from broker_ext.plugin.login_function import ProgramLogin
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.requires import check
 from broker_ext.plugin.views import SessionView
@@ -113,7 +113,7 @@ class Logins:
         self._queues = [_queue_for(one) for one in mechanisms.authenticators]
         self._host_queue = LoginQueue()
         self._function = next(
-            (one for one in mechanisms.authenticators if isinstance(one, FunctionLogin)), None
+            (one for one in mechanisms.authenticators if isinstance(one, ProgramLogin)), None
         )
         anonymous_plugins: list[Any] = list(filter(is_anonymous_plugin, mechanisms.authenticators))
         for plugin in anonymous_plugins:
@@ -491,8 +491,8 @@ class _CheckedExchange:
 
 def _queue_for(authenticator: Authenticator) -> LoginQueue | None:
     """Return a queue for a check that may be slow. A password file has a queue of its own."""
-    if isinstance(authenticator, FunctionLogin):
-        return LoginQueue(authenticator.calls_max)
+    if isinstance(authenticator, ProgramLogin):
+        return authenticator.queue
     is_file = isinstance(authenticator, Users) or decides_as(authenticator, PASSWORD_FILE_PLUGIN)
     return None if is_file or is_anonymous_plugin(authenticator) else LoginQueue()
 
@@ -507,7 +507,7 @@ def _ask(
 
 
 def _name_of(verifier: Authenticator) -> str:
-    if isinstance(verifier, FunctionLogin):
+    if isinstance(verifier, ProgramLogin):
         return "the login function"
     if isinstance(verifier, Users):
         return f"the password file {verifier.file.path}"

@@ -60,8 +60,7 @@ def kick_client(broker: Broker, client_id: str) -> bool:
 
     Raises TypeError, and RuntimeError on a shard.
     """
-    if not isinstance(client_id, str):
-        raise TypeError(f"the client id must be a str, not {type(client_id).__name__}")
+    check_text_argument("the client id", client_id)
     _check_not_shard(broker)
 
     def disconnect() -> bool:
@@ -81,6 +80,12 @@ def kick_client(broker: Broker, client_id: str) -> bool:
     return asyncio.run_coroutine_threadsafe(disconnect_in_loop(), loop).result()
 
 
+def check_text_argument(name: str, value: object) -> None:
+    """Raise TypeError unless an argument is a str."""
+    if not isinstance(value, str):
+        raise TypeError(f"{name} must be a str, not {type(value).__name__}")
+
+
 def _check_not_shard(broker: Broker) -> None:
     if broker.shard is not None:
         raise RuntimeError("a shard knows only its own clients: ask the admin API for all sessions")
@@ -91,8 +96,7 @@ def retained_payloads(broker: Broker, topic_filter: str) -> dict[str, bytes]:
 
     Raises TypeError or ValueError for an invalid filter.
     """
-    if not isinstance(topic_filter, str):
-        raise TypeError(f"the topic filter must be a str, not {type(topic_filter).__name__}")
+    check_text_argument("the topic filter", topic_filter)
     wanted = topic_filter.encode()
     if not valid_filter(wanted) or is_shared(wanted):
         raise ValueError(f"{topic_filter!r} is not a valid topic filter for retained messages")
