@@ -18,6 +18,7 @@ from itertools import count, islice
 from typing import Final
 
 from broker_ext.history.missing_sessions import MissingSessions
+from broker_ext.history.program_gaps import ProgramGap, ProgramGaps
 from broker_ext.history.resume import Finding
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.metrics.events import Events, text_of
@@ -59,6 +60,7 @@ class Losses:
         self._metrics = metrics
         self._committer: Committer
         self.missing_sessions: MissingSessions
+        self.program_gaps: ProgramGaps
         self.events = events
         self._numbers = count()
         self._by_number: dict[int, LostBacklog] = {}
@@ -71,14 +73,19 @@ class Losses:
         self.on_recorded: Callable[[LostBacklog, bool], None] = lambda *_: None
         """Called with the arguments of ``record``, while the batch of that loss is open."""
 
-    async def load(self, committer: Committer, generation: str, states: Iterable[bytes]) -> None:
+    async def load(
+        self, committer: Committer, generation: str, states: Iterable[bytes], *, can_replay: bool
+    ) -> None:
         """Read the stored losses. Raises StoreError.
 
         states: the keys of all stored states.
+        can_replay: see ``ProgramGaps``.
         """
         self._committer = committer
         self.missing_sessions = MissingSessions(committer, generation)
         await self.missing_sessions.load(states)
+        self.program_gaps = ProgramGaps(committer, self.events.problems, can_replay=can_replay)
+        await self.program_gaps.load()
         for lost in await committer.store.losses():
             self._remember(lost)
 
@@ -141,8 +148,7 @@ class Losses:
         lost = LostBacklog(*about, position, lost_through).with_taken(
             consumer.cursor, unacknowledged, snapshot.subscriptions
         )
-        self._remember(lost)
-        self._committer.submit(RecordLoss(lost))
+        self._store(lost)
 
     def _newest(self) -> Iterator[tuple[int, LostBacklog]]:
         """Yield the recent losses that a new loss may extend, with their numbers, newest first."""
@@ -155,7 +161,7 @@ class Losses:
         self.gap(client_id, error.position, error.floor, reason)
 
     def capped(self, lost: LostBacklog) -> None:
-        """Record that a limit has made a group or sink skip its oldest messages."""
+        """Record that a limit has made a consumer skip its oldest messages."""
         self._metrics.gaps += 1
         self._metrics.drop(DropReason.RETENTION, lost.messages)
         filters = [topic_filter for topic_filter, _ in lost.filters]
@@ -165,6 +171,19 @@ class Losses:
         self.events.add("capped", why=why)
         self.events.add("skipped", lost.client_id, why=f"{lost.messages} messages are dropped")
         self.record(lost)
+
+    def dead_letters_lost(self, gap: ProgramGap) -> bool:
+        """Record that a program's dead letters exceed a limit. Returns whether to tell the program.
+
+        The messages have had their receipts, and are counted as dropped already. The recorded loss
+        has no offsets, because the messages between the dead letters were handled.
+        """
+        if not self.program_gaps.add(gap):
+            return False
+        self.events.add("skipped", gap.client_id, why=f"its dead letters exceed {gap.option}")
+        now_ms = self._committer.clock.now_ms()
+        self._store(LostBacklog(gap.client_id, now_ms, "skipped", 410, gap.option, 0, 0))
+        return True
 
     def grace_ended(
         self, client_id: bytes, denied: Sequence[Subscription], through: int, messages: int
@@ -198,9 +217,12 @@ class Losses:
 
         is_remote: the remote broker of a bridge has lost the bridge's session.
         """
+        self._store(lost)
+        self.on_recorded(lost, is_remote)
+
+    def _store(self, lost: LostBacklog) -> None:
         self._remember(lost)
         self._committer.submit(RecordLoss(lost))
-        self.on_recorded(lost, is_remote)
 
     def _remember(self, lost: LostBacklog) -> None:
         """Add a loss to ``recent``.

@@ -1,0 +1,88 @@
+"""Reports a loss when a limit deletes the dead letters of a bad release.
+
+Most deleted dead letters are no loss: a fleet sends a trickle of bad payloads, and a program may
+filter with ``reject``. A dead letter is lost only if the name's stored filters match its topic, no
+replay has repaired it, and one of these applies:
+
+- It is part of a burst of dead letters with exceptions (``handlers.dead_letters``).
+- The function has never seen the message, because a filter had been replaced.
+
+As for every loss, QoS 0 messages do not count. The handler need not be running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from broker_ext.handlers.dead_letters import BURST_LETTERS, has_exception, is_burst
+from broker_ext.history.program_gaps import ProgramGap
+from broker_ext.history.program_notices import gap_notice, notify_program
+from broker_ext.inline.envelope import RetryEnvelope
+from broker_ext.inline.filters import UNWANTED
+from broker_ext.inline.retries import queue_of
+from broker_ext.inline.sessions import InlineSessions
+from broker_ext.outbox.surplus import Surplus, place_of
+from storage.api import Snapshot
+from storage.api.errors import RecordDamaged
+from storage.api.outbox import Message
+from storage.topics.filters import matches
+
+
+async def report_trimmed(sessions: InlineSessions, surplus: Surplus) -> None:
+    """Record a loss, with the open batch, if these dead letters include one. Raises StoreError."""
+    last, outbox = surplus.letters[-1], sessions.registry.committer.store.outbox
+    if not any(map(has_exception, surplus.letters)):
+        return
+    following = await outbox.dead_letters(last.queue, place_of(last), BURST_LETTERS - 1)
+    in_bursts = _ids_in_bursts([*surplus.letters, *following])
+    letters = [one for one in surplus.letters if one.id in in_bursts or one.said == UNWANTED]
+    if not letters:
+        return
+    for client_id in await sessions.unopened.stored():
+        if queue_of(client_id) == last.queue:
+            async with sessions.locked(client_id):
+                await _report(sessions, client_id, surplus.option, letters)
+
+
+def _ids_in_bursts(letters: Sequence[Message]) -> set[int]:
+    failed = list(filter(has_exception, letters))
+    ordinals = [RetryEnvelope.of(one).ordinal for one in failed]
+    found: set[int] = set()
+    for end in range(BURST_LETTERS, len(failed) + 1):
+        if is_burst(ordinals[end - BURST_LETTERS : end]):
+            found.update(one.id for one in failed[end - BURST_LETTERS : end])
+    return found
+
+
+async def _report(
+    sessions: InlineSessions, client_id: bytes, option: str, letters: Sequence[Message]
+) -> None:
+    registry, losses = sessions.registry, sessions.registry.losses
+    try:
+        snapshot = await registry.committer.store.snapshot(client_id)
+    except RecordDamaged:  # `check` reports the damage, which must not suspend the limits
+        return
+    if snapshot is None:
+        return
+    lost = [
+        one
+        for one in letters
+        if _is_wanted(one, snapshot) and not losses.program_gaps.was_replayed(client_id, one.offset)
+    ]
+    if not lost:
+        return
+    offsets = [one.offset for one in lost]
+    since_ms = min(RetryEnvelope.of(one).arrived_ms for one in lost)
+    gap = ProgramGap(client_id, option, min(offsets) - 1, max(offsets), since_ms)
+    if losses.dead_letters_lost(gap):
+        session = registry.owners.get(client_id)
+        record = None if session is None else session.record
+        notify_program(registry.committer, snapshot.consumer, record, gap_notice(option))
+
+
+def _is_wanted(letter: Message, snapshot: Snapshot) -> bool:
+    """Return whether a session subscribes to a message. A retained copy has no offset."""
+    body = letter.message
+    if body is None or not (body.qos and letter.offset):
+        return False
+    return any(matches(one.filter, body.topic) for one in snapshot.subscriptions)
