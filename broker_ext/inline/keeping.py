@@ -22,16 +22,24 @@ STEP: Final = 1000
 """How many messages one commit stores, so that the time limit can take effect between commits."""
 
 
-async def keep_qos0(client: InlineClient) -> None:
-    """Store the QoS 0 messages of a stopped handler, and report those that cannot be stored."""
-    if not (messages := deque(client.take_qos0())):
+async def keep_qos0(client: InlineClient, *, closes: bool = False) -> None:
+    """Store the QoS 0 messages of a stopped handler, and report those that cannot be stored.
+
+    closes: the broker runs on. So the session goes offline first, and newer messages are queued.
+    """
+    if client.retries is None:
+        return
+    messages, due_ms = deque(client.take_qos0()), client.retries.keeping_ms()
+    if closes:
+        client.close()
+    if not messages:
         return
     registry = client.sessions.registry
     reason = "queue_qos0 is off"
     if registry.parts.router.queues_qos0:
         try:
             async with asyncio.timeout(KEEPING_S):
-                await _store(client, messages)
+                await _store(client, messages, due_ms)
         except TimeoutError:
             reason = f"they were not stored within {KEEPING_S:g} s"
         except StoreUnavailable:
@@ -41,10 +49,10 @@ async def keep_qos0(client: InlineClient) -> None:
         client.sessions.failures.dropped_at_stop(client.client_id, len(messages), reason)
 
 
-async def _store(client: InlineClient, messages: deque[InlineDelivery]) -> None:
+async def _store(client: InlineClient, messages: deque[InlineDelivery], due_ms: int) -> None:
     """Remove the messages from the deque as they are committed."""
     assert client.retries is not None, "a handler has a name"
-    committer, due_ms = client.sessions.registry.committer, client.retries.keeping_ms()
+    committer = client.sessions.registry.committer
     while messages:
         if not committer.takes_qos0:
             raise StoreUnavailable("the store takes no QoS 0 messages")

@@ -140,6 +140,11 @@ class LocalPublisher:
         self.check_retained(output[0])
         return output
 
+    def check(self, message: Entry) -> None:
+        """Raise ValueError for an encoded answer that this broker refuses."""
+        check_limits(self._registry.settings, message)
+        self.check_retained(message)
+
     async def prepare(self, outputs: list[Output]) -> None:
         """Wait until the store can take the answers of a call. Await nothing before ``route``.
 
