@@ -170,6 +170,7 @@ def test_each_alert_fires_on_unhealthy_series_and_not_on_healthy_series(tmp_path
     figures = {
         'up{job="amqtt-durable"}': ("1x80", "1x75 0x5", "BrokerDown"),
         "amqtt_durable_store_writes": ("1x80", "1x75 0x5", "StoreDoesNotWrite"),
+        "amqtt_durable_witness_failing": ("0x77 1x3", "0x70 1x10", "WitnessFailing"),
         'amqtt_durable_store_commit_running_seconds{instance="hangs"}': (
             "0x75 30 0x3",
             "0x75 30+60x4",

@@ -67,6 +67,7 @@ async def history(broker: Broker) -> responses.History:
         "full_ms": full_ms,
         "writing": broker.is_writing,
         "commit_hangs_s": round(broker.committer.duration.hanging_s),
+        "witness_trouble": broker.store.witness_trouble,
     }
 
 

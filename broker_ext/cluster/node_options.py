@@ -47,6 +47,7 @@ LOCAL: Final = frozenset(
         "store",
         "map_bytes_max",
         "page_size",
+        "witness_file",
         "seal_key_file",
         "seal_key_env",
         "cluster",

@@ -6,6 +6,7 @@ import the class from then on. A program may leave the broker running in another
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
@@ -19,6 +20,21 @@ T = TypeVar("T")
 def is_main_thread() -> bool:
     """Whether the caller runs in the main thread, which alone can handle signals."""
     return current_thread() is main_thread()
+
+
+def in_daemon_thread(call: Callable[[], T], name: str) -> asyncio.Future[T]:
+    """Make a call that may hang for good, in a thread that does not keep the process alive."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:  # noqa: BLE001 - the future passes it to the caller
+            future.set_exception(error)
+
+    Thread(target=run, name=name, daemon=True).start()
+    return asyncio.wrap_future(future)
 
 
 class LastingExecutor(Executor):

@@ -112,6 +112,9 @@ MUTATIONS = {
     "restored-session-resumes-without-409": Mutation(
         "broker_ext.sessions.connect.verdict", _overlook_the_generation, "untold", "restore"
     ),
+    "witness-overlooks-a-rollback": Mutation(
+        "storage.disk.witness.StoreProgress.is_ahead_of", lambda *_: False, "untold", "restore"
+    ),
     "released-packet-id-stays-stored": Mutation(
         "broker_ext.history.record.Record.release_inbound", lambda *_: None, "lost", "absences"
     ),

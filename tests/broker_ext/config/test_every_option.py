@@ -70,7 +70,7 @@ class Classes(NamedTuple):
 CLASSES = {
     Settings: Classes(
         (),
-        protecting="seal_key_file seal_key_env access",
+        protecting="witness_file seal_key_file seal_key_env access",
         harmless="""map_bytes_max page_size cluster shards rate_limit max_total_queued_bytes
             response_information history_filters max_age max_bytes max_messages filters receipts
             bridges sinks admin""",

@@ -69,7 +69,7 @@ def _attributes(evidence, handler):
             yield handler.finding("wrong-id", f"{message} has the id of {first.key}", got.at)
     for key, calls in handler.by_key.items():
         message, ids, at = evidence.messages[key], {one.got.id for one in calls}, calls[-1].got.at
-        if len(ids) > message.copies and not evidence.time.restores_in(message.sent, at):
+        if len(ids) > message.copies:
             yield handler.finding("wrong-id", f"{message} has {len(ids)} ids", at)
 
 
