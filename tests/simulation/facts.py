@@ -238,6 +238,16 @@ class CallEnded(NamedTuple):
     result: str
 
 
+class Replayed(NamedTuple):
+    """A handler's function is called with a replayed message. Such a call has no ``Called``."""
+
+    at: float
+    handler: str
+    key: str
+    id: str
+    sequence: int
+
+
 class Noted(NamedTuple):
     """A remark for the trace, which the oracle ignores."""
 

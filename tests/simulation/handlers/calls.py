@@ -6,7 +6,7 @@ from collections import defaultdict
 from math import inf
 from typing import NamedTuple
 
-from tests.simulation.facts import Called, CallEnded, Started
+from tests.simulation.facts import Called, CallEnded, Replayed, Started
 from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
@@ -62,7 +62,9 @@ class HandlerCalls:
             self.by_id[call.got.id].append(call)
             self.by_key[call.got.key].append(call)
         spans = ((one.got.at, one.ended) for one in self.calls)
-        self.busy = sorted([*spans, *evidence.time.troubles])
+        self.replayed = [one for one in evidence.of(Replayed) if one.handler == name]
+        replaying = ((one.at, one.at + traits["call_s"]) for one in self.replayed)
+        self.busy = sorted([*spans, *replaying, *evidence.time.troubles])
         self.letters = {}
         for answer in self.answers("outbox_dead_letters", queue=self.client_id, limit=PAGE):
             if answer.status == 200:

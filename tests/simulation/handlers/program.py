@@ -9,7 +9,7 @@ from functools import partial
 
 from storage.api.errors import StoreUnavailable
 from tests.simulation.clients import SECRET
-from tests.simulation.facts import Called, CallEnded, Started
+from tests.simulation.facts import Called, CallEnded, Replayed, Started
 from tests.simulation.loop import CURRENT
 
 TRAITS = {
@@ -32,6 +32,7 @@ COLLECTOR = "collector"
 """The handler that receives the outputs of the other handlers, and never fails."""
 RECEIVER = "receiver"
 """The client whose persistent session subscribes to the answers with QoS 2."""
+REPLAYED_ANSWERS = "answer/replayed"
 HANG_S = 7.0
 """Longer than a stop waits for a call."""
 MINUTE_S, HOUR_S = 1.5, 5.0
@@ -105,6 +106,9 @@ class Program:
         loop, traits = self._world.loop, self.handlers[name]
         began_s, timeout_s = loop.time(), traits["timeout"]
         messages = argument if traits["batch"] else [argument]
+        if messages[0].replayed:
+            await self._replay(name, messages)
+            return
         unsettled = {next(self._numbers): message for message in messages}
         for number, message in unsettled.items():
             key = message.payload.decode().split()[0]
@@ -124,6 +128,24 @@ class Program:
             CURRENT.get().pause()  # a process can be killed only between two callbacks
             loop.later(0, self._kill)
             await loop.create_future()
+
+    async def _replay(self, name, messages):
+        """Handle replayed messages, which meet outages, and fail if they are bad or unwanted."""
+        traits = self.handlers[name]
+        for message in messages:
+            key = message.payload.decode().split()[0]
+            self._note(Replayed, name, key, message.id, message.sequence)
+        await asyncio.sleep(traits["call_s"] * self._chance.random())
+        if self._world.loop.time() < self.outage_ends_s:
+            raise ConnectionError(SECRET)
+        for message in messages:
+            flaws = message.payload.decode().split()[2:]
+            if traits["answers"]:
+                message.publish(f"{REPLAYED_ANSWERS}/{name}", b" " + SECRET, qos=2)
+            if "bad" in flaws and not self.is_repaired:
+                raise ValueError(SECRET)
+            if "unwanted" in flaws:
+                message.reject()
 
     def _end(self, numbers, result):
         for number in numbers:

@@ -51,6 +51,7 @@ class HandlerScript(Script):
         self.begin_episode()
         moves = [self.burst, self.burst, self.outage, self.outage, self.reissue, self.kick]
         moves += [self.deploy] * 4 * self.has("deploys") + [self.stop_in_call] * self.has("stops")
+        moves += [self.replay] * 4 * self.has("replays")
         for _ in range(chance.choice([2, 4, 6])):
             if RECEIVER in clients and self.maybe(0.3):
                 self.add(RECEIVER, "connect", 0)
@@ -91,6 +92,18 @@ class HandlerScript(Script):
         if self.maybe(0.3):
             self.add("operator", "reissue", limit=PAGE)
 
+    def replay(self):
+        """A replay follows some trouble, and meets new messages, faults or a cancellation."""
+        chance = self.chance
+        chance.choice([self.publish, self.deploy if self.has("deploys") else self.burst])()
+        handler, age_s = chance.choice(list(self.plan.handlers)), chance.choice([0.5, 3, 1000])
+        flags = {"partial": self.maybe(0.3), "answers": self.maybe(0.2)}
+        after_s = chance.choice([0.01, 0.3, 2])
+        self.add("operator", "replay", after_s, handler=handler, age_s=age_s, **flags)
+        if self.maybe(0.15):
+            self.add("operator", "ask", 0.05, name="replay_cancel", handler=handler)
+        chance.choice([self.publish, self.publish, self.burst, self.outage])()
+
     def burst(self):
         """Good and flawed messages arrive together, and a fault may interrupt their calls."""
         chance = self.chance
@@ -129,6 +142,15 @@ class HandlerScript(Script):
             self.add("operator", "ask", name="kick", client_id=f"$inline/{name}")
 
 
+def _draw_replays(plan):
+    chance = plan.chance("replays")
+    if chance.random() < 0.3:
+        plan.features.append("replays")
+        plan.options["retain_for"] = chance.choice([2, 3600, 3600])
+        plan.options["history_filters"] = chance.choice([[], ["#"], ["#"]])
+        plan.constants["broker_ext.inline.replay.AHEAD_MAX"] = chance.choice([1, 1000])
+
+
 def draw(plan):
     swarm.draw(plan, without=swarm.FEATURES.keys() - FEATURES)
     chance = plan.chance("handlers")
@@ -140,4 +162,5 @@ def draw(plan):
     for constant, values in swarm.OF_HANDLERS.items():
         if chance.random() < 0.3:
             plan.constants[constant] = chance.choice(values)
+    _draw_replays(plan)
     HandlerScript(plan).write()
