@@ -8,9 +8,9 @@ from storage.api.errors import ResumeRefused
 class MessagesLost(ResumeRefused):
     """A handler or an ``InlineSubscription`` has missed messages, or may have missed messages.
 
-    Each loss is reported once, and new messages are being queued again. A handler gets the
-    exception in its ``on_loss``, and continues. A subscription raises the exception, so subscribe
-    again to continue.
+    New messages are being queued again. A handler gets the exception in its ``on_loss``, until
+    that function has returned. A subscription raises the exception once, so subscribe again to
+    continue.
 
     name: the name of the subscription.
     code: 410 if queued messages were deleted, or 409 if the store was restored or replaced.

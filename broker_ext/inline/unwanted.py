@@ -1,0 +1,52 @@
+"""Keeps the messages of a replaced filter from pushing other dead letters out.
+
+Such messages become dead letters, in case the new filter is mistyped (``inline.filters``). But a
+busy filter would soon reach the limits, which delete the oldest dead letters. So near the limits,
+the messages are dropped and reported as a loss. The filter stays, so that ``replay`` has them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker_ext.config.settings import Settings
+from broker_ext.history.program_gaps import ProgramGap
+from broker_ext.history.program_notices import gap_notice, notify_online
+from broker_ext.inline.delivery import InlineDelivery
+from broker_ext.inline.filters import UNWANTED
+from broker_ext.inline.peer import InlinePeer
+from broker_ext.metrics.counters import DropReason
+from broker_ext.outbox.amount import Amount
+from storage.api.outbox import Failure
+
+SHARE_MAX: Final = 0.9
+"""The rest of each limit is left to other dead letters."""
+
+
+def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
+    """Make a dead letter of a session's unwanted message, or drop the message near a limit.
+
+    dead: the dead letters that the handler has.
+    """
+    session, entry = peer.session, delivery.entry
+    assert session is not None, "the delivery comes from the session"
+    parts = session.client.parts
+    option = _near_limit(parts.settings, dead, entry.size)
+    if not (option and peer.is_open):
+        delivery.settle(Failure.REJECTED, UNWANTED)
+        return
+    if not delivery.packet_id:
+        session.client.metrics.drop(DropReason.RETENTION)
+        return
+    peer.drop(delivery, DropReason.RETENTION)
+    gap = ProgramGap(session.client_id, option, entry.offset - 1, entry.offset, delivery.arrival_ms)
+    if not delivery.retain and parts.losses.dead_letters_lost(gap):
+        assert session.record is not None, "a handler has a name"
+        notify_online(session.record, gap_notice(option))
+
+
+def _near_limit(settings: Settings, dead: Amount, size: int) -> str:
+    """Return the option whose limit leaves no room for a message of this size, or ""."""
+    if dead.messages + 1 > SHARE_MAX * settings.max_dead_letters:
+        return "max_dead_letters"
+    return "max_dead_bytes" if dead.bytes + size > SHARE_MAX * settings.max_dead_bytes else ""
