@@ -110,6 +110,11 @@ class SessionView(AmqttSession):
         names = (self.client_id, self.claimed_name) if self.has_certified_id else ()
         return {name.encode() for name in names if name}
 
+    @property
+    def has_attributes(self) -> bool:
+        """Whether a plugin has put something into ``attributes``."""
+        return bool(vars(self).get("attributes"))
+
     def copy(self) -> SessionView:
         """Return a view that keeps the present values, without the session."""
         other = SessionView()

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 RETAINED: Final = 0x04
 """Entry.flags: the publisher set RETAIN (for Retain As Published of MQTT 5)."""
 AUTHORIZED: Final = 0x08
-"""Entry.flags of a will: the topic was authorized at CONNECT, using a token or claimed user name
-that is not stored."""
+"""Entry.flags of a will: the topic was authorized at CONNECT, using a token, a claimed user name
+or session attributes, none of which is stored."""
 LATEST: Final = 0x40
 """Entry.flags: the topic has ``keep: latest``, so a later entry with this flag supersedes it."""
 
