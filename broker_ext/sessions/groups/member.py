@@ -225,7 +225,7 @@ class Member:
         self.count += 1
         if inflight.state & RECEIVED:
             window.note_sent(inflight)
-            self.sender.pubrel(inflight.packet_id)
+            self.sender.repeat_pubrel(inflight)
         else:
             self.client.metrics.redelivered += 1
             self.ready.append(inflight)

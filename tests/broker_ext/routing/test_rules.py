@@ -342,10 +342,12 @@ async def test_a_qos_2_message_never_becomes_a_dead_letter_after_its_pubrec(
     (packet,) = await client.publishes(1, ack=False)
     client.send(Pubrec(packet.packet_id))
     await client.next(Pubrel)
-    for _ in range(5):
+    for _ in range(3):
         await client.cut()
         client = await limited_broker.connect(b"dev")
         await client.next(Pubrel)
+    await client.cut()
+    await (await limited_broker.connect(b"dev")).quiet()  # only the PUBREL is given up
     assert await dead_letters(limited_broker) == []
 
 
