@@ -55,6 +55,7 @@ class InlineDelivery:
     claimed: the message of the outbox, if the delivery comes from there.
     is_replayed: the delivery comes from a replay.
     result: how the delivery was settled, or None.
+    said: the text of the exception or the reason that came with the result.
     postponed_ms: the time that ``postpone`` was given, or 0.
     """
 
@@ -69,6 +70,7 @@ class InlineDelivery:
     claimed: Message | None = None
     is_replayed: bool = False
     result: Failure | None = None
+    said: bytes = b""
     postponed_ms: int = 0
 
     @property
@@ -96,7 +98,7 @@ class InlineDelivery:
         said: the text of the exception.
         """
         if self.result is None:
-            self.result = result
+            self.result, self.said = result, said
             self.source.settle(self, result, said)
 
     def postpone(self, until_ms: int, said: bytes) -> None:
