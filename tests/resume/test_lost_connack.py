@@ -138,6 +138,28 @@ async def test_a_sleeping_sensor_is_told_on_three_connections_that_it_uses(broke
     assert await is_present(broker)
 
 
+async def test_an_acknowledgement_that_was_sent_before_the_connack_proves_nothing(broker):
+    client = await broker.subscriber(b"c", b"cmd")
+    await publish(broker, b"1")
+    (command,) = await client.publishes(1, ack=False)
+    deaf = await broker.dial()
+    deaf.send(deaf.connect_packet(b"c"), Puback(command.packet_id))
+    await deaf.until_ping()
+    assert not await is_present(broker)
+
+
+async def test_an_old_acknowledgement_with_the_packet_id_of_an_unsent_message_proves_nothing(
+    broker,
+):
+    await broker.restart(max_inflight=1)
+    client = await broker.subscriber(b"c", b"cmd")
+    await publish(broker, b"sent", b"only claimed")
+    (sent,) = await client.publishes(1, ack=False)
+    client.send(Puback(sent.packet_id + 1))
+    await client.quiet()
+    assert not await is_present(broker)
+
+
 async def unfinished_qos2(broker):
     """Leave packet id 1 in the new session. Returns its next connection, and a subscriber."""
     reader = await broker.subscriber(b"reader", b"state")

@@ -30,6 +30,7 @@ from storage.api import Acquire, Acquired, Prune
 from storage.api.errors import EntryDamaged, StoreUnavailable
 from tests.storage.harness import BACKENDS, Backend, scratch
 from tests.support.mqtt import Broker, Client, running
+from tests.support.retention import run_retention
 
 pytestmark = pytest.mark.thorough
 
@@ -432,3 +433,19 @@ async def test_a_slow_consumer_overtaken_by_pruning_is_reset_without_a_silent_ga
         assert len(got) < BACKLOG
         again = await broker.connect(b"c")
         assert not again.connack.session_present
+
+
+@pytest.mark.main_path
+async def test_messages_that_were_read_and_then_pruned_are_not_claimed(backend: Backend) -> None:
+    options = {"max_messages": 1, "max_inflight": 1, "on_history_pruned": "skip"}
+    async with running(backend, **options) as broker:
+        await broker.offline_session(b"c", b"t")
+        await (await broker.connect()).deliver(b"t", *payloads(1, 300), b"last")
+        client = await broker.connect(b"c")
+        (first,) = await client.publishes(1, ack=False)
+        await broker.turns(lambda: broker.session(b"c").subscriber.cursor._unoffered)
+        await run_retention(broker.core)
+        client.send(Puback(first.packet_id))
+        while (got := await client.payloads(1)) != [b"last"]:
+            assert got != [b"300"]
+        assert (await broker.snapshot(b"c")).consumer.notice.code == 410

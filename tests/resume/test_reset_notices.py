@@ -304,3 +304,19 @@ async def test_reading_a_connack_clears_its_gap_notice_but_not_a_later_gap(backe
             client = await broker.connect(b"c", version=5, expiry=600)
             assert report_of(client) == (b"410 history-pruned" if later else None)
             await client.disconnect()
+
+
+@pytest.mark.main_path
+async def test_the_connection_on_which_a_gap_opens_does_not_count_as_told(backend):
+    async with running(backend, max_messages=1, on_history_pruned="skip") as broker:
+        await broker.offline_session(b"c", b"a", b"b")
+        publisher = await broker.connect(b"p", clean=True)
+        await publisher.deliver(b"a", b"1", b"2")
+        await run_retention(broker.core)
+        client = await broker.connect(b"c")
+        await client.publishes(1, ack=False)
+        await client.deliver(b"state", b"online")
+        broker.session(b"c").subscriber.lost(ResumeHistoryUnavailable(8, 9))
+        await client.disconnect()
+        notice = (await broker.snapshot(b"c")).consumer.notice
+        assert (notice.through, notice.times) == (9, 0)

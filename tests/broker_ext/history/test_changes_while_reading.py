@@ -35,3 +35,19 @@ async def test_delivery_continues_when_a_change_is_saved_during_a_read(
     await sensor.deliver(b"a", b"for the device")
     # the device sends nothing meanwhile: a packet of its own would have woken the session
     assert await device.payloads(1) == [b"for the device"]
+
+
+async def test_a_read_with_the_old_filters_does_not_pass_a_message_of_a_new_filter(
+    broker: Broker, monkeypatch
+) -> None:
+    monkeypatch.setattr(first_messages, "WAIT_MAX_S", 0)
+    await broker.offline_session(b"device", b"a")
+    await (await broker.connect()).deliver(b"a", b"old")
+    await broker.restart()
+    gate = broker.store.hang_read()
+    device = await broker.connect(b"device")
+    await gate.reached.wait()
+    await device.subscribe(b"c")
+    await (await broker.connect()).deliver(b"c", b"new")
+    gate.release()
+    assert await device.payloads(2) == [b"old", b"new"]

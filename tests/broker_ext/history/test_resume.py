@@ -142,3 +142,26 @@ def test_notices_follow_the_documented_table(pending):
     columns = Verdict.RESUME, Verdict.SKIP, Verdict.REBIND, Verdict.RESET
     found = [resume.notice_after(Notice(pending), Finding(one)).pending.name for one in columns]
     assert found == row[1:5]
+
+
+@pytest.mark.parametrize(("mode", "wanted"), [("resume", Verdict.REBIND), ("reset", Verdict.RESET)])
+def test_skipping_a_gap_does_not_hide_a_changed_generation(mode, wanted):
+    found = snapshot(50, generation=BEFORE, loss=LOST)
+    finding = verdict(found, LOG, on_generation_change=mode, on_history_pruned="skip")
+    assert (finding.verdict, finding.code) == (wanted, 409)
+
+
+@pytest.mark.parametrize(
+    ("state", "wanted"),
+    [
+        ({}, Verdict.RESET),
+        ({"subscriptions": (Subscription(b"t", 1, 0),)}, Verdict.REBIND),
+        ({"claims": (Claim(1, (sent(40),)),)}, Verdict.REBIND),
+        ({"inbound": frozenset({7})}, Verdict.REBIND),
+    ],
+)
+def test_a_restore_keeps_what_a_session_has_gained_since_an_unconfirmed_reset(state, wanted):
+    empty = snapshot(50, generation=BEFORE, filters=())
+    consumer = replace(empty.consumer, notice=Notice(Pending.RESET, 410, "deleted"))
+    found = replace(empty, consumer=consumer, **state)
+    assert verdict(found, LOG, on_generation_change="resume").verdict is wanted

@@ -33,3 +33,14 @@ async def test_a_cancelled_waiter_does_not_release_the_lock_for_later_waiters(is
         assert passed == []
     await third
     assert (passed, locks) == (["third"], {})
+
+
+async def test_a_waiter_that_is_cancelled_as_its_turn_comes_leaves_no_lock_behind():
+    locks = {}
+    async with ClientIdLock(locks, b"device", UNCLAIMED, 3600, None):
+        second = ClientIdLock(locks, b"device", UNCLAIMED, 3600, None)
+        waiting = asyncio.create_task(second.__aenter__())
+        await asyncio.sleep(0)
+        waiting.cancel()
+    await asyncio.wait([waiting])
+    assert locks == {}

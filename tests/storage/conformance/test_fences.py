@@ -16,12 +16,14 @@ import pytest
 from storage.api import (
     Acquire,
     Advance,
+    AdvanceMany,
     Bind,
     Claim,
     Delivery,
     Detach,
     Discard,
     DropWill,
+    MoveCursors,
     Op,
     StoreWill,
     Subscribe,
@@ -85,6 +87,20 @@ async def test_an_older_incarnation_changes_nothing(
     assert await db.do(make(consumer_id, A)) == Fenced(consumer_id)
     assert await db.snapshot() == before
     assert await db.dump() == dumped
+
+
+@pytest.mark.main_path
+async def test_the_fast_paths_for_an_online_consumer_are_fenced_too(db: Database) -> None:
+    consumer_id = await someone(db)
+    fenced, late = Fenced(consumer_id), Advance(consumer_id, A, cursor=3)
+    outcomes = await db.write(Acquire(b"dev", B, b"", NOW_MS), Detach(consumer_id, A, NOW_MS))
+    assert outcomes[1] == fenced
+    assert await db.do(Advance(consumer_id, B, cursor=2)) is None  # now it is in the journal
+    before = await db.snapshot()
+    assert await db.do(late) == fenced
+    assert await db.do(AdvanceMany([late.step()])) == [fenced]
+    assert await db.do(MoveCursors(3, {consumer_id: A})) is False
+    assert await db.snapshot() == before
 
 
 @pytest.mark.case("HK-11")
