@@ -7,7 +7,9 @@ import pytest
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.handlers import policy
 from broker_ext.handlers.declaration import Handler
+from storage.api.errors import ResumeHistoryUnavailable
 from tests.broker_ext.inline.programs import (
+    CLIENT_ID,
     add,
     create,
     dead_letters,
@@ -50,6 +52,23 @@ async def test_a_backlog_comes_in_order_in_lists_beyond_max_inflight(broker, tab
     await publish(broker, 400)
     await idle(broker)
     assert (table.sizes[-1], (await look(broker)).handled) == (1, 401)
+
+
+async def test_a_list_ends_at_a_gap_so_that_on_loss_comes_before_later_messages(broker):
+    seen, may_return = [], asyncio.Event()
+
+    async def store(messages):
+        seen.extend(int(one.payload) for one in messages)
+        await may_return.wait()
+
+    await add(broker, store, batch=10, on_loss=lambda lost: seen.append(lost.code))
+    await publish(broker, 1)
+    await until(lambda: seen)
+    await publish(broker, 2, 3, 4, 5)
+    broker.session(CLIENT_ID).record.notify_gap(ResumeHistoryUnavailable(3, 3))
+    may_return.set()
+    await until(lambda: 410 in seen and 5 in seen)
+    assert seen == [1, 2, 3, 410, 4, 5]
 
 
 async def test_large_payloads_make_short_lists(broker, table):
