@@ -7,6 +7,10 @@ plugins:
   broker_ext.DurableSessionPlugin:
     expand_env: true
     max_bytes: ${MAX_BYTES:-}
+    # MQTT.js reconnects after a closed connection, but not after a refusal.
+    on_unavailable: close
+    # After a restart, paho waits up to 120 s before it reconnects.
+    will_recovery_delay: 150s
     access:
       password_file: /data/passwd
     admin:
