@@ -19,6 +19,7 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     access_server   detects outages of the server behind amqtt's HTTP plugins
     logins          decides who may connect, and as which user
     login_function  the function of ``DurableBroker(login=...)``
+    attached_login  asks that function in an attached program
     authenticators  what each authentication plugin of amqtt verifies
     answers         awaits what an access check has forgotten to await
     certificates    the TLS files of one listener

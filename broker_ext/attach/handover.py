@@ -1,0 +1,88 @@
+"""In the broker: starts and stops one handler as its ``Election`` decides."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from broker_ext.attach.election import Applicant, Election
+from broker_ext.attach.frames import RetireRequest
+from broker_ext.attach.stand_in import StandIn
+from broker_ext.broker import Broker
+from broker_ext.wire.home import INLINE
+from storage.system.tasks import spawn
+
+log = logging.getLogger("amqtt_durable.program")
+
+
+class AttachedHandler:
+    """One handler of attached programs. Between two processes, the session is offline.
+
+    have_all_returned: tells whether the processes of the broker's last run have had time to attach.
+    """
+
+    def __init__(self, broker: Broker, name: str, have_all_returned: Callable[[], bool]) -> None:
+        self.name = name
+        self.client_id = INLINE + name.encode()
+        self.election = Election()
+        self._broker = broker
+        self._have_all_returned = have_all_returned
+        self._stand_ins: dict[Applicant, StandIn] = {}
+        """Those of the processes that are still connected."""
+        self._stopping: asyncio.Task[None] | None = None
+        """Stops the runner of ``election.running``."""
+
+    def join(self, applicant: Applicant, stand_in: StandIn, *, is_retired: bool) -> None:
+        """Take the offer of a process."""
+        self._stand_ins[applicant] = stand_in
+        self.election.join(applicant, is_retired=is_retired)
+        self.advance()
+        if applicant in self.election.standbys:
+            log.info("process %d stands by for the handler %r", applicant.pid, self.name)
+
+    def leave(self, applicant: Applicant) -> asyncio.Task[None] | None:
+        """Give a process no further call. Returns the task that waits for its calls. Idempotent."""
+        self.election.withdraw(applicant)
+        if applicant is not self.election.running:
+            return None
+        if self._stopping is None:
+            runner = self._broker.handlers.runners[self.client_id]
+            runner.policy.is_stopping = True  # now, or a further call would count as a crash
+            self._stopping = spawn(self._broker.handlers.remove(runner))
+            self._stopping.add_done_callback(lambda _: self.advance())
+        return self._stopping
+
+    def disconnected(self, applicant: Applicant) -> None:
+        """Note that the connection of a process has ended, with or without ``leave``."""
+        self.leave(applicant)
+        del self._stand_ins[applicant]
+        self.advance()
+
+    def advance(self) -> None:
+        """Pass the handler on, if the last process has gone and its runner has stopped."""
+        election = self.election
+        if self._stopping and self._stopping.done() and election.running not in self._stand_ins:
+            self._stopping = None
+            election.vacate()
+        if election.running is None and self.client_id in self._broker.inline.open:
+            return  # the broker's own process has taken the name between two processes
+        elected = election.elect(have_all_returned=self._have_all_returned())
+        for retired in election.retire():
+            self._stand_ins[retired].link.tell(RetireRequest(self.name))
+        if elected is not None:
+            log.info("process %d runs the handler %r", elected.pid, self.name)
+            self._broker.handlers.add(self._stand_ins[elected].handler, self._broker.publisher)
+
+    async def subscribed(self) -> None:
+        """Wait until the next running process's filters are stored. Raises StoreError."""
+        if self._stopping is not None and self.election.running not in self._stand_ins:
+            await asyncio.wait([self._stopping])
+        if (runner := self._broker.handlers.runners.get(self.client_id)) is not None:
+            await runner.client.opened()
+
+    def stop(self) -> asyncio.Task[None] | None:
+        """Let all processes leave, because the broker stops. Returns as ``leave`` does."""
+        for applicant in self._stand_ins:
+            self.leave(applicant)
+        return self._stopping

@@ -1,0 +1,175 @@
+"""One end of a connection between a program and its broker. Both ends ask and answer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Final, TypeVar, cast
+
+from broker_ext.attach.frames import (
+    EXPECTED_ERRORS,
+    BadFrame,
+    CancelFrame,
+    ErrorReply,
+    FrameDecoder,
+    LinkFrame,
+    LinkReply,
+    LinkRequest,
+    encode_frame,
+)
+from storage.api import settle
+from storage.system.tasks import schedule
+
+log = logging.getLogger("amqtt_durable.program")
+
+ALIVE_S: Final = 5.0
+"""How often a program shows that its event loop is running."""
+SILENCE_S: Final = 30
+"""The broker ends a connection on which nothing has arrived for this long."""
+PUBLISHES_MAX: Final = 1000
+"""How many messages a program publishes at a time on its connection. Further messages wait."""
+
+Reply = TypeVar("Reply", bound=LinkReply)
+
+
+class LinkLost(RuntimeError):
+    """The connection has ended, and the request may or may not have been carried out."""
+
+    def __init__(
+        self, text: str = "the connection to the broker has ended during the request"
+    ) -> None:
+        super().__init__(text)
+
+
+class ProgramLink(asyncio.Protocol):
+    """Sends requests, and answers each received request in a task. The tasks begin in order.
+
+    answer: returns the reply to a request. Raises one of EXPECTED_ERRORS, or BadFrame.
+    on_lost: is called once when the connection ends, before any ``ask`` raises.
+    lost: is set when the connection has ended.
+    answering: the task of each unanswered request, by its number.
+    silent_s: the owner may count seconds here. Received bytes reset the count.
+    """
+
+    def __init__(
+        self,
+        answer: Callable[[LinkRequest], Awaitable[LinkReply]],
+        on_lost: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.lost = asyncio.Event()
+        self.answering: dict[int, asyncio.Task[None]] = {}
+        self.silent_s = 0
+        self._answer = answer
+        self._on_lost = on_lost
+        self._transport: asyncio.Transport | None = None
+        self._decoder = FrameDecoder()
+        self._numbers = count(1)
+        self._asked: dict[int, asyncio.Future[LinkReply | None]] = {}
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the link is connected."""
+        return self._transport is not None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._transport = None
+        if not self.lost.is_set():
+            self.lost.set()
+            self._on_lost()
+            for reply in self._asked.values():
+                settle(reply, None)
+
+    def close(self) -> None:
+        """End the connection at once. Idempotent."""
+        if self._transport is not None:
+            self._transport.abort()
+        self.connection_lost(None)
+
+    def refuse(self, error: BadFrame) -> LinkLost:
+        """End the connection because of a bad frame. Returns the error for who has asked."""
+        log.error("a connection between the broker and a program is closed: %s", error)
+        self.close()
+        return LinkLost()
+
+    def send(self, frame: LinkFrame, number: int = 0) -> None:
+        """Send a frame, unless the connection has ended. Raises ValueError if it is too large."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(encode_frame(number, frame))
+
+    def tell(self, request: LinkRequest) -> None:
+        """Send a request whose reply does not matter."""
+        self.send(request, next(self._numbers))
+
+    async def ask(self, request: LinkRequest, kind: type[Reply]) -> Reply:
+        """Return the reply. Raises the other process's error, or LinkLost.
+
+        A cancellation also cancels the other process's task.
+        """
+        if self._transport is None:
+            raise LinkLost
+        number = next(self._numbers)
+        self.send(request, number)
+        future = self._asked[number] = self.loop.create_future()
+        try:
+            reply = await future
+        except asyncio.CancelledError:
+            self.send(CancelFrame(), number)
+            raise
+        finally:
+            del self._asked[number]
+        if type(reply) is kind:
+            return reply
+        if reply is None:
+            raise LinkLost
+        if isinstance(reply, ErrorReply):
+            raise reply.error()
+        raise self.refuse(BadFrame("a reply does not fit its request"))
+
+    def data_received(self, data: bytes) -> None:
+        self.silent_s = 0
+        try:
+            for number, frame in self._decoder.feed(data):
+                self._receive(number, frame)
+        except BadFrame as error:
+            self.refuse(error)
+
+    def _receive(self, number: int, frame: LinkFrame) -> None:
+        if isinstance(frame, LinkReply):
+            if number in self._asked:
+                settle(self._asked[number], frame)
+        elif isinstance(frame, LinkRequest):
+            if number in self.answering:
+                raise BadFrame("two requests have the same number")
+            self.answering[number] = schedule(self._reply_to(number, frame))
+        elif isinstance(frame, CancelFrame) and number in self.answering:
+            # not before the task's first step, or its ``finally`` would not run
+            self.loop.call_soon(self.answering[number].cancel)
+
+    async def _reply_to(self, number: int, request: LinkRequest) -> None:
+        try:
+            self.send(await self._answer(request), number)
+        except EXPECTED_ERRORS as error:
+            self.send(ErrorReply.of(error), number)
+        except BadFrame as error:
+            self.refuse(error)
+        except Exception:
+            log.exception("%r has failed", request)
+            self.send(ErrorReply.of(RuntimeError("the other process's log has the error")), number)
+        finally:
+            del self.answering[number]
+
+    async def finish_answers(self, timeout_s: float) -> None:
+        """Wait for the unanswered requests, for a limited time."""
+        if self.answering:
+            await asyncio.wait(self.answering.values(), timeout=timeout_s)
+
+    def cancel_answers(self) -> None:
+        """Cancel the tasks of the unanswered requests."""
+        for task in self.answering.values():
+            task.cancel()

@@ -1,0 +1,44 @@
+"""In the broker: answers the requests for which a program needs no start."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from broker_ext.admin.queries import connected_clients, kick_client, retained_payloads
+from broker_ext.attach import frames
+from broker_ext.broker import Broker
+from broker_ext.inline.outputs import Output
+from broker_ext.inline.publish_checks import EXPIRY_S_MAX
+from broker_ext.wire import MalformedPacket, check_topic, read_forwarded
+
+
+async def answer_request(broker: Broker, request: frames.LinkRequest) -> frames.LinkReply:
+    """Return the reply. Raises as the method of ``DurableBroker`` does, and BadFrame."""
+    match request:
+        case frames.PublishRequest(output, wait):
+            check_output(output)
+            await broker.publisher.publish(output, wait=wait)
+            return frames.LinkReply()
+        case frames.ClientsRequest():
+            return frames.ClientsReply(connected_clients(broker))
+        case frames.KickRequest(client_id):
+            return frames.KickReply(kick_client(broker, client_id))
+        case frames.RetainedRequest(topic_filter):
+            return frames.RetainedReply(retained_payloads(broker, topic_filter))
+        case frames.OptionsRequest():
+            names = frames.SharedOptions.__annotations__
+            options = {name: getattr(broker.settings, name) for name in names}
+            return frames.OptionsReply(cast("frames.SharedOptions", options))
+    raise frames.BadFrame(f"{request!r} is out of place")
+
+
+def check_output(output: Output) -> None:
+    """Raise BadFrame for a message that ``encode_output`` cannot have made."""
+    message, expiry_s = output
+    try:
+        check_topic(message.topic)
+        read_forwarded(message.properties)
+    except MalformedPacket:
+        raise frames.BadFrame("a message has an invalid topic or property") from None
+    if not (0 <= message.qos <= 2 and 0 <= expiry_s <= EXPIRY_S_MAX):
+        raise frames.BadFrame("a message has an invalid QoS or expiry")

@@ -1,0 +1,120 @@
+"""In the broker: a handler whose functions pass each call to an attached program."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from operator import attrgetter
+from typing import Final
+
+from broker_ext.attach.frames import (
+    DELIVERY_FIELDS,
+    BadFrame,
+    CallReply,
+    CallRequest,
+    HandlerOffer,
+    LossRequest,
+    RaisedError,
+)
+from broker_ext.attach.link import LinkLost, ProgramLink
+from broker_ext.attach.requests import check_output
+from broker_ext.handlers.declaration import Handler
+from broker_ext.handlers.policy import Action
+from broker_ext.handlers.remote import ProcessLost
+from broker_ext.inline.call import InlineCall
+from broker_ext.inline.delivery import SUCCESS, InlineDelivery
+from broker_ext.inline.errors import MessagesLost
+from broker_ext.inline.failures import RemoteError, exception_text
+from broker_ext.inline.publishing import LocalPublisher
+from storage.api.outbox import Failure
+from storage.system.timeline import Timeline
+
+_pack: Final = attrgetter(*DELIVERY_FIELDS)
+
+
+class _RemoteOutage(RemoteError):
+    """The program's exception matches ``wait_on``."""
+
+
+class _RemoteRejection(RemoteError):
+    """The program's exception matches ``reject_on``."""
+
+
+class StandIn:
+    """The offer of one process, as a handler. Raises TypeError or ValueError for a bad offer."""
+
+    def __init__(self, offer: HandlerOffer, link: ProgramLink, publisher: LocalPublisher) -> None:
+        self.link = link
+        self.handler = Handler(
+            offer.name,
+            offer.filters,
+            self._call,
+            retry=[delay_ms / 1000 for delay_ms in offer.retry_delays_ms],
+            concurrency=offer.concurrency,
+            on_loss=self._on_loss,
+            reject_on=_RemoteRejection,
+            wait_on=_RemoteOutage if offer.has_wait_on else (),
+            timeout=offer.timeout_s,
+            by_topic=offer.by_topic,
+            batch=offer.batch,
+            is_remote=True,
+        )
+        self._offer = offer
+        self._publisher = publisher
+        self._sent_timeline: Timeline | None = None
+
+    async def _call(self, argument: tuple[list[InlineDelivery], InlineCall]) -> None:
+        deliveries, call = argument
+        timeline = None if call.timeline is self._sent_timeline else call.timeline
+        request = CallRequest(
+            self._offer.name, list(map(_pack, deliveries)), timeline, deliveries[0].is_replayed
+        )
+        try:
+            reply = await self.link.ask(request, CallReply)
+        except LinkLost:
+            raise ProcessLost from None
+        self._sent_timeline = call.timeline
+        if reply.settled or reply.answers:
+            self._apply(reply, deliveries, call)
+        if reply.raised is not None:
+            raise _error(reply.raised)
+
+    def _apply(self, reply: CallReply, deliveries: list[InlineDelivery], call: InlineCall) -> None:
+        """Repeat the function's calls of ``ack``, ``reject`` and ``publish``."""
+        try:
+            if any(index >= len(deliveries) for index, _ in (*reply.settled, *reply.answers)):
+                raise BadFrame("a reply names a message outside its call")  # noqa: TRY301
+            for _, output in reply.answers:
+                check_output(output)
+        except BadFrame as error:
+            self.link.refuse(error)
+            raise ProcessLost from None
+        for index, reason in reply.settled:
+            result = SUCCESS if reason is None else Failure.REJECTED
+            call.settle(deliveries[index], result, reason or b"")
+        for index, output in reply.answers:
+            try:
+                self._publisher.check(output[0])
+            except ValueError as refusal:  # only the broker knows whether it can retain more
+                raised = RaisedError(self._offer.on_refusal, exception_text(refusal), "")
+                raise _error(raised) from None
+            call.answers.append((deliveries[index], output))
+
+    async def _on_loss(self, lost: MessagesLost) -> None:
+        try:
+            reply = await self.link.ask(LossRequest(lost.name, lost.code, lost.reason), CallReply)
+        except LinkLost:
+            raise ProcessLost from None
+        if reply.raised is not None:
+            raise _error(reply.raised)
+
+
+def _error(raised: RaisedError) -> RemoteError:
+    name, _, text = raised.said.decode(errors="replace").partition(": ")
+    return _error_class(name, raised.meaning)(text, raised.traceback)
+
+
+@lru_cache(maxsize=100)
+def _error_class(name: str, meaning: Action) -> type[RemoteError]:
+    """Return a class with the name of the program's class, which logs and reports show."""
+    bases = {Action.WAIT: _RemoteOutage, Action.REJECT: _RemoteRejection}
+    return type(name, (bases.get(meaning, RemoteError),), {})
