@@ -400,13 +400,18 @@ class NewestSearch:
     """
 
     def __init__(
-        self, topics: Iterable[bytes], filters: Sequence[bytes], *, with_qos0: bool
+        self,
+        topics: Iterable[bytes],
+        filters: Sequence[bytes],
+        *,
+        with_qos0: bool,
+        through: int | None,
     ) -> None:
         self.found: dict[bytes, int] = {}
         self._wanted = set(topics)
         self._filters = filters
         self._with_qos0 = with_qos0
-        self._through = MAX_OFFSET
+        self._through = self._highest = MAX_OFFSET if through is None else through
         self._read_bytes = 0
 
     def go_on(self, txn: ReadTxn) -> bool:
@@ -429,9 +434,10 @@ class NewestSearch:
         return True
 
     def _last_of_each(self, block: Block) -> dict[bytes, int]:
+        count = bisect_right(block.offsets, self._highest)
         if self._with_qos0:
-            return dict(zip(block.topics, block.offsets, strict=True))
-        return block.last_promised(range(block.count))
+            return dict(zip(block.topics[:count], block.offsets[:count], strict=True))
+        return block.last_promised(range(count))
 
 
 def _backwards(

@@ -252,6 +252,7 @@ async def test_the_newest_entry_of_a_topic_is_found(db: Database) -> None:
     await db.append_each(*[message(b"a" if n % 3 else b"b") for n in range(1, 101)])
     await db.append(message(b"c"), message(b"a"), message(b"c"))
     assert await db.store.newest([b"b", b"a", b"c", b"d", b"a"]) == [99, 102, 103, 0, 102]
+    assert await db.store.newest([b"b", b"a", b"c"], through=102) == [99, 102, 101]
     await db.reopen()
     assert await db.store.newest([b"b", b"a", b"c"]) == [99, 102, 103]
     await db.prune(through=99)
