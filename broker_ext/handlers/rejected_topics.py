@@ -47,8 +47,9 @@ class RejectedTopics:
             topic = delivery.entry.topic
             if delivery.result is SUCCESS:
                 topics.pop(hash(topic), None)
-            # A reissued dead letter that fails again says nothing about the topic's new messages.
-            elif delivery.result is Failure.REJECTED and delivery.said and not delivery.is_retry:
+            elif delivery.is_retry or delivery.is_replayed:
+                continue  # an old message that fails again says nothing about the new messages
+            elif delivery.result is Failure.REJECTED and delivery.said:
                 before = topics.pop(hash(topic), None)
                 in_a_row = 1 if before is None else before.in_a_row + 1
                 topics[hash(topic)] = _Rejections(topic[:TOPIC_BYTES_MAX], in_a_row, now_ms)
