@@ -13,6 +13,8 @@ import pytest
 from broker_ext.shards.log.writer import SPACING_S
 from interop.bench.databases.programs import APPLICATIONS
 from interop.bench.shards.costs import RECORDS_PER_S
+from interop.bench.stacks import Stack
+from interop.bench.turns import compare_in_turns
 
 pytestmark = [pytest.mark.campaign, pytest.mark.nightly]
 
@@ -170,14 +172,37 @@ def test_the_webhook_benchmark_reports_a_rate_for_each_worker_count(tmp_path: Pa
     assert "webhook deliveries/s" in text
 
 
-def test_the_handlers_benchmark_measures_a_whole_application():
-    sizes = ["--devices", "5", "--seconds", "0.3", "--repeat", "1"]
+def rows_of(text):
+    tables = text.strip().split("\n\n")
+    lines = [line for table in tables for line in table.splitlines()[2:]]
+    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
+
+
+def test_a_ratio_is_taken_within_each_round_after_the_warm_up():
+    def turn(*rates):
+        return iter([{"rate": rate} for rate in rates]).__next__
+
+    stacks = [Stack("peer", None), Stack("own", None), Stack("variant", None, variant_of="own")]
+    turns = [turn(1, 100, 10, 40), turn(900, 100, 20, 120), turn(900, 50, 10, 60)]
+    assert rows_of(compare_in_turns("title", stacks, turns, rounds=3))[1:] == [
+        ["own", "100", "2.00 (1.50 to 2.50)", "-"],
+        ["variant", "50", "1.00 (0.75 to 1.25)", "0.50 (0.50 to 0.50)"],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "names"),
+    [
+        ([], {"async def", "def", "def, batch=500", "def, broker.publish, wait=False"}),
+        (["--handlers", "def", "--attached"], {"def", "def, attached"}),
+    ],
+)
+def test_the_handlers_benchmark_measures_a_whole_application(arguments, names):
+    sizes = ["--devices", "5", "--seconds", "0.1", "--repeat", "1"]
     command = [sys.executable, "-m", "interop.bench.handlers", "--only", "applications", *sizes]
-    text = subprocess.check_output(command, cwd=ROOT, text=True)
-    rows = [line.strip("| ").split("|") for line in text.strip().splitlines()[2:]]
-    names = {name.strip() for name, *_ in rows}
-    assert {"async def", "def", "def, batch=500", "def, broker.publish, wait=False"} <= names
-    assert all(float(cell.replace(",", "")) > 0 for row in rows for cell in row[1:])
+    rows = rows_of(subprocess.check_output([*command, *arguments], cwd=ROOT, text=True))
+    assert names <= {name for name, *_ in rows}
+    assert all(float(cell.replace(",", "")) > 0 for row in rows for cell in row[1:3])
 
 
 @pytest.mark.parametrize(
@@ -191,9 +216,8 @@ def test_the_handlers_benchmark_measures_a_whole_application():
 def test_the_databases_benchmark_counts_the_rows_of_each_application(arguments):
     sizes = "--devices 5 --seconds 1 --backlog 200 --repeat 1 --bad 0.05"
     command = [sys.executable, "-m", "interop.bench.databases", *f"{arguments} {sizes}".split()]
-    tables = subprocess.check_output(command, cwd=ROOT, text=True).strip().split("\n\n")
-    rows = [line.strip("| ").split("|") for text in tables for line in text.splitlines()[2:]]
-    assert {name.strip() for name, *_ in rows} == APPLICATIONS.keys() & arguments.split()
+    rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert {name for name, *_ in rows} == APPLICATIONS.keys() & arguments.split()
     assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
 
 

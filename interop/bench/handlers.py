@@ -22,10 +22,11 @@ from typing import Final, NamedTuple
 from broker_ext import DurableBroker, InlineMessage
 from broker_ext.wire import publish_head
 from interop.bench import applications
-from interop.bench.brokers import Kind, free_port, of_checkout
+from interop.bench.brokers import free_port
 from interop.bench.client import Link, publish
 from interop.bench.packets import Shape
 from interop.bench.processes import Process
+from interop.bench.stacks import add_stack_arguments
 from interop.bench.table import median, number, table
 
 TOPIC: Final = b"sensors/1"
@@ -136,30 +137,22 @@ def _beside_subscribe(repeat: int) -> str:
     return table(["for each message", *FORMS, "ratio"], rows)
 
 
-def _application_kinds(arguments: argparse.Namespace) -> list[Kind]:
-    waiting = applications.publishing_programs(waits=True)
-    kinds = applications.answering_programs() + waiting
-    kinds += applications.publishing_programs(waits=False)
-    if arguments.checkout:
-        kinds += [of_checkout(kind, arguments.checkout.resolve()) for kind in waiting]
-    if peer := applications.peer(arguments):
-        kinds.append(peer)
-    return kinds
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m interop.bench.handlers", description=__doc__)
     add = parser.add_argument
     add("--only", choices=("applications", "subscribe"), help="run one of the comparisons")
-    add("--repeat", type=int, default=3, help="medians of so many  [3]")
+    add("--repeat", type=int, default=9, help="rounds  [9]")
     add("--devices", type=int, default=500, help="of an application  [500]")
-    add("--seconds", type=float, default=3, help="of each run of an application  [3]")
-    applications.add_peer_arguments(parser)
-    add("--checkout", type=Path, metavar="FOLDER", help="also run another version of this broker")
+    add("--seconds", type=float, default=1, help="of each turn of an application  [1]")
+    names = applications.HANDLERS
+    add("--handlers", nargs="+", choices=names, default=names, metavar="ROW", help="[all]")
+    add_stack_arguments(parser)
     arguments = parser.parse_args()
     if arguments.only != "subscribe":
         sizes = {name: getattr(arguments, name) for name in ("devices", "seconds", "repeat")}
-        print(applications.compare(_application_kinds(arguments), **sizes), end="\n\n")
+        stacks = applications.stacks_of(arguments)
+        for job in applications.JOBS:
+            print(applications.compare(job, stacks, **sizes), end="\n\n", flush=True)
     if arguments.only != "applications":
         print(_beside_subscribe(arguments.repeat))
 

@@ -16,6 +16,9 @@ Applications, which all use the same SQL statements:
     paho        Mosquitto, and a client that commits each reading in `on_message`
     expert      Mosquitto, and a client that commits up to 500 ready readings and then acknowledges
 
+All applications keep running, each with its own broker and table, and get their load in turns.
+Ratios refer to the first application. Name an application twice to see the noise.
+
 SQLite uses WAL and synchronous=FULL. PostgreSQL is started here, with its default settings. The CPU
 time is that of the broker and the application, without PostgreSQL. The paho programs discard a bad
 payload, and this broker keeps a dead letter.

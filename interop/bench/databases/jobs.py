@@ -1,25 +1,29 @@
-"""The load on an application, and what is measured. Each job returns figures by their headings."""
+"""The load on an application, and what is measured. A job ends when each reading is a row."""
 
 from __future__ import annotations
 
+import math
 import random
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 from interop.bench.client import Lost
 from interop.bench.databases.servers import Table
 from interop.bench.fleet.load import TIMEOUT_S, Fleet
+from interop.bench.stacks import RunningStack
+from interop.bench.turns import Figures
 
 LEAD: Final = 3000
 """How many readings the devices may be ahead of the table."""
+LEAD_S: Final = 1
+BACKLOG_S: Final = 10
+"""A slow application gets only the lead and the backlog that it stores in these times."""
 POLL_S: Final = 0.05
-WARM_UP_S: Final = 1.5
+LAST_ROWS_POLL_S: Final = 0.02
 QUIET_PER_S: Final = 20
-RATE: Final = "rows per second"
 
 
 class Devices:
@@ -51,63 +55,70 @@ class Devices:
             self.fleet.poll(left_s)
 
 
-@dataclass(frozen=True)
+@dataclass
 class Run:
-    """A running application. cpu_s: returns the CPU time of the broker and the application."""
+    """A running application. rows_per_s: its rate in the last turn, and at first a low guess."""
 
     devices: Devices
     table: Table
-    cpu_s: Callable[[], float]
+    stack: RunningStack
     seconds: float
     backlog: int
-
-    def progress(self) -> tuple[int, float, float]:
-        """Return the rows, the time and the CPU time so far."""
-        return self.table.rows(), time.monotonic(), self.cpu_s()
-
-    def rate_since(self, before: tuple[int, float, float]) -> dict[str, float]:
-        """Return the figures since an earlier ``progress``. Raises Lost."""
-        rows, seconds, cpu_s = (new - old for old, new in zip(before, self.progress(), strict=True))
-        if not rows:
-            raise Lost("the application has stored nothing")
-        return {RATE: rows / seconds, "CPU µs per row": cpu_s * 1e6 / rows}
+    rows_per_s: float = 300
 
     def warm_up(self) -> None:
         """Wait until the application has stored a first reading. Raises Lost."""
+        self._wait_for_rows(1, good_max=1)
+
+    def begin_turn(self) -> int:
+        """Empty the table, and return the number of earlier good readings."""
+        self.table.clear()
+        return self.devices.good
+
+    def clocks(self) -> tuple[float, float]:
+        """Return the time, and the CPU time so far."""
+        return time.monotonic(), self.stack.cpu_s()
+
+    def finish_turn(self, rows: int, began: tuple[float, float]) -> Figures:
+        """Wait for the rows, and return the figures since an earlier ``clocks``. Raises Lost."""
+        self._wait_for_rows(rows, good_max=0)
+        seconds, cpu_s = (new - old for old, new in zip(began, self.clocks(), strict=True))
+        self.rows_per_s = rows / seconds
+        return {
+            "rows per second": self.rows_per_s,
+            "CPU µs per row": cpu_s * 1e6 / rows,
+            "MB": self.stack.resident_mb(),
+        }
+
+    def _wait_for_rows(self, rows: int, good_max: int) -> None:
         end_s = time.monotonic() + TIMEOUT_S
-        while not self.table.rows():
+        while self.table.rows() < rows:
             if time.monotonic() > end_s:
-                raise Lost("the application does not store its first reading")
-            self.devices.publish(1, POLL_S)
+                raise Lost("rows are missing")
+            self.devices.publish(good_max, LAST_ROWS_POLL_S)
 
 
-def rate(run: Run) -> dict[str, float]:
-    def publish(seconds: float) -> None:
-        end_s = time.monotonic() + seconds
-        while time.monotonic() < end_s:
-            run.devices.publish(run.table.rows() + LEAD, POLL_S)
-
-    publish(min(WARM_UP_S, run.seconds))
-    before = run.progress()
-    publish(run.seconds)
-    return run.rate_since(before)
+def rate(run: Run) -> Figures:
+    lead = min(LEAD, math.ceil(run.rows_per_s * LEAD_S))
+    before, began = run.begin_turn(), run.clocks()
+    end_s = time.monotonic() + run.seconds
+    while time.monotonic() < end_s:
+        run.devices.publish(before + run.table.rows() + lead, POLL_S)
+    return run.finish_turn(run.devices.good - before, began)
 
 
-def backlog(run: Run) -> dict[str, float]:
-    """Measure until the backlog is stored, or for twice ``run.seconds`` at most."""
-    total = run.devices.good + run.backlog
+def backlog(run: Run) -> Figures:
+    rows = min(run.backlog, math.ceil(run.rows_per_s * BACKLOG_S))
+    total = run.begin_turn() + rows
     with run.table.locked():
         while run.devices.good < total or run.devices.fleet.answers_due:
             run.devices.publish(total, POLL_S)
-        before = run.progress()
-    end_s = time.monotonic() + 2 * run.seconds
-    while run.table.rows() < total and time.monotonic() < end_s:
-        time.sleep(POLL_S)
-    return run.rate_since(before)
+        began = run.clocks()
+    return run.finish_turn(rows, began)
 
 
-def latency(run: Run) -> dict[str, float]:
-    chance, before = random.Random(1), run.devices.good  # noqa: S311
+def latency(run: Run) -> Figures:
+    chance, before = random.Random(1), run.begin_turn()  # noqa: S311
     sent_s: list[float] = []
     delays_ms: list[float] = []
     due_s = time.monotonic()
@@ -120,7 +131,7 @@ def latency(run: Run) -> dict[str, float]:
             due_s += chance.expovariate(QUIET_PER_S)
         run.devices.publish(before + len(sent_s), 0.0005)
         if len(delays_ms) < len(sent_s):
-            stored_s = sent_s[len(delays_ms) : run.table.rows() - before]
+            stored_s = sent_s[len(delays_ms) : run.table.rows()]
             delays_ms += [(time.monotonic() - began_s) * 1000 for began_s in stored_s]
     return {
         "median ms": statistics.median(delays_ms),

@@ -65,10 +65,7 @@ def commit_all(rows):
         own.db.execute(INSERT_ALL, [list(column) for column in zip(*rows)])
 """,
 }
-_BROKER: Final = """
-from broker_ext import DurableBroker
-broker = DurableBroker(sys.argv[3], bind=f"127.0.0.1:{port}")
-
+_ROWS: Final = """
 def row(message):
     return message.id, message.topic, parse(message.payload), message.time.isoformat()
 
@@ -83,18 +80,16 @@ _HANDLER: Final = """
 @broker.handler("app", "f/+/up", reject_on=ValueError, wait_on=OUTAGE, {options})
 def store(given):
     {body}
-
-broker.run()
 """
 _SUBSCRIBE: Final = """
-async def main():
+async def store():
     async with broker.subscribe("app", "f/+/up", max_inflight=1000) as messages:
         while batch := await messages.batch(1000, timeout=0.5):
             await asyncio.to_thread(commit_all, list(good_rows(batch)))
             for message in batch:
                 message.ack()
 
-broker.run(main())
+main = store()
 """
 _PAHO: Final = """
 import paho.mqtt.client as mqtt
@@ -147,22 +142,22 @@ while client.loop_misc() == mqtt.MQTT_ERR_SUCCESS:
 
 
 def _handler(body: str, options: str = "") -> str:
-    return _BROKER + _HANDLER.format(body=body, options=options)
+    return _ROWS + _HANDLER.format(body=body, options=options)
 
 
-EMBEDDED: Final = {
+OWN: Final = {
     "batch": _handler("commit_all(list(good_rows(given)))", "batch=500"),
     "raising": _handler("commit_all([row(message) for message in given])", "batch=500"),
     "handler": _handler("commit_one(row(given))"),
     "concurrent": _handler("commit_one(row(given))", "concurrency=16"),
-    "subscribe": _BROKER + _SUBSCRIBE,
+    "subscribe": _ROWS + _SUBSCRIBE,
 }
 BESIDE_MOSQUITTO: Final = {"paho": _PAHO + _USUAL, "expert": _PAHO + _EXPERT}
-APPLICATIONS: Final = EMBEDDED | BESIDE_MOSQUITTO
+APPLICATIONS: Final = OWN | BESIDE_MOSQUITTO
 
 
 def source(application: str, database: str, *, one_statement: bool) -> str:
-    """Return a program whose arguments are the broker's port and the database's address.
+    """Return the source for a stack, whose argument is the database's address.
 
     one_statement: insert a list with one statement, instead of ``executemany``.
     """

@@ -59,30 +59,36 @@ def slow_syncs(milliseconds: float) -> Iterator[None]:
 
 
 @contextmanager
-def running(database: str) -> Iterator[str]:
-    """Create a database, and yield its address."""
+def running(database: str, count: int) -> Iterator[list[str]]:
+    """Create empty databases, and yield their addresses. With PostgreSQL, they share a server."""
+    names = [f"stack{number}" for number in range(count)]
     if database == "sqlite":
         with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-            yield f"{folder}/readings.db"
+            yield [f"{folder}/{name}.db" for name in names]
     else:
         with postgresql() as server:
-            yield server.address
+            with psycopg.connect(server.address) as db:
+                for name in names:
+                    db.execute(f"CREATE SCHEMA {name}")
+            yield [f"{server.address}&options=-csearch_path%3D{name}" for name in names]
 
 
 class Table:
-    """The benchmark's own connection to the table of readings, which it creates anew."""
+    """The benchmark's own connection to the table of readings, which it creates."""
 
     def __init__(self, database: str, address: str) -> None:
         self._db: sqlite3.Connection | psycopg.Connection[Any]
         if database == "sqlite":
             self._db = sqlite3.connect(address, timeout=60, isolation_level=None)
             self._db.execute("PRAGMA journal_mode = WAL")
-            self._lock = "BEGIN IMMEDIATE"
+            self._lock, self._clear = "BEGIN IMMEDIATE", "DELETE FROM readings"
         else:
             self._db = psycopg.connect(address, autocommit=True)
-            self._lock = "BEGIN; LOCK readings"
-        self._db.execute("DROP TABLE IF EXISTS readings")
+            self._lock, self._clear = "BEGIN; LOCK readings", "TRUNCATE readings"
         self._db.execute(_TABLE)
+
+    def clear(self) -> None:
+        self._db.execute(self._clear)
 
     def rows(self) -> int:
         ((count,),) = self._db.execute("SELECT count(*) FROM readings").fetchall()
