@@ -271,6 +271,10 @@ def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path
             ["HandlerStalled"],
         ),
         ({'client_problems{kind="not_opened"}': "0x70 1x10"}, ["HandlerMissesMessages"]),
+        ({'client_problems{kind="program_absent"}': "0x78 1x1"}, []),
+        ({'client_problems{kind="program_absent"}': "0x75 1x5"}, ["ProgramAbsent"]),
+        ({'client_problems{kind="old_version"}': "0x75 1x5"}, []),
+        ({'client_problems{kind="old_version"}': "0x60 1x20"}, ["ProgramOutdated"]),
     ]
     named = [({f"amqtt_durable_{name}": one[name] for name in one}, due) for one, due in cases]
     check_alerts(tmp_path, named)

@@ -10,6 +10,8 @@ from broker_ext.attach.election import Applicant, Election
 from broker_ext.attach.frames import RetireRequest
 from broker_ext.attach.stand_in import StandIn
 from broker_ext.broker import Broker
+from broker_ext.handlers.status import HandlerProcesses
+from broker_ext.history.resume import is_blank
 from broker_ext.wire.home import INLINE
 from storage.system.tasks import spawn
 
@@ -27,6 +29,7 @@ class AttachedHandler:
         self.client_id = INLINE + name.encode()
         self.election = Election()
         self._broker = broker
+        broker.handlers.attached[self.client_id] = self._processes
         self._have_all_returned = have_all_returned
         self._stand_ins: dict[Applicant, StandIn] = {}
         """Those of the processes that are still connected."""
@@ -80,6 +83,28 @@ class AttachedHandler:
             await asyncio.wait([self._stopping])
         if (runner := self._broker.handlers.runners.get(self.client_id)) is not None:
             await runner.client.opened()
+
+    def _processes(self) -> HandlerProcesses:
+        running, standbys = self.election.running, self.election.standbys
+        return HandlerProcesses(running.pid if running else 0, [one.pid for one in standbys])
+
+    async def is_forgotten(self) -> bool:
+        """Return whether no program is expected for the handler any more. Raises StoreError."""
+        if not self._is_vacant:
+            return False
+        snapshot = await self._broker.store.snapshot(self.client_id)
+        is_embedded = self.client_id in self._broker.inline.open
+        return self._is_vacant and (snapshot is None or is_blank(snapshot) or is_embedded)
+
+    @property
+    def _is_vacant(self) -> bool:
+        return not (self._stand_ins or self.election.running)
+
+    def close(self) -> None:
+        """End the reports on a forgotten handler."""
+        del self._broker.handlers.attached[self.client_id]
+        if self.client_id not in self._broker.inline.open:
+            self._broker.inline.unopened.abandoned(self.client_id)  # which gives up its retries
 
     def stop(self) -> asyncio.Task[None] | None:
         """Let all processes leave, because the broker stops. Returns as ``leave`` does."""

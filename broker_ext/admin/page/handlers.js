@@ -1,4 +1,4 @@
-// The handlers of the program that embeds the broker.
+// The handlers of the program that embeds the broker, or is attached to it.
 
 import { Age } from "./age.js";
 import { count, duration } from "./format.js";
@@ -10,6 +10,7 @@ const LAG_SHOWN_S = 5;
 
 /** tone: The CSS class. */
 const STATES = {
+  absent: { text: "its program is absent", tone: "warning" },
   full: { text: "retry queue full", tone: "loss" },
   waiting: { text: "waiting for an outage to end", tone: "warning" },
   hung: { text: "hung in a call", tone: "warning" },
@@ -30,14 +31,16 @@ function State({ handler }) {
   if (!handler) return html`<td class="soft">no running handler</td>`;
   const { text, tone } = STATES[handler.state] ?? { text: handler.state, tone: "warning" };
   const replay = "replay_percent" in handler && `, replay at ${handler.replay_percent}%`;
-  return html`<td class=${tone}>${text}${replay}${handler.behind_s >= LAG_SHOWN_S && `, lag ${duration(handler.behind_s * 1000)}`}</td>`;
+  const standbys = handler.standby_pids?.length ? ` (standby: ${handler.standby_pids.join(", ")})` : "";
+  const process = handler.pid > 0 && `, process ${handler.pid}${standbys}`;
+  return html`<td class=${tone}>${text}${process}${replay}${handler.behind_s >= LAG_SHOWN_S && `, lag ${duration(handler.behind_s * 1000)}`}</td>`;
 }
 
 export function Handlers({ queues, at_ms, now }) {
   const { head, sorted } = useSorting([
     { title: "Name", by: nameOf },
     { title: "State" },
-    { title: "Handled", hint: "Since the broker started", by: (one) => one.handler?.handled ?? 0, isNumber: true },
+    { title: "Handled", hint: "Since the handler's process started", by: (one) => one.handler?.handled ?? 0, isNumber: true },
     { title: "Backlog", hint: "Including retries", by: (one) => one.backlog, isNumber: true },
     { title: "Retrying", by: retrying, isNumber: true },
     { title: "Dead letters", by: (one) => one.dead, isNumber: true },

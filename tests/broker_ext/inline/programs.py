@@ -6,6 +6,7 @@ from pathlib import Path
 from broker_ext.admin.problems import problems_of
 from broker_ext.handlers.crashes import COUNTS_FILE
 from broker_ext.handlers.declaration import Handler
+from tests.broker_ext.attach.programs import Host
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 CLIENT_ID = b"$inline/app"
@@ -31,7 +32,16 @@ class Readings:
             await self.store(message)
 
 
+class Mode:
+    """Where ``add`` runs a function. The fixture ``mode`` of the handlers' tests sets this."""
+
+    is_attached = False
+
+
 async def add(broker, function, name="app", filters=("s/#",), **options):
+    if Mode.is_attached:
+        await Host.of(broker).start(function, name, filters, **options)
+        return
     handlers = broker.core.handlers
     is_first = not handlers.runners
     handlers.add(Handler(name, filters, function, **options), broker.core.publisher)

@@ -1,0 +1,78 @@
+"""In the broker: tells operators of an absent program, and of a new version that does not run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+
+from broker_ext.attach.election import Applicant, Election
+from broker_ext.attach.handover import AttachedHandler
+from broker_ext.inline.failures import Failures
+from broker_ext.metrics.events import text_of
+from broker_ext.metrics.problems import ProblemKind
+from storage.system.clock import Clock
+
+log = logging.getLogger("amqtt_durable.program")
+
+DEPLOY_S: Final = 30.0
+"""Both conditions are part of an ordinary deploy, so they are listed only after this time."""
+NO_LOGINS: Final = (
+    "No attached program has a login function, so clients cannot log in. Start the program, or "
+    "read in its log why the start fails."
+)
+
+
+class ProgramReports:
+    """Keeps the problems of attached programs up to date. Call ``look`` each second."""
+
+    def __init__(self, failures: Failures, clock: Clock) -> None:
+        self._failures = failures
+        self._clock = clock
+        self._since_s: dict[tuple[ProblemKind, bytes], float] = {}
+        """When each current condition began, by its kind and its client id."""
+        self._listed: set[tuple[ProblemKind, bytes]] = set()
+
+    def look(self, handlers: Iterable[AttachedHandler], *, lacks_logins: bool) -> None:
+        """List the conditions that last, and clear those that have ended."""
+        texts = {(ProblemKind.PROGRAM_ABSENT, b""): NO_LOGINS} if lacks_logins else {}
+        for handler in handlers:
+            election = handler.election
+            if election.running is None:
+                texts[ProblemKind.PROGRAM_ABSENT, handler.client_id] = _absent_text(election)
+            elif (new := election.waiting_version) is not None:
+                texts[ProblemKind.OLD_VERSION, handler.client_id] = _old_text(election.running, new)
+        now_s = self._clock.monotonic()
+        self._since_s = {key: self._since_s.get(key, now_s) for key in texts}
+        due = {key for key, since_s in self._since_s.items() if now_s - since_s >= DEPLOY_S}
+        for key in self._listed - due:
+            self._failures.clear(*key)
+        for key in sorted(due):
+            self._failures.note(*key, texts[key], is_new=False)
+            if key not in self._listed:
+                log.warning("%s: %s", text_of(key[1]) or "logins", texts[key])
+        self._listed = due
+
+
+def _absent_text(election: Election) -> str:
+    text = "No attached process runs the handler, and its messages stay queued. "
+    if election.retired:
+        pids = ", ".join(str(one.pid) for one in election.retired)
+        return text + (
+            f"These processes have the filters of an older version: {pids}. Start the new version "
+            "again, or restart these processes to roll back."
+        )
+    return text + (
+        "Start the program, or read in its log why the start fails. If the handler was renamed or "
+        "removed, let its backlog be handled first, and then delete the session with forget."
+    )
+
+
+def _old_text(running: Applicant, new: Applicant) -> str:
+    text = (
+        f"Process {new.pid} has a new version of the handler, but waits behind process "
+        f"{running.pid}. Stop the old process."
+    )
+    if added := sorted(new.filters - running.filters):
+        text += f" Until then, the new filters {added} collect nothing."
+    return text

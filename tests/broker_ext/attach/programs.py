@@ -1,0 +1,54 @@
+"""Attached programs in the event loop of a test's broker. Each has a real pair of sockets."""
+
+import asyncio
+import socket
+from itertools import count
+
+from broker_ext.attach.attachments import Attachments
+from broker_ext.attach.greeting import RELEASE, LinkPurpose
+from broker_ext.attach.program import AttachedProgram
+from broker_ext.handlers.declaration import Handler
+
+
+class Host:
+    """The programs of one run of a broker. They end with the broker's handlers."""
+
+    def __init__(self, core, logins=None):
+        self.attachments = Attachments(core, logins)
+        self.programs = []
+        self._ages = count()
+        self._stop_handlers, core.handlers.stop = core.handlers.stop, self._stop
+        core.host = self
+        core.handlers.start()
+        self.attachments.start()
+
+    @classmethod
+    def of(cls, broker):
+        return getattr(broker.core, "host", None) or cls(broker.core)
+
+    async def connect(self, link):
+        of_broker = self.attachments.admit(RELEASE, LinkPurpose.ATTACH)
+        loop, ends = asyncio.get_running_loop(), socket.socketpair()
+        await loop.connect_accepted_socket(lambda: of_broker, ends[0])
+        await loop.connect_accepted_socket(lambda: link, ends[1])
+
+    async def start(self, function, name="app", filters=("s/#",), login=None, **options):
+        handlers = [Handler(name, filters, function, **options)] if function else []
+        program = AttachedProgram(self.connect, handlers, login, next(self._ages))
+        self.programs.append(program)
+        await program.start()
+        return program
+
+    async def _stop(self):
+        await self.attachments.stop()
+        for program in self.programs:
+            await kill(program)
+        await self._stop_handlers()
+
+
+async def kill(program):
+    """End a program without a word to the broker."""
+    program._staying.cancel_nowait()
+    program.link.close()
+    program.link.cancel_answers()
+    await program.stop()
