@@ -51,7 +51,7 @@ class Clock(Protocol):
 class SystemClock:
     """The real clock. ``now_ms`` starts at the wall clock, and then follows the monotonic clock.
 
-    So no deadline changes if the wall clock jumps (HK-13).
+    So no deadline changes if the wall clock jumps.
     """
 
     __slots__ = ("_base_ms",)

@@ -100,7 +100,6 @@ async def test_a_publisher_is_read_no_faster_than_the_store_commits() -> None:
             await publisher.next(Puback)
 
 
-@pytest.mark.case("HK-20")
 async def test_the_full_queue_of_a_clean_session_drops_and_counts_new_messages() -> None:
     async with running(max_inflight=2, max_queued_messages=3) as broker:
         subscriber = await broker.connect(b"s", clean=True)
@@ -114,7 +113,6 @@ async def test_the_full_queue_of_a_clean_session_drops_and_counts_new_messages()
         assert await subscriber.payloads(1) == [b"10"]
 
 
-@pytest.mark.case("HK-20")
 async def test_the_queue_of_a_clean_session_is_bounded_in_bytes() -> None:
     async with running(max_inflight=1, max_queued_bytes=1000) as broker:
         subscriber = await broker.connect(b"s", clean=True)
@@ -132,7 +130,6 @@ async def test_the_queue_of_a_clean_session_is_bounded_in_bytes() -> None:
         assert len(await subscriber.publishes(3)) == 3
 
 
-@pytest.mark.case("HK-20")
 async def test_max_queued_messages_does_not_apply_to_a_durable_session() -> None:
     async with running(max_inflight=2, max_queued_messages=3) as broker:
         subscriber = await broker.subscriber(b"s", b"a")
@@ -213,7 +210,6 @@ async def test_a_client_that_is_silent_for_one_and_a_half_keep_alives_is_closed(
     assert broker.ends == [(b"c", "keep alive")]
 
 
-@pytest.mark.case("HK-13")
 @pytest.mark.parametrize("ms", [YEAR_MS, -YEAR_MS])
 async def test_a_jump_of_the_wall_clock_cuts_nobody_off_and_redelivers_nothing(
     ms: int,
@@ -239,7 +235,6 @@ async def test_a_jump_of_the_wall_clock_cuts_nobody_off_and_redelivers_nothing(
         assert again.connack.session_present
 
 
-@pytest.mark.case("HK-13")
 async def test_a_wall_clock_set_back_over_a_restart_expires_nothing_early() -> None:
     async with running(session_expiry_interval_s=3600) as broker:
         await broker.offline_session(b"c", b"a")
@@ -250,7 +245,6 @@ async def test_a_wall_clock_set_back_over_a_restart_expires_nothing_early() -> N
         assert again.connack.session_present
 
 
-@pytest.mark.case("HK-13")
 async def test_a_wall_clock_set_back_over_a_restart_does_not_stop_expiry(disk: Backend) -> None:
     async with running(disk, session_expiry_interval_s=3600) as broker:
         await broker.offline_session(b"c", b"a")
@@ -287,8 +281,6 @@ async def test_a_missing_or_incomplete_connect_times_out(broker: Broker) -> None
     assert broker.core.metrics.connects == 0
 
 
-@pytest.mark.case("HK-14")
-@pytest.mark.case("HK-15")
 @pytest.mark.parametrize("restart", [False, True])
 async def test_an_expired_session_is_deleted_with_its_subscriptions_and_messages(
     disk: Backend, restart: bool
@@ -318,7 +310,6 @@ async def test_an_expired_session_is_deleted_with_its_subscriptions_and_messages
         await client.quiet()
 
 
-@pytest.mark.case("HK-15")
 async def test_a_connected_session_does_not_expire() -> None:
     async with running(session_expiry_interval_s=60) as broker:
         client = await broker.subscriber(b"c", b"a")
@@ -328,7 +319,6 @@ async def test_a_connected_session_does_not_expire() -> None:
         assert await broker.snapshot(b"c") is not None
 
 
-@pytest.mark.case("HK-08")
 async def test_a_subscriber_that_never_acknowledges_is_sent_each_message_once(
     broker: Broker,
 ) -> None:

@@ -168,7 +168,6 @@ def _is_held(actor: str) -> bool:
     return actor.startswith("may_") and actor.endswith("dev/1")
 
 
-@pytest.mark.case("HK-18")
 @pytest.mark.parametrize("kind", LATE)
 def test_a_late_write_of_a_connection_that_was_taken_over_changes_nothing(kind: str) -> None:
     world, old = set_up_old_connection(kind)
@@ -197,7 +196,6 @@ def test_a_late_write_of_a_connection_that_was_taken_over_changes_nothing(kind: 
     assert not world.ledger.violations
 
 
-@pytest.mark.case("HK-18")
 @pytest.mark.parametrize("kind", LATE)
 @pytest.mark.promise("P3")
 def test_the_store_refuses_a_late_write_after_another_node_took_over(kind: str) -> None:

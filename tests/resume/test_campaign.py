@@ -19,8 +19,6 @@ from tests.storage.harness import scratch
 pytestmark = pytest.mark.campaign
 
 
-@pytest.mark.case("HK-16")
-@pytest.mark.case("HK-17")
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", ["reset", "resume"])
 @pytest.mark.parametrize("kind", ["lmdb", "sqlite"])

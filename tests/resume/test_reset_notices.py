@@ -28,7 +28,6 @@ async def connect_without_reading(broker: Broker, client_id: bytes) -> None:
     await broker.turns(lambda: client_id in broker.core.registry.owners)
 
 
-@pytest.mark.case("HK-17")
 async def test_an_unread_reset_is_reported_again_after_a_crash(
     backend: Backend,
 ) -> None:
@@ -49,7 +48,6 @@ async def test_an_unread_reset_is_reported_again_after_a_crash(
         assert not (await broker.connect(b"c")).connack.session_present  # the session is empty
 
 
-@pytest.mark.case("HK-17")
 async def test_a_reset_is_reported_again_to_a_client_that_left_before_the_connack(
     backend: Backend,
 ) -> None:
@@ -93,7 +91,6 @@ async def test_a_reset_during_replay_is_reported_again_after_a_crash(
         assert not (await broker.connect(b"c")).connack.session_present
 
 
-@pytest.mark.case("HK-17")
 async def test_an_unread_reset_is_reported_again_after_a_restart(
     backend: Backend,
 ) -> None:

@@ -1,7 +1,4 @@
-"""Every outcome of the resume check, with a paho client and a real broker process.
-
-VERDICTS.md lists the outcomes.
-"""
+"""Every outcome of the resume check, with a paho client and a real broker process."""
 
 from __future__ import annotations
 
@@ -52,7 +49,6 @@ def test_a_session_resumes_where_it_was(deployment: Deployments) -> None:
 # --------------------------------------------------------------------------- 410, pruned
 
 
-@pytest.mark.case("HK-17")
 def test_a_session_that_lost_history_is_reset(deployment: Deployments) -> None:
     with deployment(max_messages=10) as s:
         device = s.offline_session("dev", "a")
@@ -90,7 +86,6 @@ def test_a_delivery_in_flight_that_was_pruned_resets(deployment: Deployments) ->
 # ------------------------------------------------------------------- unaffected sessions
 
 
-@pytest.mark.case("HK-17")
 def test_only_sessions_that_needed_a_pruned_message_are_reset(deployment: Deployments) -> None:
     with deployment(max_messages=10) as s:
         resumed = {
@@ -139,7 +134,6 @@ def lose_sidecar(files: Files) -> None:
     files.sidecar.unlink()
 
 
-@pytest.mark.case("HK-16")
 @pytest.mark.parametrize("change", [replace_generation, lose_sidecar])
 def test_a_session_of_another_generation_resumes_unchecked_only_once(
     deployment: Deployments, change: Callable[[Files], None]
@@ -164,7 +158,6 @@ def test_a_session_of_another_generation_resumes_unchecked_only_once(
         assert s.resets() == []
 
 
-@pytest.mark.case("HK-16")
 @pytest.mark.parametrize("change", [replace_generation, lose_sidecar])
 def test_another_generation_is_reset_where_so_configured(
     deployment: Deployments, change: Callable[[Files], None]
@@ -183,7 +176,6 @@ def test_another_generation_is_reset_where_so_configured(
         assert device.texts(0) == []
 
 
-@pytest.mark.case("HK-16")
 @pytest.mark.parametrize("choice", ["resume", "reset"])
 def test_an_older_copy_of_the_data_is_another_generation(
     deployment: Deployments, choice: Literal["resume", "reset"]
@@ -225,7 +217,6 @@ def lose_tail(files: Files, head: int) -> None:
     files.alter(work)
 
 
-@pytest.mark.case("HK-16")
 @pytest.mark.parametrize("choice", ["resume", "reset"])
 def test_a_position_ahead_of_the_log_is_never_trusted(
     deployment: Deployments, choice: Literal["resume", "reset"]
@@ -320,7 +311,6 @@ def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployment
 # ------------------------------------------------------------------------------------ skip
 
 
-@pytest.mark.case("HK-17")
 def test_skip_delivers_the_remaining_messages_and_reports_the_gap(deployment: Deployments) -> None:
     with deployment(max_messages=10, on_history_pruned="skip") as s:
         device = s.offline_session("dev", "a")

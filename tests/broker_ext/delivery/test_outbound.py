@@ -210,7 +210,6 @@ def test_a_claim_row_is_bounded() -> None:
 # --------------------------------------------------------------------------- packet ids
 
 
-@pytest.mark.case("HK-22")
 def test_the_counter_wraps_past_packet_ids_that_are_in_flight() -> None:
     left = Claim(1, (Delivery(1, 65535, 1), Delivery(2, 1, 2), Delivery(3, 2, 2, RECEIVED)))
     window = Outbound(PACKET_IDS, 0)
@@ -221,7 +220,6 @@ def test_the_counter_wraps_past_packet_ids_that_are_in_flight() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.case("HK-22")
 def test_with_every_packet_id_in_use_the_queue_waits() -> None:
     window = Outbound(PACKET_IDS, 1000)
     offset = 0
@@ -459,7 +457,6 @@ def test_a_delivery_settled_before_it_is_resent_frees_its_packet_id() -> None:
 # ------------------------------------------------------------------------ release_unsent
 
 
-@pytest.mark.case("HK-12")
 def test_unsent_claims_are_released_and_the_cursor_moves_back() -> None:
     window = Outbound(2, 10)
     for offset in (4, 6, 7, 9):

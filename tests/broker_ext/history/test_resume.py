@@ -107,8 +107,6 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
 ]
 
 
-@pytest.mark.case("HK-16")
-@pytest.mark.case("HK-17")
 @pytest.mark.parametrize(("found", "configured", "expected", "reason", "code"), TABLE)
 def test_the_verdict_follows_from_position_generation_and_loss(
     found: Snapshot, configured: str, expected: Verdict, reason: str, code: int

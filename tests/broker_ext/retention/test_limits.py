@@ -134,7 +134,6 @@ async def test_a_session_keeps_no_messages_from_before_its_subscriptions(
         assert await kept(broker) == [0]
 
 
-@pytest.mark.case("HK-17")
 async def test_the_backlog_of_an_expired_session_is_deleted(backend: Backend) -> None:
     async with running(backend, session_expiry_interval_s=60) as broker:
         await broker.offline_session(b"c", b"a")

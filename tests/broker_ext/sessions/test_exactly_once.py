@@ -58,7 +58,6 @@ async def finish_publishing(client: Client, *, received: bool) -> None:
     assert (await client.next(Pubcomp)).packet_id == 5
 
 
-@pytest.mark.case("HK-23")
 @pytest.mark.parametrize(
     ("step", "how"),
     cases("publish under way", "published", "received", "release under way", "released"),
@@ -196,7 +195,6 @@ async def test_a_repeated_publish_of_a_clean_session_is_stored_only_once(broker:
 # ------------------------------------------------------------------------------ outbound
 
 
-@pytest.mark.case("HK-23")
 @pytest.mark.parametrize(
     ("step", "how"),
     cases(
@@ -258,7 +256,6 @@ async def test_an_interrupted_qos_2_delivery_arrives_exactly_once(
     assert await broker.unsettled(b"s") == []
 
 
-@pytest.mark.case("HK-23")
 @pytest.mark.parametrize("how", INTERRUPTIONS)
 async def test_a_pubrec_that_is_repeated_at_once_after_a_reconnect_ends_the_delivery(
     broker: Broker, how: str
@@ -321,7 +318,6 @@ async def test_unsettled_deliveries_go_first_in_order_with_their_ids_and_dup(
 
 
 @pytest.mark.thorough
-@pytest.mark.case("HK-12")
 @pytest.mark.parametrize("how", INTERRUPTIONS)
 async def test_messages_that_were_never_sent_arrive_without_dup(broker: Broker, how: str) -> None:
     await broker.stop()

@@ -57,7 +57,6 @@ async def stopped(*tasks: asyncio.Task[None]) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.case("HK-23")
 @pytest.mark.parametrize("turns", range(36))
 @pytest.mark.parametrize("how", ["subscriber", "publisher", "takeover", "crash", "stop"])
 async def test_qos_guarantees_hold_after_an_interruption_at_any_loop_iteration(

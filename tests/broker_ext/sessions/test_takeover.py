@@ -277,7 +277,6 @@ async def test_a_stop_while_connects_are_in_flight_leaves_no_task(broker: Broker
 # -------------------------------------------------------------------------------- fences
 
 
-@pytest.mark.case("HK-18")
 @pytest.mark.parametrize("late", ["save", "settle", "subscribe", "unsubscribe", "detach"])
 @pytest.mark.promise("P3")
 async def test_a_late_write_of_an_older_incarnation_changes_nothing(

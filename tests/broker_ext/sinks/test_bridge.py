@@ -274,7 +274,6 @@ async def test_refused_messages_become_dead_letters_and_the_others_are_delivered
         assert remote.payloads() == [b"1", b"2"]
 
 
-@pytest.mark.case("HK-09")
 @VERSIONS
 @pytest.mark.promise("P17")
 async def test_a_message_that_always_causes_a_disconnect_does_not_block_the_others(
@@ -402,7 +401,6 @@ async def test_two_brokers_of_one_configuration_have_two_client_ids() -> None:
         assert first.startswith(b"amqtt-durable-up-")
 
 
-@pytest.mark.case("HK-06")
 async def test_messages_in_flight_at_a_stop_stay_claimed_and_are_resent_after_the_restart(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:

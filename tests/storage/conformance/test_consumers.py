@@ -225,7 +225,6 @@ async def test_an_anonymous_user_may_acquire_an_unclaimed_record(db: Database) -
     assert await db.do(Acquire(b"dev", B, UNCLAIMED, NOW_MS)) == NotOwner(consumer.id)
 
 
-@pytest.mark.case("HK-11")
 async def test_acquire_again_under_the_same_incarnation_changes_nothing(db: Database) -> None:
     consumer = (await db.acquire()).consumer
     await fill(db, consumer)
@@ -343,7 +342,6 @@ async def test_qos0_after_the_cursor_stays_queued_if_the_owner_never_detached(db
     assert (found.cursor, found.qos0_after) == (3, 0)
 
 
-@pytest.mark.case("HK-11")
 async def test_detach_is_idempotent(db: Database) -> None:
     consumer = (await db.acquire(expiry_s=60)).consumer
     await db.do(Detach(consumer.id, A, NOW_MS))
@@ -352,7 +350,6 @@ async def test_detach_is_idempotent(db: Database) -> None:
     assert await db.dump() == before
 
 
-@pytest.mark.case("HK-15")
 async def test_expiry_deletes_a_consumer_with_all_its_state(db: Database) -> None:
     await db.append(message(b"a/1"))
     empty = await db.dump()
@@ -368,7 +365,6 @@ async def test_expiry_deletes_a_consumer_with_all_its_state(db: Database) -> Non
     assert not acquired.existed
 
 
-@pytest.mark.case("HK-15")
 async def test_acquire_treats_an_expired_record_as_absent_before_it_is_deleted(
     db: Database,
 ) -> None:
@@ -384,7 +380,6 @@ async def test_acquire_treats_an_expired_record_as_absent_before_it_is_deleted(
     assert late.snapshot.subscriptions == ()
 
 
-@pytest.mark.case("HK-14")
 async def test_the_deadline_counts_from_detach_and_holds_over_a_restart(db: Database) -> None:
     consumer = (await db.acquire(expiry_s=60)).consumer
     await db.do(Detach(consumer.id, A, NOW_MS))
@@ -395,7 +390,6 @@ async def test_the_deadline_counts_from_detach_and_holds_over_a_restart(db: Data
     assert await expired(db, NOW_MS + 60_000) == {b"dev"}
 
 
-@pytest.mark.case("HK-14")
 async def test_expiry_of_a_session_that_was_online_at_a_crash_counts_from_the_reopening(
     db: Database,
 ) -> None:

@@ -101,7 +101,6 @@ async def test_a_replaced_claim_has_only_the_remaining_deliveries(
     assert snapshot.consumer.next_claim == 3
 
 
-@pytest.mark.case("HK-11")
 async def test_storing_a_claim_is_idempotent(db: Database, consumer_id: int) -> None:
     before = await db.snapshot()
     assert await advance(db, consumer_id, cursor=4, claims=[ONE, TWO]) is None

@@ -2,8 +2,7 @@
 
 ``A``, ``B`` and ``C`` are incarnations. ``someone`` creates a record under ``A`` with every kind of
 state, and returns its id. ``Advance`` saves progress, ``Bind`` moves a position to the current
-generation, ``Detach`` marks a record as offline, and ``Discard`` deletes it. The marker ``case``
-only labels a test with the id of a known failure case.
+generation, ``Detach`` marks a record as offline, and ``Discard`` deletes it.
 """
 
 from __future__ import annotations
@@ -73,7 +72,6 @@ def make(request: pytest.FixtureRequest) -> Make:
 
 
 @pytest.mark.main_path
-@pytest.mark.case("HK-18")
 @pytest.mark.parametrize("detached", [False, True], ids=["attached", "detached"])
 async def test_an_older_incarnation_changes_nothing(
     db: Database, make: Make, *, detached: bool
@@ -103,7 +101,6 @@ async def test_the_fast_paths_for_an_online_consumer_are_fenced_too(db: Database
     assert await db.snapshot() == before
 
 
-@pytest.mark.case("HK-11")
 async def test_a_late_operation_after_a_takeover_is_fenced(db: Database, make: Make) -> None:
     consumer_id = await someone(db)
     await db.write(make(consumer_id, C), Acquire(b"dev", B, b"", NOW_MS))
@@ -165,7 +162,6 @@ async def test_fences_hold_over_a_restart(db: Database, make: Make) -> None:
     assert await db.dump() == before
 
 
-@pytest.mark.case("HK-18")
 async def test_the_late_end_of_an_old_connection_leaves_the_new_one_alone(db: Database) -> None:
     consumer_id = await someone(db)
     await db.do(StoreWill(Will(b"dev", A, b"", message(b"w"))))

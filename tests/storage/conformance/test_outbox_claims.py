@@ -71,8 +71,6 @@ async def assert_refused(outbox: Outbox, act: Any, leased: Credential, found: st
 
 
 @pytest.mark.main_path
-@pytest.mark.case("HK-01")
-@pytest.mark.case("HK-04")
 @pytest.mark.promise("P16")
 async def test_a_claim_that_was_taken_by_another_worker_settles_nothing(
     outbox: Outbox, act: Any
@@ -135,7 +133,6 @@ async def test_a_claim_on_a_superseded_message_is_refused(outbox: Outbox, act: A
     await assert_refused(outbox, act, one.credential, "superseded")
 
 
-@pytest.mark.case("HK-04")
 @pytest.mark.parametrize(
     ("other", "found"),
     [
@@ -153,7 +150,6 @@ async def test_each_part_of_a_credential_must_be_right(
     await assert_refused(outbox, act, one.credential._replace(**other), found)
 
 
-@pytest.mark.case("HK-11")
 async def test_the_same_event_twice_changes_nothing_the_second_time(
     outbox: Outbox, act: Any
 ) -> None:
@@ -167,7 +163,6 @@ async def test_the_same_event_twice_changes_nothing_the_second_time(
     assert await outbox.stored() == before
 
 
-@pytest.mark.case("HK-03")
 async def test_a_late_retry_leaves_the_new_claim_its_lease(outbox: Outbox) -> None:
     await outbox.enqueue()
     old = await outbox.claim_one()
@@ -223,7 +218,6 @@ async def test_claims_hold_over_a_restart(outbox: Outbox) -> None:
     assert await outbox.settle(lapsed) == ClaimNotHeld(0, lapsed.claim, lapsed.id, "lapsed")
 
 
-@pytest.mark.case("HK-13")
 @pytest.mark.parametrize("years", [-1, 1])
 async def test_a_lease_still_ends_after_the_wall_clock_jumped(outbox: Outbox, years: int) -> None:
     """The clock jumps during a restart. It cannot jump within a run (storage.system.clock)."""
@@ -337,8 +331,6 @@ LATE: Final[dict[str, Callable[[Worker, Message], Awaitable[Any]]]] = {
 
 
 @pytest.mark.main_path
-@pytest.mark.case("HK-01")
-@pytest.mark.case("HK-02")
 @pytest.mark.parametrize("late", LATE)
 @pytest.mark.parametrize(
     "taken_by", ["another node", "the same node", "nobody", "no reaper either"]
@@ -393,7 +385,6 @@ async def test_success_after_dead_is_refused(db: Database) -> None:
     assert other.sent == [(2, 0)]
 
 
-@pytest.mark.case("HK-07")
 async def test_a_dispatcher_keeps_working_after_a_refused_acknowledgement(db: Database) -> None:
     outbox = Outbox(db)
     await outbox.some(3)
@@ -416,7 +407,6 @@ async def test_a_dispatcher_keeps_working_after_a_refused_acknowledgement(db: Da
     assert node.worker.refused == 3
 
 
-@pytest.mark.case("HK-06")
 async def test_a_cancelled_delivery_is_retried_only_after_its_lease(db: Database) -> None:
     """The dispatcher is cancelled between sending and acknowledging."""
     outbox = Outbox(db)
@@ -447,7 +437,6 @@ async def test_a_cancelled_delivery_is_retried_only_after_its_lease(db: Database
 
 
 @pytest.mark.main_path
-@pytest.mark.case("HK-09")
 @pytest.mark.parametrize("kills", [False, True], ids=["raises", "kills its process"])
 @pytest.mark.promise("P16")
 async def test_a_poison_message_becomes_a_dead_letter_without_blocking_others(
@@ -482,7 +471,6 @@ async def test_a_poison_message_becomes_a_dead_letter_without_blocking_others(
     assert (await outbox.counts()).done == 2
 
 
-@pytest.mark.case("HK-10")
 async def test_retries_back_off_and_end_in_a_dead_letter(
     db: Database,
 ) -> None:

@@ -67,8 +67,6 @@ async def test_producer_and_worker_take_a_message_from_enqueue_to_reissue(
     assert [record.actor for record in await handles.outbox.audit()] == [b"ann"]
 
 
-@pytest.mark.case("HK-02")
-@pytest.mark.case("HK-07")
 async def test_a_late_report_is_counted_and_logged_and_the_worker_goes_on(
     handles: Handles, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:

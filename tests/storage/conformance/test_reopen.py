@@ -93,7 +93,6 @@ async def test_the_head_is_remembered_when_nothing_is_left(db: Database) -> None
 # ------------------------------------------------------------------------- a swapped database
 
 
-@pytest.mark.case("HK-16")
 async def test_a_backup_that_was_put_back_is_another_generation(db: Database) -> None:
     consumer = await db.subscriber(b"dev", b"t")
     await db.append(message(), message())

@@ -349,7 +349,6 @@ async def test_large_entries_are_pruned(db: Database) -> None:
 # ----------------------------------------------------------------------------------- losses
 
 
-@pytest.mark.case("HK-17")
 async def test_a_loss_names_the_topic_and_offset_of_the_pruned_entry(db: Database) -> None:
     await db.subscriber(b"dev", b"t")
     await append_ten(db)
@@ -362,7 +361,6 @@ async def test_a_loss_names_the_topic_and_offset_of_the_pruned_entry(db: Databas
     assert await loss(db, b"dev") == Loss(b"t", 5)
 
 
-@pytest.mark.case("HK-17")
 async def test_a_consumer_whose_own_topics_lost_nothing_resumes(db: Database) -> None:
     for name, topic_filter in (
         (b"quiet", b"quiet"),

@@ -78,7 +78,6 @@ async def test_confirmed_outbox_changes_survive_a_kill(files: Files, lines: int)
     await db.stop()
 
 
-@pytest.mark.case("HK-19")
 async def test_a_full_disk_fails_whole_batches_and_writing_resumes_when_space_is_free(
     files: Files,
 ) -> None:
@@ -94,7 +93,6 @@ async def test_a_full_disk_fails_whole_batches_and_writing_resumes_when_space_is
     await db.stop()
 
 
-@pytest.mark.case("HK-19")
 def test_a_disk_that_is_full_has_room_again_when_history_is_pruned(files: Files) -> None:
     """The test mounts a file system of 48 MiB, and is skipped if that is not allowed."""
     files.directory.mkdir()
@@ -213,7 +211,6 @@ async def test_the_map_grows_under_a_batch_that_does_not_fit(tmp_path: Path) -> 
     await db.stop()
 
 
-@pytest.mark.case("HK-19")
 async def test_at_the_maximum_of_the_map_the_store_is_full_until_history_is_pruned(
     tmp_path: Path,
 ) -> None:
@@ -238,7 +235,6 @@ async def test_at_the_maximum_of_the_map_the_store_is_full_until_history_is_prun
     await db.stop()
 
 
-@pytest.mark.case("HK-24")
 async def test_a_foreign_write_lock_only_delays_commits(
     files: Files,
 ) -> None:
