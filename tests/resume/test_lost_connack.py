@@ -151,12 +151,15 @@ async def test_an_acknowledgement_that_was_sent_before_the_connack_proves_nothin
 async def test_an_old_acknowledgement_with_the_packet_id_of_an_unsent_message_proves_nothing(
     broker,
 ):
-    await broker.restart(max_inflight=1)
     client = await broker.subscriber(b"c", b"cmd")
-    await publish(broker, b"sent", b"only claimed")
-    (sent,) = await client.publishes(1, ack=False)
-    client.send(Puback(sent.packet_id + 1))
+    publisher = await broker.connect(clean=True)
+    gate = broker.store.hang_submit()
+    publisher.publish(b"cmd")
+    inflights = broker.session(b"c").subscriber.window.inflights
+    await broker.turns(lambda: inflights)
+    client.send(Puback(*inflights))
     await client.quiet()
+    gate.release()
     assert not await is_present(broker)
 
 
