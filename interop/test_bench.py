@@ -134,37 +134,6 @@ def test_the_shard_cost_model_uses_the_record_rate_of_the_log_writer():
     assert pytest.approx(1) == RECORDS_PER_S * SPACING_S
 
 
-def test_the_resume_benchmark_reports_every_scenario_without_loss(tmp_path: Path) -> None:
-    text, figures = bench(tmp_path, "resume", "--stores", "lmdb")
-    assert list(figures) == [
-        *(f"lmdb {size} {who}" for size in (100, 1000) for who in ("one", "front", "all")),
-        *("lmdb kept", "lmdb followed", "lmdb held", "lmdb released"),
-    ]
-    for name, found in figures.items():
-        assert total(found, "per_s") > 0, name
-        assert total(found, "lost") == total(found, "again") == 0, name
-    assert total(figures["lmdb kept"], "pruned") == total(figures["lmdb held"], "pruned") == 0
-    assert total(figures["lmdb released"], "pruned") > 0
-    assert text.count("missed everything") == 2
-    assert "needed no more" in text
-
-
-def test_the_store_benchmark_reports_a_commit_rate_for_each_setting(tmp_path: Path) -> None:
-    text, figures = bench(tmp_path, "store")
-    assert len(figures) == 2 * 2 * 2 * 4
-    for name, found in figures.items():
-        assert found[0]["commits_per_s"] > 0, name
-    assert text.count("append + Advance, fsync") == 4
-
-
-def test_the_outbox_benchmark_reports_rates_for_both_stores(tmp_path: Path) -> None:
-    text, figures = bench(tmp_path, "outbox")
-    assert list(figures) == ["lmdb 1", "sqlite 1", "lmdb 4", "sqlite 4"]
-    for name, (found,) in figures.items():
-        assert min(found.values()) > 0, name
-    assert "claimed and settled/s" in text
-
-
 def test_the_webhook_benchmark_reports_a_rate_for_each_worker_count(tmp_path: Path) -> None:
     text, figures = bench(tmp_path, "webhook", "--stores", "lmdb")
     assert list(figures) == [f"lmdb, {workers} workers" for workers in (1, 4, 16)]
@@ -219,9 +188,3 @@ def test_the_databases_benchmark_counts_the_rows_of_each_application(arguments):
     rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert {name for name, *_ in rows} == APPLICATIONS.keys() & arguments.split()
     assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
-
-
-def test_the_dashboard_benchmark_reports_delivery_rates(tmp_path: Path) -> None:
-    text, figures = bench(tmp_path, "page", "--stores", "sqlite")
-    assert all(value > 0 for values in figures["sqlite"].values() for value in values)
-    assert "sqlite: delivered/s" in text

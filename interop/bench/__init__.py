@@ -9,9 +9,6 @@
     python -m interop.bench soak         memory and disk over 20 minutes of a fleet
     python -m interop.bench shards       eight shards beside the unsharded broker, and their costs
     python -m interop.bench [brokers]    one pipelining publisher on every installed broker
-    python -m interop.bench resume       what a resume costs, and pruning beside traffic
-    python -m interop.bench store        the store alone: commits, entries, CPU
-    python -m interop.bench page         the same load with and without an open page
     python -m interop.bench.handlers     a handler beside Mosquitto with paho, and `subscribe`
     python -m interop.bench.databases    readings that reach SQLite or PostgreSQL, beside Mosquitto
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from interop.bench import brokers, hooking, queueing, resuming, storing, watching
+from interop.bench import brokers, hooking
 from interop.bench.bulk import compare as bulk
 from interop.bench.comparing import cluster_goals, compare, goals, is_chosen, overview, tell
 from interop.bench.everyday import compare as everyday
@@ -49,11 +49,7 @@ def _arguments() -> argparse.Namespace:
             "brokers",
             "cluster",
             "shards",
-            "resume",
-            "store",
-            "outbox",
             "webhook",
-            "page",
         ),
         default="brokers",
         help="everyday: CPU, latency and disk writes at ordinary rates, for --seconds [64]; "
@@ -65,9 +61,7 @@ def _arguments() -> argparse.Namespace:
         "events: the CPU of a wake with and without events and receipts; "
         "soak: memory and disk over a long run; "
         "brokers: every broker that is installed (default); cluster: ours alone, and with "
-        "another node; resume: what coming back and "
-        "pruning cost; store: the store alone; outbox: claims and settlements; "
-        "webhook: deliveries of a sink; page: the same load with and without an open page; "
+        "another node; webhook: deliveries of a sink; "
         "shards: beside the unsharded broker on the last of the stores, with --devices [250] and "
         "a share of a core for each process, for --seconds [6]",
     )
@@ -86,11 +80,10 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument("--json", type=Path, help="write every single figure to this file")
     parser.add_argument("--repeat", type=int, default=_REPEAT, help="medians of so many  [3]")
-    parser.add_argument("--quick", action="store_true", help="once; resume with less history")
+    parser.add_argument("--quick", action="store_true", help="once")
     parser.add_argument("--tiny", action="store_true", help="only look whether it works")
     parser.add_argument("--devices", type=int, help="how many  [1000; outage 5000, soak 9000]")
     parser.add_argument("--seconds", type=float, help="length of a run  [3; memory 8, soak 1200]")
-    parser.add_argument("--size", type=int, help="resume: entries of the largest history")
     parser.add_argument("--shards", type=int, help="shards: how many  [8]")
     parser.add_argument("--share", type=float, help="shards: of a core, for each process  [0.1]")
     parser.add_argument(
@@ -256,40 +249,15 @@ def main() -> None:
         texts, figures = soak.run(arguments.stores, devices, seconds)
     elif arguments.what == "shards":
         texts, figures = _shards(arguments)
-    elif arguments.what == "resume":
-        texts, figures = resuming.run(
-            arguments.stores,
-            sizes=_sizes(arguments),
-            repeat=arguments.repeat,
-            seconds=resuming.TINY_S if arguments.tiny else resuming.FULL_S,
-            chosen=_words(arguments.scenarios),
-        )
-    elif arguments.what == "store":
-        seconds = storing.TINY_S if arguments.tiny else storing.FULL_S
-        texts, figures = storing.run(arguments.stores, arguments.repeat, seconds)
-    elif arguments.what == "outbox":
-        messages = queueing.TINY if arguments.tiny else queueing.FULL
-        texts, figures = queueing.run(arguments.stores, arguments.repeat, messages)
     elif arguments.what == "webhook":
         messages = hooking.TINY if arguments.tiny else hooking.FULL
         texts, figures = hooking.run(arguments.stores, arguments.repeat, messages)
-    elif arguments.what == "page":
-        size = watching.TINY if arguments.tiny else watching.FULL
-        texts, figures = watching.run(arguments.stores, arguments.repeat, size)
     else:
         texts, figures = _brokers(arguments)
     print("\n\n".join([host, *texts]))
     if arguments.json:
         found = {"host": host, "what": arguments.what, "figures": figures}
         arguments.json.write_text(json.dumps(found, indent=1) + "\n")
-
-
-def _sizes(arguments: argparse.Namespace) -> list[int]:
-    """Sizes of history, each ten times the one before."""
-    if arguments.tiny:
-        return [100, 1000]
-    largest = arguments.size or (100_000 if arguments.quick else 1_000_000)
-    return [largest // 100, largest // 10, largest]
 
 
 if __name__ == "__main__":

@@ -52,9 +52,9 @@ async def apply(store: Store, batch: Batch) -> list[Outcome]:
     return outcomes
 
 
-async def opened(kind: str, directory: Path, *, durability: Literal["fsync", "os"] = "os") -> Store:
+async def opened(kind: str, directory: Path) -> Store:
     """Open the store in a directory."""
-    store = open_store(cast("Literal['lmdb', 'sqlite']", kind), directory, durability=durability)
+    store = open_store(cast("Literal['lmdb', 'sqlite']", kind), directory, durability="os")
     await store.open(now_ms=_now_ms())
     return store
 
@@ -115,20 +115,6 @@ async def _sleep(store: Store, sessions: Sequence[tuple[str, str]]) -> None:
         rest.append(Subscribe(number, incarnation, (wanted,)))
         rest.append(Detach(number, incarnation, now_ms))
     await apply(store, Batch([], rest, now_ms))
-
-
-def head_and_floor(kind: str, directory: Path) -> tuple[int, int]:
-    """How far the history of a directory goes, and what was pruned of it."""
-
-    async def look() -> tuple[int, int]:
-        store = await opened(kind, directory)
-        try:
-            log = await store.log()
-            return log.head, log.floor
-        finally:
-            await store.close()
-
-    return asyncio.run(look())
 
 
 def _now_ms() -> int:

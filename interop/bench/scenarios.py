@@ -39,8 +39,6 @@ WINDOW_QOS2: Final = 16
 WINDOW_WIDE: Final = 1000
 TOPIC: Final = b"bench/topic"
 QUEUED_MAX: Final = 500_000
-RATE_MAX: Final = 250_000
-"""An upper bound for the messages per second that any broker accepts from one publisher."""
 
 
 @dataclass(frozen=True)
@@ -201,18 +199,6 @@ def live(qos: int, broker: Broker, sizes: Sizes) -> Figures:
     }
 
 
-def live_for(
-    broker: Broker, sizes: Sizes, seconds: float, started: Callable[[], None]
-) -> tuple[Published, Received, float]:
-    """Traffic at full speed for some seconds: what both ends saw, and the broker's CPU seconds."""
-    shape = Shape(TOPIC, 1, PAYLOAD_BYTES)
-    count = int(seconds * RATE_MAX)
-    quiet_s = min(seconds / 2, 2.0)
-    return _live(
-        broker, shape, sizes, started=started, quiet_s=quiet_s, count=count, seconds=seconds
-    )
-
-
 def _live(
     broker: Broker,
     shape: Shape,
@@ -222,13 +208,10 @@ def _live(
     window: int = WINDOW,
     seconds: float | None = None,
     rate: float | None = None,
-    quiet_s: float = 5.0,
-    started: Callable[[], None] = lambda: None,
 ) -> tuple[Published, Received, float]:
-    wanted = {"expect": count, "quiet_s": quiet_s}
     how = {"count": count, "window": window, "seconds": seconds or sizes.publish_s, "rate": rate}
     with (
-        _subscriber(broker, "live0", shape, sizes, subscribes=True, **wanted) as subscriber,
+        _subscriber(broker, "live0", shape, sizes, subscribes=True, expect=count) as subscriber,
         _publisher(broker, [shape], sizes, **how) as publisher,
     ):
         subscriber.wait_ready()
@@ -236,7 +219,6 @@ def _live(
         before_s = broker.cpu_s()
         subscriber.start()
         publisher.start()
-        started()
         published = publisher.result()
         _, received = subscriber.result()
         return published, received, broker.cpu_s() - before_s
