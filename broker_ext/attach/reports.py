@@ -1,4 +1,4 @@
-"""In the broker: tells operators of an absent program, and of a new version that does not run."""
+"""In the broker: reports an absent or crashing program, and a new version that does not run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from broker_ext.attach.election import Applicant, Election
 from broker_ext.attach.handover import AttachedHandler
 from broker_ext.inline.failures import Failures
 from broker_ext.metrics.events import text_of
-from broker_ext.metrics.problems import ProblemKind
+from broker_ext.metrics.problems import ClientProblems, ProblemKind
+from broker_ext.metrics.restarts import note_crash
 from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.program")
@@ -52,6 +53,29 @@ class ProgramReports:
             if key not in self._listed:
                 log.warning("%s: %s", text_of(key[1]) or "logins", texts[key])
         self._listed = due
+
+
+class ProgramCrashes:
+    """Counts the crashes of the processes that run each handler, by the handler's client id."""
+
+    def __init__(self, problems: ClientProblems, clock: Clock) -> None:
+        self._problems = problems
+        self._clock = clock
+        self._crashes_ms: dict[bytes, list[int]] = {}
+
+    def crashed(self, client_id: bytes, attached_ms: int) -> None:
+        """Count a crash, unless the process was already attached at the last crash.
+
+        One kill of a server ends all its workers, each of which gets the handler for a moment.
+        """
+        earlier_ms, now_ms = self._crashes_ms.get(client_id, []), self._clock.now_ms()
+        if not earlier_ms or attached_ms > earlier_ms[-1]:
+            self._crashes_ms[client_id] = note_crash(self._problems, client_id, earlier_ms, now_ms)
+
+    def forget(self, client_id: bytes) -> None:
+        """Clear the count and the report, as after a normal stop."""
+        self._crashes_ms.pop(client_id, None)
+        self._problems.clear(ProblemKind.CRASHES, client_id)
 
 
 def _absent_text(election: Election) -> str:

@@ -7,6 +7,7 @@ from typing import cast
 from broker_ext.admin.queries import connected_clients, kick_client, retained_payloads
 from broker_ext.attach import frames
 from broker_ext.broker import Broker
+from broker_ext.handlers.mistakes import CHAIN, Chain
 from broker_ext.inline.outputs import Output
 from broker_ext.inline.publish_checks import EXPIRY_S_MAX
 from broker_ext.wire import MalformedPacket, check_topic, read_forwarded
@@ -15,7 +16,8 @@ from broker_ext.wire import MalformedPacket, check_topic, read_forwarded
 async def answer_request(broker: Broker, request: frames.LinkRequest) -> frames.LinkReply:
     """Return the reply. Raises as the method of ``DurableBroker`` does, and BadFrame."""
     match request:
-        case frames.PublishRequest(output, wait):
+        case frames.PublishRequest(output, wait, steps):
+            CHAIN.set(Chain(steps))
             check_output(output)
             await broker.publisher.publish(output, wait=wait)
             return frames.LinkReply()

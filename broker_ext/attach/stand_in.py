@@ -18,6 +18,7 @@ from broker_ext.attach.frames import (
 from broker_ext.attach.link import LinkLost, ProgramLink
 from broker_ext.attach.requests import check_output
 from broker_ext.handlers.declaration import Handler
+from broker_ext.handlers.mistakes import current_steps
 from broker_ext.handlers.policy import Action
 from broker_ext.handlers.remote import ProcessLost
 from broker_ext.inline.call import InlineCall
@@ -66,7 +67,11 @@ class StandIn:
         deliveries, call = argument
         timeline = None if call.timeline is self._sent_timeline else call.timeline
         request = CallRequest(
-            self._offer.name, list(map(_pack, deliveries)), timeline, deliveries[0].is_replayed
+            self._offer.name,
+            list(map(_pack, deliveries)),
+            timeline,
+            deliveries[0].is_replayed,
+            current_steps(),
         )
         try:
             reply = await self.link.ask(request, CallReply)

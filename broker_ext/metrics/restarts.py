@@ -30,21 +30,22 @@ HOUR_MS: Final = 3_600_000
 
 
 def note_crash(
-    problems: ClientProblems, process: str, earlier_ms: Sequence[int], now_ms: int
+    problems: ClientProblems, client_id: bytes, earlier_ms: Sequence[int], now_ms: int
 ) -> list[int]:
     """Report a crash if there were enough before. Returns the times of the last hour's crashes.
 
-    process: the subject of the report's first sentence.
+    client_id: the handler whose attached process has crashed, or b"" for the broker's process.
     """
     recent_ms = [one for one in (*earlier_ms, now_ms) if 0 <= now_ms - one < HOUR_MS][-CRASHES_MAX:]
     if len(recent_ms) >= CRASHES_MIN:
+        process = "The handler's attached process" if client_id else "The broker's process"
         text = (
             f"{process} has crashed or was killed {len(recent_ms):,} times within an hour. The log "
             "of the service manager or container says why: look for a lack of memory, a watchdog, "
             "or a stop with SIGKILL instead of SIGTERM."
         )
         log.warning("%s", text)
-        problems.note(ProblemKind.CRASHES, b"", text, now_ms, is_new=True)
+        problems.note(ProblemKind.CRASHES, client_id, text, now_ms, is_new=True)
     return recent_ms
 
 
@@ -67,8 +68,7 @@ def mark_running(directory: Path, problems: ClientProblems, clock: Clock) -> Non
     ):
         last = msgspec.json.decode(file.readline(), type=_Running)
         if last.boot_id == running.boot_id:
-            process = "The broker's process"
-            running.crashes_ms = note_crash(problems, process, last.crashes_ms, clock.now_ms())
+            running.crashes_ms = note_crash(problems, b"", last.crashes_ms, clock.now_ms())
     with suppress(OSError), os.fdopen(open_own(path), "wb") as file:  # the disk may be full
         file.write(msgspec.json.encode(running) + b"\n")
         file.truncate()

@@ -82,7 +82,7 @@ export function Problems({ counts, problems, now }) {
         ${head}
         <tbody>${shown.map((one) => html`
           <tr key="${one.kind}/${one.client_id}">
-            <th scope="row">${problemNames(one.kind).all ? "The broker" : html`<${ClientName} id=${one.client_id} />`}</th>
+            <th scope="row">${!one.client_id && problemNames(one.kind).all ? "The broker" : html`<${ClientName} id=${one.client_id} />`}</th>
             <td class="${problemNames(one.kind).tone ?? "warning"} short">${problemNames(one.kind).label}</td>
             <td class="short">${duration(now - one.last_ms)} ago</td>
             <td class="soft"><p class="brief"><${Sentence} text=${one.text} /></p></td>
