@@ -31,7 +31,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 pytestmark = pytest.mark.thorough
 
 DEPLOY: Final = Path(__file__).parent / "deploy"
-UNITS: Final = ("amqtt-durable.service", "amqtt-durable-uvicorn.service")
+UNITS: Final = sorted(unit.name for unit in DEPLOY.glob("*.service"))
 NAME: Final = re.compile(r"amqtt_durable_\w+")
 
 

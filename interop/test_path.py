@@ -1,7 +1,7 @@
-"""Follows the manual from the tutorial to the systemd unit, with every block as printed.
+"""Follows the manual from the tutorial to an attached program, with every block as printed.
 
-Only addresses, directories and the operating system user are replaced. `systemctl` does nothing:
-the test starts the command of the unit itself.
+Only addresses, directories, the number of workers and the operating system user are replaced.
+`systemctl` does nothing: the test starts the commands of the units itself.
 """
 
 import os
@@ -12,16 +12,18 @@ import socket
 import sqlite3
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
 from broker_ext.cli.manual import PATH
 from interop.support.terminals import Terminals
 from tests.broker_ext.access.deployment import program
+from tests.support.device import Device
 from tests.support.manual import PAGES
-from tests.support.ports import free_port
+from tests.support.ports import free_port, is_listening
 from tests.support.processes import START_S, background
 from tests.support.waiting import wait_until
 
@@ -41,7 +43,7 @@ class Reader:
         self._replacements = {
             "/etc/": f"{root}/etc/",
             "/var/": f"{root}/var/",
-            "/opt/amqtt-durable/bin/python": sys.executable,
+            "/opt/amqtt-durable/bin": str(Path(sys.executable).parent),
             "/opt/": f"{root}/opt/",
             "-o amqtt": f"-o {os.getuid()}",
             "-g amqtt": f"-g {os.getgid()}",
@@ -52,14 +54,17 @@ class Reader:
             "8883": str(free_port()),
             "8000": str(free_port()),
             "8080": "0",
+            "--workers 4": "--workers 2",
             'admin="on"': f'bind="127.0.0.1:{terminals.port}", admin={{"bind": "127.0.0.1:0"}}',
             "admin: on": "admin: {bind: '127.0.0.1:0'}",
         }
 
-    def follow(self, text):
+    def localized(self, text):
         pattern = "|".join(map(re.escape, self._replacements))
-        text = re.sub(pattern, lambda found: self._replacements[found[0]], text)
-        for language, block in re.findall(r"```(\w+)\n(.*?)```", text, re.DOTALL):
+        return re.sub(pattern, lambda found: self._replacements[found[0]], text)
+
+    def follow(self, text):
+        for language, block in re.findall(r"```(\w+)\n(.*?)```", self.localized(text), re.DOTALL):
             if heading := FILE_HEADING.fullmatch(block.splitlines()[0]):
                 save(block, **heading.groupdict())
             elif language == "sh":
@@ -106,6 +111,60 @@ def readings(file):
         return db.execute("SELECT room, value FROM readings ORDER BY time").fetchall()
 
 
+@contextmanager
+def service(reader, name):
+    """Run the command of an installed unit during a block, and then stop the command normally."""
+    file = Path(reader.localized(f"/etc/systemd/system/{name}.service"))
+    drop_ins = [one.read_text() for one in Path(f"{file}.d").glob("*.conf")]
+    text = "".join((reader.localized(file.read_text()), *drop_ins)).replace("\\\n", " ")
+    unit = dict(re.findall(r"(?m)^(\w+)=(.+)", text))
+    variables = " ".join(re.findall(r"(?m)^Environment=(.+)", text)).split()
+    address = uuid4().hex
+    environment = os.environ | dict(one.split("=") for one in variables)
+    environment["NOTIFY_SOCKET"] = f"@{address}"
+    Path(reader.localized("/var/lib"), unit["StateDirectory"]).mkdir(exist_ok=True)
+    command, folder = unit["ExecStart"].split(), unit.get("WorkingDirectory", "/")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.settimeout(START_S)
+        systemd.bind(f"\0{address}")
+        with background(command, stop=signal.SIGTERM, cwd=folder, env=environment) as process:
+            if unit["Type"] == "notify":
+                assert systemd.recv(4096).startswith(b"READY=1\n")
+            yield process
+    assert process.returncode == 0
+
+
+def attach_and_move_back(reader):
+    """Follow the page `attach`. The device does not reconnect by itself."""
+    page = (PAGES / "attach.md").read_text()
+    _, move_out, deploy, workers, script, *_, move_back = page.split("\n## ")
+    passwords = dict(line.split(":", 1) for line in Path("credentials").read_text().split())
+    kitchen = Device(int(reader.localized("8883")), "kitchen")
+    kitchen.paho.username_pw_set("kitchen", passwords["kitchen"])
+    kitchen.paho.tls_set("ca.crt")
+    kitchen.paho.tls_insecure_set(True)  # the certificate names the host, and not its address
+
+    reader.follow(move_out)
+    with service(reader, "amqtt-durable"), kitchen:
+        kitchen.deliver("sensors/kitchen", 1)
+        with service(reader, "backend"):
+            assert kitchen.take(1) == [b"on"]
+            reader.follow(deploy)
+        kitchen.deliver("sensors/kitchen", 22)
+        reader.follow(workers)
+        with service(reader, "backend"):
+            wait_until(lambda: is_listening(int(reader.localized("8000"))), timeout_s=START_S)
+            assert kitchen.take(1) == [b"off"]
+            reader.follow("```sh\ncurl -sfd eco 127.0.0.1:8000/rooms/kitchen/heating\n```")
+            assert kitchen.take(1) == [b"eco"]
+        reader.follow(script)
+        assert kitchen.take(1) == [b"off"]
+        kitchen.deliver("sensors/kitchen", 3)
+    reader.follow(move_back)
+    with service(reader, "amqtt-durable"), kitchen:
+        assert kitchen.take(1) == [b"on"]
+
+
 @pytest.fixture
 def terminals(tmp_path):
     opened = Terminals(tmp_path / "bin")
@@ -134,20 +193,10 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
     monkeypatch.chdir(server)
     installation, first_device = production.split("## 4. ")
     reader.follow(installation)
-    drop_in = tmp_path / "etc/systemd/system/amqtt-durable.service.d/override.conf"
-    unit = dict(re.findall(r"(?m)^(\w+)=(.+)", drop_in.read_text()))
-    state = tmp_path / "var/lib" / unit["StateDirectory"]
-    state.mkdir()
-    monkeypatch.setenv(*unit["Environment"].split("="))
-    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-        systemd.settimeout(START_S)
-        systemd.bind(os.environ["NOTIFY_SOCKET"])
-        with background(unit["ExecStart"].split(), cwd=unit["WorkingDirectory"]) as service:
-            assert systemd.recv(4096).startswith(b"READY=1\n")
-            service.send_signal(signal.SIGHUP)
-            reader.follow(first_device)
-            service.terminate()
-            assert service.wait(START_S) == 0
-    assert readings(state / "readings.db") == [("kitchen", 18.5)]
+    with service(reader, "amqtt-durable") as embedded:
+        embedded.send_signal(signal.SIGHUP)
+        reader.follow(first_device)
+    attach_and_move_back(reader)
+    stored = readings(tmp_path / "var/lib/backend/readings.db")
+    assert stored == [("kitchen", value) for value in (18.5, 1, 22, 3)]
     assert reader.compared == 9

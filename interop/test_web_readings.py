@@ -329,6 +329,30 @@ def test_every_good_reading_is_stored_and_each_alarm_arrives_once(database, tmp_
     endure(backend, database, kills=1, devices=4, per_kill=200, restarts_database=False)
 
 
+def test_a_kill_of_all_attached_workers_disconnects_no_device(database, tmp_path):
+    backend = Backend(tmp_path, database.address)
+    with ExitStack() as broker, ExitStack() as devices:
+        broker.enter_context(backend.broker())
+        with backend.running(attached_workers=2):
+            fleet = Fleet([backend.register(f"sensor-{number}") for number in range(4)])
+            for device in fleet.devices:  # these devices do not reconnect
+                devices.enter_context(device).subscribe(f"alarms/{device.client_id}", qos=2)
+            assert backend.device("sensor-0", "wrong").connect_refused() == NOT_AUTHORIZED
+            fleet.publish(200)
+            wait_until(lambda: fleet.acknowledged() >= 100)
+        fleet.publish(200)
+        wait_until(lambda: fleet.acknowledged() == fleet.published)
+        with backend.running(attached_workers=2):
+            check(backend, database, fleet)
+            assert backend.request("GET", "/online") == [one.client_id for one in fleet.devices]
+            send = "POST", "/devices/nobody/commands?payload=on"
+            command = f"/commands/{backend.request(*send)['id']}"
+            wait_until(lambda: backend.request("GET", command)["state"] == "dropped")
+            devices.close()
+            broker.close()
+            assert backend.request("GET", "/online") == backend.request(*send) == 503
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(300 + 30 * KILLS)
 def test_the_same_holds_from_a_wheel_through_many_kills_and_a_restart_of_the_database(

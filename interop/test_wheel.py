@@ -30,6 +30,7 @@ RUN_BY = {
     "access": (1, [ACCESS]),
     "acl": (2, [PATH]),
     "amqtt": (1, [INLINE]),
+    "attach": (7, [PATH]),
     "backup": (5, [CLI]),
     "batches": (1, [INLINE]),
     "commands": (
@@ -53,7 +54,7 @@ RUN_BY = {
             f"{FOLLOWERS}::test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409",
         ],
     ),
-    "frameworks": (3, [HOSTED, "interop/test_django.py"]),
+    "frameworks": (4, [HOSTED, "interop/test_django.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
     "mosquitto": (

@@ -42,6 +42,7 @@ SECTIONS: Final = {
         "amqtt",
     ),
     "Run and grow": (
+        "attach",
         "tls",
         "encryption",
         "standalone",

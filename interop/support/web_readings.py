@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
@@ -68,26 +69,44 @@ class Backend:
         if packages is not None:
             self._environment["PYTHONPATH"] = str(packages)
             examples = packages / "broker_ext" / "docs" / "examples"
-        for name in ("web_readings.py", "web_readings.acl"):
+        for name in ("web_readings.py", "web_readings.acl", "web_readings.yaml"):
             text = (examples / name).read_text()
             (folder / name).write_text(text.replace("1883", str(self._mqtt_port)))
 
     @contextmanager
-    def running(self) -> Iterator[subprocess.Popen[bytes]]:
-        """Run the example during a block, and then kill it."""
+    def broker(self) -> Iterator[None]:
+        """Run the broker of the attached example during a block."""
+        command = [Path(sys.executable).with_name("amqtt-durable"), "serve", "--admin", "off"]
+        command += ["--config", "web_readings.yaml"]
+        with background(command, cwd=self._folder, env=self._environment):
+            wait_until(lambda: is_listening(self._mqtt_port), timeout_s=TIMEOUT_S)
+            yield
+
+    @contextmanager
+    def running(self, attached_workers: int = 0) -> Iterator[subprocess.Popen[bytes]]:
+        """Run the example during a block, and then kill all its processes."""
         command = [sys.executable, "-m", "uvicorn", "web_readings:app", "--no-access-log"]
         command += ["--port", str(self._http_port), "--app-dir", str(self._folder)]
+        command += ["--workers", str(attached_workers or 1)]
+        environment = self._environment | {"BROKER_ATTACH": "1" if attached_workers else ""}
         elsewhere = mkdtemp(dir=self._folder)  # the working directory must not matter
         with (
             self.log.open("a") as log,
-            background(command, cwd=elsewhere, env=self._environment, stderr=log) as process,
+            background(
+                command, cwd=elsewhere, env=environment, stderr=log, start_new_session=True
+            ) as process,
         ):
-            wait_until(
-                lambda: is_listening(self._http_port) or process.poll() is not None,
-                timeout_s=TIMEOUT_S,
-            )
-            assert process.poll() is None, self.log.read_text()
-            yield process
+            try:
+                wait_until(
+                    lambda: is_listening(self._http_port) or process.poll() is not None,
+                    timeout_s=TIMEOUT_S,
+                )
+                assert process.poll() is None, self.log.read_text()
+                yield process
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        wait_until(lambda: not is_listening(self._http_port))
 
     def request(self, method: str, path: str) -> Any:
         """Return the JSON of a response, or the status code of an error."""
