@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 
 from broker_ext.attach.election import Applicant, Election
 from broker_ext.attach.frames import RetireRequest
 from broker_ext.attach.stand_in import StandIn
 from broker_ext.broker import Broker
+from broker_ext.handlers.runner import HandlerRunner
 from broker_ext.handlers.status import HandlerProcesses
 from broker_ext.history.resume import is_blank
 from broker_ext.wire.home import INLINE
-from storage.system.tasks import spawn
+from storage.api.errors import StoreError
+from storage.system.tasks import Tasks, spawn
 
 log = logging.getLogger("amqtt_durable.program")
 
@@ -33,6 +36,7 @@ class AttachedHandler:
         self._have_all_returned = have_all_returned
         self._stand_ins: dict[Applicant, StandIn] = {}
         """Those of the processes that are still connected."""
+        self._opening = Tasks()
         self._stopping: asyncio.Task[None] | None = None
         """Stops the runner of ``election.running``."""
 
@@ -52,6 +56,7 @@ class AttachedHandler:
         if self._stopping is None:
             runner = self._broker.handlers.runners[self.client_id]
             runner.policy.is_stopping = True  # now, or a further call would count as a crash
+            self._opening.cancel_nowait()
             self._stopping = spawn(self._broker.handlers.remove(runner))
             self._stopping.add_done_callback(lambda _: self.advance())
         return self._stopping
@@ -76,6 +81,13 @@ class AttachedHandler:
         if elected is not None:
             log.info("process %d runs the handler %r", elected.pid, self.name)
             self._broker.handlers.add(self._stand_ins[elected].handler, self._broker.publisher)
+            self._opening.spawn(self._look_at_queue(self._broker.handlers.runners[self.client_id]))
+
+    async def _look_at_queue(self, runner: HandlerRunner) -> None:
+        """Read the stored retries and dead letters at once, as the start of a broker does."""
+        with suppress(StoreError):  # the runner reports that it cannot receive
+            if await runner.client.opened():
+                await self._broker.handlers.look(runner)
 
     async def subscribed(self) -> None:
         """Wait until the next running process's filters are stored. Raises StoreError."""
@@ -83,6 +95,7 @@ class AttachedHandler:
             await asyncio.wait([self._stopping])
         if (runner := self._broker.handlers.runners.get(self.client_id)) is not None:
             await runner.client.opened()
+            await self._opening.wait()
 
     def _processes(self) -> HandlerProcesses:
         running, standbys = self.election.running, self.election.standbys

@@ -149,15 +149,15 @@ async def test_stored_answers_use_a_limited_part_of_a_nearly_full_disk(
     broker, monkeypatch, topic, handled
 ):
     async def relay(message):
-        calls.append(message)
         message.publish(topic, bytes(ANSWERS_BYTES_MAX * 3 // 10))
 
-    calls, committer = [], broker.core.committer
+    committer = broker.core.committer
     await publish(broker, *range(5))
     committer.note_space(is_nearly_full=True)
     monkeypatch.setattr(committer, "note_space", lambda **_: None)
     await add(broker, relay)
-    await until(lambda: len(calls) >= 4)
+    monitor = broker.core.handlers.runners[CLIENT_ID].monitor
+    await until(lambda: monitor.answering or monitor.handled == 5)
     await broker.settled()
     assert (await look(broker)).handled == handled
     committer.is_nearly_full = False

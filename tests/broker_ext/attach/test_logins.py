@@ -1,0 +1,83 @@
+"""``AttachedLogin`` asks the newest program, and admits nobody without a program."""
+
+import asyncio
+
+import pytest
+
+from broker_ext import DurableBroker
+from broker_ext.admin.problems import problems_of
+from broker_ext.attach.frames import LoginRequest
+from broker_ext.attach.logins import RemoteLogins
+from broker_ext.plugin.login_function import ASYNC_CALLS_MAX, PLAIN_CALLS_MAX, LoginCaller
+from broker_ext.wire import Connect, Reason, encode
+from tests.broker_ext.attach.programs import Host, kill
+from tests.support.waiting import until
+
+CONFIG = {"plugins": {"broker_ext.AttachedLogin": {}}}
+
+
+def check(_user, password, _client_id):
+    return {"right": True, "wrong": False, "odd": "yes"}[password]
+
+
+async def reason(server, password, user=b"alice"):
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    writer.write(encode(Connect(5, b"lamp", True, 0, user, password), 5))
+    connack = await reader.readexactly(4)
+    writer.close()
+    return connack[3]
+
+
+@pytest.mark.unix_socket
+async def test_only_the_function_of_an_attached_program_admits(tmp_path, monkeypatch, caplog):
+    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG) as server:
+        early = asyncio.create_task(reason(server, b"right"))
+        await until(lambda: server.plugin.broker.connection_set.connections)
+        async with DurableBroker(tmp_path, config=CONFIG, login=check, attach=True):
+            assert await early == 0
+            assert await reason(server, b"wrong") not in {0, Reason.SERVER_UNAVAILABLE}
+            assert await reason(server, None, user=None) != 0
+            for password in (b"odd", b"hunter2"):
+                assert await reason(server, password) == Reason.SERVER_UNAVAILABLE
+        monkeypatch.setattr("broker_ext.attach.logins.WAIT_S", 0.01)
+        async with DurableBroker(tmp_path, attach=True):
+            assert await reason(server, b"right") == Reason.SERVER_UNAVAILABLE
+    assert "hunter2" not in caplog.text
+
+
+async def test_the_same_file_serves_an_embedded_program(tmp_path):
+    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG, login=check) as server:
+        assert (await reason(server, b"right"), await reason(server, b"wrong") > 0) == (0, True)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_a_login_passes_to_the_next_process_unless_it_may_be_fatal(
+    broker, monkeypatch, is_killed
+):
+    async def hangs(*arguments):
+        calls.append(arguments)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("broker_ext.attach.program.CANCEL_S", 0.01)
+    calls, limits = [], []
+    logins = RemoteLogins(limits.append)
+    host = Host(broker.core, logins)
+    await host.start(None, login=(older := LoginCaller(check)))
+    newest = await host.start(None, login=LoginCaller(hangs))
+    asking = asyncio.create_task(logins.ask(LoginRequest("alice", "right", "lamp")))
+    await until(lambda: calls)
+    await (kill(newest) if is_killed else newest.stop())
+    assert getattr(await asking, "result", None) == (None if is_killed else "accepted")
+    assert limits == [PLAIN_CALLS_MAX, ASYNC_CALLS_MAX, PLAIN_CALLS_MAX]
+    older.close()
+
+
+async def test_a_missing_login_function_is_a_problem(broker):
+    host = Host(broker.core, RemoteLogins(lambda _: None))
+    await host.attachments.look()
+    broker.clock.advance(ms=30_000)
+    await host.attachments.look()
+    assert [one["kind"] for one in problems_of(broker.core, b"")] == ["program_absent"]
+    await host.start(None, login=LoginCaller(check))
+    await host.attachments.look()
+    assert not problems_of(broker.core, b"")
