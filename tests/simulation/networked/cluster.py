@@ -28,7 +28,7 @@ class _NoSockets:
 
     certificate, port, trouble = b"", 7222, ""
 
-    def __init__(self, *_):
+    def __init__(self, *_, **_options):
         pass
 
     def open(self, *_):
