@@ -188,3 +188,10 @@ def test_the_databases_benchmark_counts_the_rows_of_each_application(arguments):
     rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert {name for name, *_ in rows} == APPLICATIONS.keys() & arguments.split()
     assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
+
+
+def test_the_replay_benchmark_reports_both_rates():
+    command = [sys.executable, "-m", "interop.bench.replay", "--messages", "2000"]
+    ((messages, *figures),) = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert messages == "2,000"
+    assert all(float(rate.replace(",", "")) > 0 for rate in figures[:2])
