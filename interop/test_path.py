@@ -134,6 +134,16 @@ def service(reader, name):
     assert process.returncode == 0
 
 
+def lose_and_replay(reader):
+    """Empty the table, and fill the table again with the command of the page `replay`."""
+    file = reader.localized("/var/lib/backend/readings.db")
+    before = readings(file)
+    with closing(sqlite3.connect(file)) as db, db:
+        assert db.execute("DELETE FROM readings").rowcount
+    reader.follow(re.search(r"(?s)```sh\n.*?```", (PAGES / "replay.md").read_text())[0])
+    assert readings(file) == before
+
+
 def attach_and_move_back(reader):
     """Follow the page `attach`. The device does not reconnect by itself."""
     page = (PAGES / "attach.md").read_text()
@@ -150,6 +160,7 @@ def attach_and_move_back(reader):
         with service(reader, "backend"):
             assert kitchen.take(1) == [b"on"]
             reader.follow(deploy)
+            lose_and_replay(reader)
         kitchen.deliver("sensors/kitchen", 22)
         reader.follow(workers)
         with service(reader, "backend"):
@@ -196,6 +207,7 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
     with service(reader, "amqtt-durable") as embedded:
         embedded.send_signal(signal.SIGHUP)
         reader.follow(first_device)
+        lose_and_replay(reader)
     attach_and_move_back(reader)
     stored = readings(tmp_path / "var/lib/backend/readings.db")
     assert stored == [("kitchen", value) for value in (18.5, 1, 22, 3)]

@@ -67,6 +67,7 @@ RUN_BY = {
     "mqtt": (1, [CLI]),
     "production": (6, [PATH]),
     "receiving": (4, [PATH, INLINE]),
+    "replay": (1, [PATH]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
     "sleeping": (
         1,

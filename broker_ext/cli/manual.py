@@ -55,7 +55,7 @@ SECTIONS: Final = {
         "cluster",
         "shards",
     ),
-    "When it fails": ("monitoring", "dashboard", "deadletters", "troubleshooting"),
+    "When it fails": ("monitoring", "dashboard", "deadletters", "replay", "troubleshooting"),
     "Reference": (
         "guarantees",
         "handlers",
