@@ -33,7 +33,6 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from storage.api import CREATED, Batch, Opened, Outcome, SaveTimeline, TakeOver
-from storage.api.epochs import begin_epoch
 from storage.api.errors import (
     LeadershipLost,
     StoreError,
@@ -385,7 +384,7 @@ class ReplicatedStore:
             minted,
             self.node.encode(),
         )
-        epoch = begin_epoch(state, await self.disk.state_keys(), op.boot)
+        epoch = await self.disk.epoch_operations(op.boot)
         done: asyncio.Future[list[Outcome] | BaseException] = self._loop.create_future()
         self.disk.submit(
             Batch([], [*epoch, SaveTimeline(timeline), op]),

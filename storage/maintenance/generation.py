@@ -41,7 +41,7 @@ def start_new_generation(data: Path) -> str:
             identity, counters = identity_of(database, data)
             identity_file.compare(identity, counters.head)
             identity = with_new_generation(identity)
-            database.write(identity.write)
+            database.write(identity.renew)
             database.sync()
         identity_file.opened(identity, counters.head, now_ms=0)
     return identity.generation

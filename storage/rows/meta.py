@@ -4,6 +4,7 @@ Rows in Space.META, each with a checksum:
 
     b"format"    u32 FORMAT
     b"identity"  16s db_id, 16s generation, u64 boot
+    b"opened"    the identity of the last opening: only after ``Identity.renew``
     b"ends"      u64 for each field of StoreCounters
     b"applied"   u64 sequence, 16s digest: only of a replica (storage.log)
     b"headroom"  u64 for each field of Headroom: only after a conversion of format 3
@@ -37,6 +38,7 @@ Opening such a store raises its format number. storage.upgrade converts older st
 
 _FORMAT_KEY: Final = b"format"
 _IDENTITY_KEY: Final = b"identity"
+_OPENED_KEY: Final = b"opened"
 _COUNTERS_KEY: Final = b"ends"
 _APPLIED_KEY: Final = b"applied"
 _HEADROOM_KEY: Final = b"headroom"
@@ -78,14 +80,16 @@ class Identity:
 
     def write(self, txn: WriteTxn) -> None:
         """Write the identity and the format."""
-        packed = _IDENTITY.pack(
-            bytes.fromhex(self.db_id), bytes.fromhex(self.generation), self.boot
-        )
         write_format(txn)
-        txn.put(Space.META, _IDENTITY_KEY, with_crc(packed))
+        txn.put(Space.META, _IDENTITY_KEY, self._row())
+
+    def _row(self) -> bytes:
+        db_id, generation = bytes.fromhex(self.db_id), bytes.fromhex(self.generation)
+        return with_crc(_IDENTITY.pack(db_id, generation, self.boot))
 
     def renew(self, txn: WriteTxn) -> None:
-        """Write the identity of a database that leaves its cluster."""
+        """Write the new generation of a closed database, which also leaves its cluster."""
+        txn.put(Space.META, _OPENED_KEY, read_last_opening(txn)._row())  # noqa: SLF001 - own class
         self.write(txn)
         txn.delete(Space.META, _APPLIED_KEY)
 
@@ -249,6 +253,20 @@ def read_identity(txn: ReadTxn) -> Identity:
     """Read the database's identity. Raises MetaDamaged."""
     db_id, generation, boot = _read_row(txn, _IDENTITY_KEY, _IDENTITY)
     return Identity(db_id.hex(), generation.hex(), boot)
+
+
+def read_last_opening(txn: ReadTxn) -> Identity:
+    """Read the identity with which the database was last open. Raises MetaDamaged.
+
+    Releases before 0.10.0 have named messages by that generation (``storage.api.epochs``). A
+    restore cannot store this name as an epoch, because a restore has no encryption keys.
+    """
+    identity = read_identity(txn)
+    with suppress(MetaDamaged):
+        db_id, generation, boot = _read_row(txn, _OPENED_KEY, _IDENTITY)
+        if boot == identity.boot:
+            return Identity(db_id.hex(), generation.hex(), boot)
+    return identity
 
 
 def log_state(txn: ReadTxn) -> LogState:

@@ -55,6 +55,8 @@ async def test_the_dashboard_updates_without_a_reload(
         await asyncio.to_thread(page.shows, "There are none yet.")
         await broker.offline_session(b"device-7", b"a")
         await asyncio.to_thread(page.shows, "device-7", "table")
+        broker.store.witness_trouble = "witness_file does not answer"
+        await asyncio.to_thread(page.shows, "witness_file does not answer.", ".need")
         gate = broker.store.hang_submit()
         broker.core.committer.append(b"a", b"1", 1)
         await broker.turns(lambda: broker.core.committer.duration.is_running)

@@ -9,6 +9,8 @@ import pytest
 from storage import open_store
 from storage.api import epochs
 from storage.api.epochs import EPOCHS, MessageIds
+from storage.api.outbox import FOREVER_MS, ClaimNext, Enqueue
+from storage.maintenance.backup import back_up, restore
 from storage.maintenance.generation import start_new_generation
 from storage.maintenance.migrate import migrate
 from storage.maintenance.repair import repair
@@ -61,9 +63,14 @@ async def test_ids_stay_and_never_repeat_through_rollbacks_and_new_generations(d
         given.update(stored := ids)
 
 
-async def test_a_migration_keeps_the_ids(db, files):
-    await run(db, 2)
-    ids = await run(db, 2)
+@pytest.mark.parametrize("release", [run, run_earlier_release])
+async def test_a_restore_and_a_migration_keep_the_ids(db, files, release, tmp_path_factory):
+    await release(db, 2)
+    ids = await release(db, 2)
+    backup = tmp_path_factory.mktemp("backup")
+    back_up(files.directory, backup, now_ms=NOW_MS)
+    restore(backup, files.directory, keep_in=files.directory / "replaced")
+    start_new_generation(files.directory)
     other = "lmdb" if files.kind == "sqlite" else "sqlite"
     migrate(files.directory, source=files.kind, target=other, keep_in=files.directory / "old")
     store = open_store(other, files.directory)
@@ -105,6 +112,18 @@ async def test_a_downgrade_does_not_continue_the_epoch_of_a_snapshot(db, files, 
     *_, new = await run_earlier_release(db, 1)
     assert await run(db, 0) == [*oldest, new]
     assert new != lost
+
+
+async def test_a_webhook_id_names_the_storing_epoch_unless_an_earlier_release_has_sent_it(db):
+    (stored,) = await run(db, 1)
+    opened = await db.reopen()
+    ids, generation = MessageIds(opened.log, opened.states), opened.log.generation
+    for claimed_in, wanted in ((ids.epoch, stored), (generation, f"{generation}-1")):
+        await db.write(Enqueue(b"hook", message()._replace(offset=1), NOW_MS))
+        (claimed,) = await db.write(
+            ClaimNext(b"hook", NOW_MS, FOREVER_MS, 1, generation=claimed_in)
+        )
+        assert ids.of_claimed(claimed.messages[0]) == wanted
 
 
 async def test_starts_without_messages_leave_no_epochs(db):

@@ -136,7 +136,7 @@ async def test_after_a_crash_a_rekey_writes_only_what_is_left(files: Files) -> N
     await store.stop()
     rows = sum(step.looked_at for step in third)
     assert sum(step.written for step in first) == 35
-    assert sum(step.written for step in second) == rows - 35
+    assert sum(step.written for step in second) == rows - 35 - 1  # the opening wrote its epoch
     assert sum(step.written for step in third) == 0
     assert encrypted_with(files) == {2}
     files.keyring = Keyring([NEW])

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from storage.api import Advance, Batch, Claim, Delivery, Entry
+from storage.api.epochs import MessageIds
 from storage.api.errors import LeadershipLost, ReplicaMismatch, StoreFull, StoreUnusable
 from storage.log import records
 from storage.log.heartbeats import SILENT_HEARTBEATS, VERSION, Heartbeat, read_heartbeat
@@ -58,6 +60,17 @@ async def test_the_owner_learns_the_progress_of_standbys_from_heartbeats(hosts: 
     await equal(*hosts)
     await two.heartbeat()
     assert {node.heartbeat.node: node.heartbeat.applied for node in one.replica.known()}["two"] == 2
+
+
+async def test_a_takeover_keeps_the_ids_of_messages_and_begins_an_epoch(hosts: list[Host]) -> None:
+    ids = []
+    for owner, successor in pairwise(hosts):
+        await owner.database.append(message())
+        await owner.crash()
+        opened = await successor.take_over()
+        ids.append([MessageIds(opened.log, opened.states).of_offset(n) for n in (1, 2, 3)])
+    assert ids[0][:2] == ids[1][:2]
+    assert ids[0][2] != ids[1][2]
 
 
 async def test_another_node_takes_over_with_everything(hosts: list[Host]) -> None:
