@@ -60,3 +60,10 @@ def test_every_file_that_design_names_is_there() -> None:
     folders = [ROOT, ROOT / "broker_ext", ROOT / "storage"]
     assert len(named) > 30
     assert not [name for name in named if not any((f / name).exists() for f in folders)]
+
+
+def test_each_test_that_the_design_names_exists():
+    named = re.findall(r"`(test_\w+)`", DESIGN)
+    source = "".join(path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    assert named
+    assert [name for name in named if f"def {name}(" not in source] == []

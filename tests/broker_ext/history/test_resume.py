@@ -108,6 +108,7 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
 
 
 @pytest.mark.parametrize(("found", "configured", "expected", "reason", "code"), TABLE)
+@pytest.mark.promise("P21")
 def test_the_verdict_follows_from_position_generation_and_loss(
     found: Snapshot, configured: str, expected: Verdict, reason: str, code: int
 ) -> None:
