@@ -30,7 +30,8 @@ from storage.system.clock import Clock
 OUTAGE_MS: Final = 30_000
 """How long messages wait for ``on_loss``, which may use a service that the handler does not need.
 If the outage also affects the handler's function, the next message goes on waiting."""
-_SCHEDULE: Final = Schedule(DAY_OF_RETRIES_MS)
+DELAYS_MS: Final = DAY_OF_RETRIES_MS
+"""The delays after failed reports. The last delay repeats."""
 
 
 class LossTeller:
@@ -112,7 +113,8 @@ class LossTeller:
             self._failures = 0
             notice.clear()
         else:
-            self._postponed = _SCHEDULE.due_ms(self._failures, self._clock.now_ms()), notice
+            due_ms = Schedule(DELAYS_MS).due_ms(self._failures, self._clock.now_ms())
+            self._postponed = due_ms, notice
             self._failures += 1
 
     def look(self) -> None:

@@ -207,6 +207,15 @@ class Started(NamedTuple):
     release: str
 
 
+class LossTold(NamedTuple):
+    """A handler's `on_loss` returns or raises."""
+
+    at: float
+    handler: str
+    reason: str
+    has_returned: bool
+
+
 class Called(NamedTuple):
     """A handler's function is called. The fields from ``topic`` to ``dup`` are the message's.
 

@@ -88,6 +88,10 @@ def _sentence(fact, links):
         ),
         kinds.Started: lambda: f"the program starts with a release that {fact.release or 'works'}",
         kinds.CallEnded: lambda: f"call {fact.call}: {fact.result}",
+        kinds.LossTold: lambda: (
+            f"on_loss of {fact.handler} gets {fact.reason}, and "
+            f"{'returns' if fact.has_returned else 'raises'}"
+        ),
         kinds.Noted: lambda: fact.text,
         kinds.Ended: lambda: "the end",
     }.get(type(fact), lambda: str(fact))()

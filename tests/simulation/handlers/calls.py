@@ -106,6 +106,10 @@ class HandlerCalls:
             if one.name == name and arguments.items() <= one.arguments.items()
         ]
 
+    def was_mistyped(self, before):
+        starts = self._evidence.of(Started)
+        return any(one.release == "mistypes" and one.at < before for one in starts)
+
     def may_be_reissued(self, begin, end):
         return any(one.at > begin and one.since < end for one in self.answers("outbox_reissue"))
 

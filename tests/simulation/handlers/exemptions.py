@@ -20,3 +20,6 @@ ANSWERS_UNCOUNTED = cite(
     "tests/simulation/handlers/answers.py",
     "The common rules count only what clients have published",
 )
+OLDEST_SKIPPED = cite("oldest skipped", "handlers", "The rest of the backlog stays")
+LETTERS_TRIMMED = cite("dead letters lost", "handlers", "`on_loss` is called at most hourly")
+REJECTS_TRIMMED = cite("rejects deleted", "handlers", "that you `reject` without an exception")

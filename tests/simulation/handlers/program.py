@@ -9,7 +9,7 @@ from functools import partial
 
 from storage.api.errors import StoreUnavailable
 from tests.simulation.clients import SECRET
-from tests.simulation.facts import Called, CallEnded, Replayed, Started
+from tests.simulation.facts import Called, CallEnded, LossTold, Replayed, Started
 from tests.simulation.loop import CURRENT
 
 TRAITS = {
@@ -90,6 +90,7 @@ class Program:
             options = {key: traits[key] for key in keys}
             for key in ("reject_on", "wait_on"):
                 options[key] = tuple(EXCEPTIONS[one] for one in traits[key])
+            options["on_loss"] = partial(self._on_loss, name)
             filters = traits["filters"]
             if self._release_of(name) == "mistypes":
                 filters = mistyped(filters)
@@ -101,6 +102,12 @@ class Program:
     def _note(self, *fact):
         self.busy_s = self._world.loop.time()
         self._world.facts.add(*fact)
+
+    async def _on_loss(self, name, lost):
+        is_up = self._world.loop.time() >= self.outage_ends_s
+        self._note(LossTold, name, lost.reason, is_up)
+        if not is_up:
+            raise ConnectionError(SECRET)
 
     async def _call(self, plugin, name, argument):
         loop, traits = self._world.loop, self.handlers[name]

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation.facts import Started
-from tests.simulation.handlers import crashes
+from tests.simulation.handlers import crashes, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import mistyped
 from tests.simulation.oracle.timeline import matches
@@ -49,17 +48,14 @@ def _unwanted(evidence, handler):
         for row in answer.result["dead_letters"] if answer.status == 200 else ():
             if row["said"].startswith("FilterRemoved"):
                 evidence.reached["dead letter of a mistyped filter"] += 1
-                if not _may_be_unwanted(evidence, handler, row["topic"], answer.at):
+                if not _may_be_unwanted(handler, row["topic"], answer.at):
                     text = f"a message to {row['topic']} is a dead letter as unwanted"
                     yield handler.finding("false-dead-letter", text, answer.at)
 
 
-def _may_be_unwanted(evidence, handler, topic, before):
-    was_mistyped = any(
-        one.release == "mistypes" and one.at < before for one in evidence.of(Started)
-    )
+def _may_be_unwanted(handler, topic, before):
     filters = mistyped(handler.traits["filters"])
-    return was_mistyped and not any(matches(name, topic) for name in filters)
+    return handler.was_mistyped(before) and not any(matches(name, topic) for name in filters)
 
 
 def _reasons(handler, calls):
@@ -96,7 +92,7 @@ def _true_outcomes(evidence, handler, calls, answer):
     is_final, is_dead = answer.at > time.ended - 1, answer.arguments["offset"] in handler.letters
     if any(one.meaning == "handled" for one in ended) and not (is_final and is_dead):
         yield "delivered"
-    was_unwanted = _may_be_unwanted(evidence, handler, message.topic, answer.at)
+    was_unwanted = _may_be_unwanted(handler, message.topic, answer.at)
     if (was_unwanted or any(_reasons(handler, ended))) and (is_dead or not is_final):
         yield "dead letter"
     is_settled = calls[-1].meaning in ("handled", "rejected") and not handler.may_be_forgotten(
@@ -106,5 +102,10 @@ def _true_outcomes(evidence, handler, calls, answer):
         yield from ("waits", "under way")
     if message.sent + evidence.lifetime_s(message)[0] < answer.at:
         yield from ("expired", "delivered or given up")
+    has_succeeded = any(
+        one.meaning == "handled" and not handler.may_be_forgotten(one) for one in calls
+    )
+    if not has_succeeded and losses.exemption(evidence, handler, message):
+        yield "lost"
     if time.next_up(message.sent) < answer.at:  # a broker knows no drop from before its start
         yield "delivered or given up"

@@ -6,7 +6,7 @@ from itertools import combinations, pairwise
 from math import inf
 
 from tests.simulation.facts import Called
-from tests.simulation.handlers import crashes, exemptions
+from tests.simulation.handlers import crashes, exemptions, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import COLLECTOR
 from tests.simulation.oracle import manual
@@ -92,7 +92,8 @@ def _conserved(evidence, handler):
         if is_dead or (message.accepted == inf and not calls):
             continue
         if not any(one.meaning == "handled" for one in calls):
-            yield handler.finding("lost", f"{message} is not handled, nor dead", time.ended)
+            if not evidence.grants(losses.exemption(evidence, handler, message)):
+                yield handler.finding("lost", f"{message} is not handled, nor dead", time.ended)
         elif output:
             evidence.reached[f"output with wait={output['wait']}"] += 1
             if (f"out/{handler.name}", message.key) not in collected:
@@ -111,6 +112,8 @@ def _has_lost_qos0(evidence, handler, message, calls):
     if not _is_routed(evidence, message) or handler.may_have_reopened(message.sent, inf):
         return False
     if "commit_bytes_max" in time.options()[0] or False in time.values("queue_qos0"):
+        return False
+    if losses.limit_of(evidence)[0]:  # QoS 0 yields first
         return False
     if time.crashes(message.sent, inf):
         return _waits_until_crash(evidence, handler, message) and not calls

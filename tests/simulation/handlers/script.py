@@ -17,6 +17,11 @@ FAULTS = {"kills": 0.6, "stops": 0.4, "disk_faults": 0.35, "deploys": 0.4}
 """The share of the seeds that have each fault."""
 FLAWS = ("bad", "bad", "unwanted", "flaky", "flaky", "slow", "fatal", "flaky fatal")
 RELEASES = ("raises", "rejects", "crashes", "mistypes")
+LIMITS = {
+    "max_held_messages": [4, 10, 20],
+    "max_age": [2, 5],
+    "max_dead_letters": [2, 10],
+}
 TRAITS = {
     "filters": [["cmd/#", "dash/#"], ["cmd/#", "dash/#"], ["cmd/+", "cmd/a", "+/t"]],
     "retry": [[], [0.1], [1, 1], [0.5, 2, 3], [10]],
@@ -151,6 +156,18 @@ def _draw_replays(plan):
         plan.constants["broker_ext.inline.replay.AHEAD_MAX"] = chance.choice([1, 1000])
 
 
+def _draw_limit(plan):
+    """These handlers publish nothing, because the common rules cannot count such backlogs."""
+    chance = plan.chance("handler limits")
+    if chance.random() < 0.3 and "replays" not in plan.features:
+        option = chance.choice(list(LIMITS))
+        plan.features.append("limits")
+        plan.options[option] = chance.choice(LIMITS[option])
+        plan.constants["broker_ext.handlers.trimmed.BURST_LETTERS"] = 1
+        for traits in plan.handlers.values():
+            traits |= {"output": None, "answers": 0}
+
+
 def draw(plan):
     swarm.draw(plan, without=swarm.FEATURES.keys() - FEATURES)
     chance = plan.chance("handlers")
@@ -163,4 +180,5 @@ def draw(plan):
         if chance.random() < 0.3:
             plan.constants[constant] = chance.choice(values)
     _draw_replays(plan)
+    _draw_limit(plan)
     HandlerScript(plan).write()

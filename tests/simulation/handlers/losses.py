@@ -1,0 +1,78 @@
+"""Checks that a limit takes little from a handler, and that `on_loss` hears of each loss.
+
+A world with ``max_dead_letters`` counts each dead letter with an exception as a burst.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from tests.simulation.facts import Copied, LossTold
+from tests.simulation.handlers import crashes, exemptions
+
+LIMITS = {
+    "max_held_messages": "max_held_messages",
+    "max_age": "history-pruned",
+    "max_dead_letters": "max_dead_letters",
+}
+"""The reason that `on_loss` gets for each option. A world has at most one of these options."""
+STATES = (
+    *(f"on_loss: {reason}" for reason in (*LIMITS.values(), "generation-changed")),
+    "on_loss repeated",
+)
+
+
+def limit_of(evidence):
+    """Return the name and the value of the world's limit, or ("", 0)."""
+    options = evidence.time.options()[0]
+    return next(((name, options[name]) for name in LIMITS if name in options), ("", 0))
+
+
+def _calls(evidence, handler):
+    return [one for one in evidence.of(LossTold) if one.handler == handler.name]
+
+
+def _is_told_after(evidence, handler, at):
+    return any(one.has_returned and one.at > at for one in _calls(evidence, handler))
+
+
+def findings(evidence, handler):
+    time, reasons = evidence.time, {LIMITS.get(limit_of(evidence)[0])}
+    if time.restores or evidence.of(Copied):
+        reasons.add("generation-changed")
+    for call in _calls(evidence, handler):
+        evidence.reached[f"on_loss: {call.reason}"] += 1
+        if call.reason not in reasons:
+            yield handler.finding("false-loss", f"on_loss gets {call.reason}", call.at)
+        if not call.has_returned and time.ended < inf:
+            evidence.reached["on_loss repeated"] += 1
+            if not _is_told_after(evidence, handler, call.at):
+                yield handler.finding("untold-loss", "a failed on_loss is not repeated", call.at)
+
+
+def exemption(evidence, handler, message):
+    """Return the sentence that allows a message to be neither handled nor a dead letter."""
+    option, limit = limit_of(evidence)
+    if option == "max_dead_letters":
+        return _of_dead_letter(evidence, handler, handler.by_key.get(message.key, []))
+    if not (option and _is_told_after(evidence, handler, message.sent)):
+        return None
+    if option == "max_held_messages" and _kept_beside(evidence, handler, message) < limit // 2:
+        return None
+    return exemptions.OLDEST_SKIPPED
+
+
+def _of_dead_letter(evidence, handler, calls):
+    if any(one.result.endswith("rejected") for one in calls):
+        return exemptions.REJECTS_TRIMMED
+    has_failed = any(one.meaning in ("rejected", "failed") for one in calls)
+    may_be_dead = has_failed or crashes.may_be_blamed(calls) or handler.was_mistyped(inf)
+    is_told = _is_told_after(evidence, handler, 0)  # a world is shorter than an hour
+    return exemptions.LETTERS_TRIMMED if may_be_dead and is_told else None
+
+
+def _kept_beside(evidence, handler, lost):
+    """Count the messages that may have stayed in the backlog when a message was skipped."""
+    called = {one.got.id for one in handler.calls if evidence.time.by(one.ended) > lost.sent}
+    may_expire = (one for one in evidence.messages.values() if evidence.lifetime_s(one)[0] < inf)
+    return len(called) + sum(one.copies for one in may_expire)
