@@ -8,6 +8,7 @@ import pytest
 
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.handlers import on_loss, policy, runner
+from broker_ext.testing import BackgroundBroker
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
     HOUR_MS,
@@ -24,6 +25,7 @@ from tests.broker_ext.inline.programs import (
     subscribe,
     take,
 )
+from tests.broker_ext.shards.in_process import sharded
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
 from tests.support.waiting import until
@@ -145,6 +147,30 @@ async def test_max_age_after_a_kill_is_one_loss(program):
         await idle(broker)
         assert (program.stored, program.told) == ([50], ["history-pruned"])
         assert broker.core.metrics.gaps == 1
+
+
+async def test_a_handler_on_shards_skips_its_oldest_messages(tmp_path, program):
+    async with sharded(tmp_path, max_held_messages=100, retain_for_s=3600.0) as shards:
+        program.is_down = True
+        await program.start(shards[0])
+        await (await shards.connect(1)).deliver(b"s/1", *(b"%d" % n for n in range(104)))
+        await shards.settle()
+        await run_retention(shards[0].core)
+        program.is_down = False
+        await idle(shards[0])
+        assert (program.stored[-85:], program.told) == (list(range(19, 104)), ["max_held_messages"])
+        assert "replay" not in problems(shards[0])["handler_gap"], "shards refuse that command"
+
+
+def test_a_new_generation_resets_no_handler(program):
+    with BackgroundBroker(on_generation_change="reset") as broker:
+        program.is_down = True
+        broker.handler("app", "s", wait_on=ConnectionError, on_loss=program.on_loss)(program.store)
+        broker.run(broker.plugin.publish("s", "1"))
+        broker.new_generation()
+        program.is_down = False
+        broker.handlers_idle()
+        assert (program.stored, program.told) == ([1], ["generation-changed"])
 
 
 # -------------------------------------------------------------------------------- dead letters
