@@ -26,7 +26,7 @@ function shown(node, kept) {
 export const html = (...parts) => shown(template(...parts));
 
 // Backticks within a word, such as a topic, are not markup.
-const COMMAND = /(^|[ (])`([a-z][\w .='$/-]*)`(?=$|[ .,;:)])/g;
+const COMMAND = /(^|[ (])`([a-z][\w .:='$/-]*)`(?=$|[ .,;:)])/g;
 
 /** A sentence of the broker, which puts commands and options in backticks. */
 export const Sentence = ({ text }) => text.split(COMMAND).map((part, i) => i % 3 === 2 ? html`<code>${part}</code>` : escaped(part));
