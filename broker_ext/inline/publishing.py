@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from broker_ext.inline.outputs import Output, OutputOptions
@@ -14,7 +15,7 @@ from broker_ext.inline.publish_checks import check_limits, checked_answer
 from broker_ext.routing.waiting_calls import WaitingCalls
 from broker_ext.sessions.connect import Registry
 from storage.api import RETAINED, Entry
-from storage.api.errors import StoreUnavailable
+from storage.api.errors import StoreError, StoreUnavailable
 
 TURN_MESSAGES: Final = 128
 """A program that publishes without waiting gives the broker a turn after this many messages."""
@@ -164,8 +165,17 @@ class LocalPublisher:
                 one for one, _ in outputs if self._needs_space(one)
             ):
                 await asyncio.sleep(LOOK_AGAIN_S)
+                await self._renew_allowance()
             else:
                 return
+
+    async def _renew_allowance(self) -> None:
+        """Let answers use the space that handled messages and delivered answers have freed."""
+        committer = self._committer
+        with suppress(StoreError):  # the answers go on waiting
+            history = await committer.store.log()
+            if history.head == committer.last:  # else the size lacks the newest answers
+                committer.renew_answers(history.bytes + self._router.retained.bytes)
 
     def _needs_space(self, message: Entry) -> bool:
         audience = self._router.audience(message.topic)

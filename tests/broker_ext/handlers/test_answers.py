@@ -1,5 +1,6 @@
 """``message.publish`` stores an answer with the acknowledgement of its input, or not at all."""
 
+import asyncio
 import pickle
 import threading
 
@@ -8,7 +9,6 @@ import pytest
 from broker_ext import StoreUnavailable
 from broker_ext.handlers import runner
 from broker_ext.sessions.peer import DISCONNECTED
-from storage.commit.committer import ANSWERS_BYTES_MAX
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
     add,
@@ -21,6 +21,7 @@ from tests.broker_ext.inline.programs import (
     subscribe,
     take,
 )
+from tests.support.retention import run_retention
 from tests.support.waiting import until
 
 
@@ -144,23 +145,30 @@ async def test_answers_wait_for_the_store(broker):
     assert (len(await answers(broker)), max(waiting_bytes) < 7000) == (60, True)
 
 
-@pytest.mark.parametrize(("topic", "handled"), [("out", 3), ("nobody", 5)])
-async def test_stored_answers_use_a_limited_part_of_a_nearly_full_disk(
+@pytest.mark.parametrize(("topic", "handled"), [("out", 6), ("nobody", 20)])
+async def test_answers_on_a_nearly_full_disk_have_an_allowance_and_use_freed_space(
     broker, monkeypatch, topic, handled
 ):
     async def relay(message):
-        message.publish(topic, bytes(ANSWERS_BYTES_MAX * 3 // 10))
+        message.publish(topic, bytes(3000))
 
-    committer = broker.core.committer
-    await publish(broker, *range(5))
-    committer.note_space(is_nearly_full=True)
-    monkeypatch.setattr(committer, "note_space", lambda **_: None)
+    monkeypatch.setattr("storage.commit.committer.ANSWERS_BYTES_MAX", 10_000)
+    monkeypatch.setattr("broker_ext.inline.publishing.LOOK_AGAIN_S", 0.002)
+    await publish(broker, *range(20))
+    broker.core.committer.note_space(is_nearly_full=True)
+    monkeypatch.setattr(broker.core.committer, "note_space", lambda **_: None)
     await add(broker, relay)
     monitor = broker.core.handlers.runners[CLIENT_ID].monitor
-    await until(lambda: monitor.answering or monitor.handled == 5)
-    await broker.settled()
-    assert (await look(broker)).handled == handled
-    committer.is_nearly_full = False
+    await until(lambda: monitor.handled >= handled)
+    await asyncio.sleep(0.03)  # several attempts to renew the allowance
+    assert monitor.handled == handled
+    device = await broker.connect(b"device")
+    receiving = asyncio.create_task(device.payloads(20 if topic == "out" else 0))
+    while not receiving.done():
+        broker.clock.advance(ms=1000)  # compaction spares young messages
+        await broker.settled()
+        await run_retention(broker.core)
+    await receiving
     await idle(broker)
 
 
