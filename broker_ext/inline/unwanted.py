@@ -3,6 +3,10 @@
 Such messages become dead letters, in case the new filter is mistyped (``inline.filters``). But a
 busy filter would soon reach the limits, which delete the oldest dead letters. So near the limits,
 the messages are dropped and reported as a loss. The filter stays, so that ``replay`` has them.
+
+A trickle of bad payloads keeps some queues at their limit for good, and each dead letter there
+replaces the oldest. If no replay is possible, such a queue also takes the unwanted messages.
+Otherwise a mistyped filter would lose every new reading, only to keep old bad payloads.
 """
 
 from __future__ import annotations
@@ -21,6 +25,8 @@ from storage.api.outbox import Failure
 
 SHARE_MAX: Final = 0.9
 """The rest of each limit is left to other dead letters."""
+SHARE_OF_FULL_QUEUE: Final = 0.99
+"""Only other dead letters can fill a queue this far."""
 
 
 def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
@@ -32,7 +38,8 @@ def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
     assert session is not None, "the delivery comes from the session"
     parts = session.client.parts
     option = _near_limit(parts.settings, dead, entry.size)
-    if not (option and peer.is_open):
+    replaces_oldest = _is_full(parts.settings, dead) and not parts.losses.program_gaps.can_replay
+    if replaces_oldest or not (option and peer.is_open):
         delivery.settle(Failure.REJECTED, UNWANTED)
         return
     if not delivery.packet_id:
@@ -43,6 +50,13 @@ def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
     if not delivery.retain and parts.losses.dead_letters_lost(gap):
         assert session.record is not None, "a handler has a name"
         notify_online(session.record, gap_notice(option))
+
+
+def _is_full(settings: Settings, dead: Amount) -> bool:
+    return (
+        dead.messages > SHARE_OF_FULL_QUEUE * settings.max_dead_letters
+        or dead.bytes > SHARE_OF_FULL_QUEUE * settings.max_dead_bytes
+    )
 
 
 def _near_limit(settings: Settings, dead: Amount, size: int) -> str:

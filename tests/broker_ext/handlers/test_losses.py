@@ -301,6 +301,21 @@ async def test_a_replaced_filter_pushes_no_dead_letter_out(program, limit, value
         assert (await dead_letters(broker))[-1].message.payload == b"7"
 
 
+@pytest.mark.parametrize(("retain_for_s", "newest"), [(0, [b"1", b"2"]), (3600, [b"bad"] * 2)])
+async def test_without_a_replay_old_bad_payloads_give_way_to_a_mistyped_filter(
+    program, retain_for_s, newest
+):
+    async with limited(max_dead_letters=10, retain_for_s=retain_for_s) as broker:
+        await program.start(broker)
+        await publish(broker, *["bad"] * 12)
+        await trim(broker)
+        await program.deploy(broker, filters=("typo",))
+        await publish(broker, 1, 2)
+        await trim(broker)
+        assert [one.message.payload for one in await dead_letters(broker)][8:] == newest
+        assert program.told == (["max_dead_letters"] if retain_for_s else [])
+
+
 async def test_the_letters_of_a_filter_that_was_replaced_on_purpose_are_no_loss(program):
     async with running(max_dead_letters=10) as broker:
         await create(broker)
