@@ -8,6 +8,7 @@ from collections import Counter
 
 from tests.simulation.crowds import Crowd
 from tests.simulation.deployment import Single
+from tests.simulation.handlers.attached import Attached
 from tests.simulation.handlers.deployment import Hosted
 from tests.simulation.networked.bridges import Bridged
 from tests.simulation.networked.cluster import Cluster
@@ -15,7 +16,7 @@ from tests.simulation.networked.shards import Shards
 from tests.simulation.plan import Plan
 from tests.simulation.shrink import shrink
 
-KINDS = {one.kind: one for one in (Single, Hosted, Crowd, Bridged, Shards, Cluster)}
+KINDS = {one.kind: one for one in (Single, Hosted, Attached, Crowd, Bridged, Shards, Cluster)}
 """Each kind of deployment."""
 
 

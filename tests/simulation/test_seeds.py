@@ -9,7 +9,15 @@ from __future__ import annotations
 
 import pytest
 
-SEEDS = {"single": 400, "handlers": 80, "crowd": 16, "bridge": 130, "shards": 75, "cluster": 40}
+SEEDS = {
+    "single": 400,
+    "handlers": 80,
+    "attached": 32,
+    "crowd": 16,
+    "bridge": 130,
+    "shards": 75,
+    "cluster": 40,
+}
 """The last seed for each kind of deployment. The worlds change with the broker and the scripts."""
 
 

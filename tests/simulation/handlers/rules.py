@@ -217,9 +217,8 @@ def _may_swap(evidence, handler, earlier, later):
 def _may_come_first(evidence, handler, earlier, later):
     """A QoS 0 message that a stop has kept comes before the session's QoS 1 messages."""
     time, called = evidence.time, handler.by_key[earlier.key][-1].got.at
-    starts = (
-        time.next_up(one.at) for one in time.downs if one.how == "stopped" and one.at < called
-    )
+    keeping = ("stopped", "killed") if handler.traits.get("is_attached") else ("stopped",)
+    starts = (time.next_up(one.at) for one in time.downs if one.how in keeping and one.at < called)
     is_kept = earlier.qos and not later.qos and any(later.sent < at for at in starts)
     return evidence.grants(exemptions.KEPT_FIRST if is_kept else None)
 
