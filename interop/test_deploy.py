@@ -374,3 +374,8 @@ def _array(text: str, instruction: str) -> list[str]:
     assert found is not None
     words: list[str] = json.loads(found[1])
     return words[words[0] == "amqtt-durable" :]
+
+
+def test_the_unit_of_a_program_restarts_after_any_exit_and_never_gives_up() -> None:
+    settings = settings_of("amqtt-durable-program.service")
+    assert (settings["Restart"], settings["StartLimitIntervalSec"]) == ("always", "0")

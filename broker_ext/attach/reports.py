@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from math import inf
 from typing import Final
 
 from broker_ext.attach.election import Applicant, Election
@@ -22,6 +23,11 @@ NO_LOGINS: Final = (
     "No attached program has a login function, so clients cannot log in. Start the program, or "
     "read in its log why the start fails."
 )
+NO_PLUGIN: Final = (
+    "A program with a login function cannot attach, and clients are admitted without that "
+    "function. Add broker_ext.AttachedLogin to the broker's plugins, and restart the broker."
+)
+_LOGINS: Final = (ProblemKind.PROGRAM_ABSENT, b"")
 
 
 class ProgramReports:
@@ -33,10 +39,15 @@ class ProgramReports:
         self._since_s: dict[tuple[ProblemKind, bytes], float] = {}
         """When each current condition began, by its kind and its client id."""
         self._listed: set[tuple[ProblemKind, bytes]] = set()
+        self._refused_s = -inf
+
+    def login_function_refused(self) -> None:
+        """Report a missing ``AttachedLogin`` at once, and for as long as a program keeps trying."""
+        self._refused_s = self._clock.monotonic()
 
     def look(self, handlers: Iterable[AttachedHandler], *, lacks_logins: bool) -> None:
         """List the conditions that last, and clear those that have ended."""
-        texts = {(ProblemKind.PROGRAM_ABSENT, b""): NO_LOGINS} if lacks_logins else {}
+        texts = {_LOGINS: NO_LOGINS} if lacks_logins else {}
         for handler in handlers:
             election = handler.election
             if election.running is None:
@@ -46,6 +57,9 @@ class ProgramReports:
         now_s = self._clock.monotonic()
         self._since_s = {key: self._since_s.get(key, now_s) for key in texts}
         due = {key for key, since_s in self._since_s.items() if now_s - since_s >= DEPLOY_S}
+        if now_s - self._refused_s < DEPLOY_S:
+            texts[_LOGINS] = NO_PLUGIN
+            due.add(_LOGINS)
         for key in self._listed - due:
             self._failures.clear(*key)
         for key in sorted(due):

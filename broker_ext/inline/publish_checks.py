@@ -58,6 +58,8 @@ def encode_output(
         raise TypeError(f"topic must be str, not {type(topic).__name__}")
     if not isinstance(qos, int) or qos not in {0, 1, 2}:
         raise ValueError(f"qos must be 0, 1 or 2, not {qos!r}")
+    if expiry is not None and not hasattr(expiry, "__float__"):
+        raise TypeError(f"expiry must be a number of seconds, not {type(expiry).__name__}")
     if expiry is not None and not 0 < expiry <= EXPIRY_S_MAX:
         raise ValueError(f"expiry must be above 0 and at most {EXPIRY_S_MAX} seconds, or None")
     content, properties = _bytes(payload, "payload"), b""

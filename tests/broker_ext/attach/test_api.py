@@ -184,3 +184,10 @@ def test_the_newest_process_runs_after_a_restart_of_the_broker(server, program, 
         server.publish_blocking("s/1")
         wait_until(lambda: len(calls) == 2)
     assert calls == ["old", "new"]
+
+
+def test_mistakes_of_a_script_say_what_works(program):
+    with pytest.raises(RuntimeError, match=r"publish_blocking\(\), without asyncio.run"):
+        asyncio.run(program.publish("a"))
+    with pytest.raises(TypeError, match="expiry must be a number of seconds"):
+        program.publish_blocking("a", expiry="1h")

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from broker_ext import DurableBroker
+from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.problems import problems_of
 from broker_ext.attach.frames import LoginRequest
-from broker_ext.attach.logins import RemoteLogins
+from broker_ext.attach.logins import QUIET_S, RemoteLogins
 from broker_ext.plugin.login_function import ASYNC_CALLS_MAX, PLAIN_CALLS_MAX, LoginCaller
 from broker_ext.wire import Connect, Reason, encode
 from tests.broker_ext.attach.programs import Host, kill
@@ -20,9 +21,9 @@ def check(_user, password, _client_id):
     return {"right": True, "wrong": False, "odd": "yes"}[password]
 
 
-async def reason(server, password, user=b"alice"):
+async def reason(server, password, user=b"alice", client_id=b"lamp"):
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    writer.write(encode(Connect(5, b"lamp", True, 0, user, password), 5))
+    writer.write(encode(Connect(5, client_id, True, 0, user, password), 5))
     connack = await reader.readexactly(4)
     writer.close()
     return connack[3]
@@ -81,3 +82,47 @@ async def test_a_missing_login_function_is_a_problem(broker):
     await host.start(None, login=LoginCaller(check))
     await host.attachments.look()
     assert not problems_of(broker.core, b"")
+
+
+async def test_logins_pass_a_silent_process(broker, monkeypatch):
+    async def hangs(*arguments):
+        calls.append(arguments)
+        await asyncio.Event().wait()
+
+    async def accepts(*_):
+        return True
+
+    monkeypatch.setattr("broker_ext.attach.logins.LOOK_S", 0.01)
+    calls, logins, request = [], RemoteLogins(lambda _: None), LoginRequest("alice", "a", "lamp")
+    host = Host(broker.core, logins)
+    for function in (accepts, hangs):
+        await host.start(None, login=LoginCaller(function))
+    early = asyncio.create_task(logins.ask(request))
+    await until(lambda: calls)
+    host.attachments._programs[-1].link.silent_s = QUIET_S + 1
+    replies = await asyncio.gather(early, logins.ask(request))
+    assert ([one.result for one in replies], len(calls)) == (["accepted"] * 2, 1)
+
+
+async def test_the_broker_reports_a_login_function_that_it_would_not_ask(broker, caplog):
+    host = Host(broker.core)
+    for _ in range(2):
+        with pytest.raises(CannotOperate):
+            await host.start(None, login=LoginCaller(check))
+        await host.attachments.look()
+        assert [one["kind"] for one in problems_of(broker.core, b"")] == ["program_absent"]
+    assert caplog.text.count("admitted without that function") == 1
+    broker.clock.advance(ms=30_000)
+    await host.attachments.look()
+    assert not problems_of(broker.core, b"")
+
+
+async def test_waiting_for_a_program_is_no_slow_login(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("broker_ext.attach.logins.WAIT_S", 0.05)
+    for name in ("SLOW_S", "REVIEW_S", "REPORT_S"):
+        monkeypatch.setattr(f"broker_ext.access.login_queue.{name}", 0.01)
+    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG) as server:
+        fleet = [reason(server, b"right", b"u%d" % n, b"d%d" % n) for n in range(12)]
+        assert set(await asyncio.gather(*fleet)) == {Reason.SERVER_UNAVAILABLE}
+        assert not problems_of(server.plugin.broker, b"")
+    assert "too slow" not in caplog.text
