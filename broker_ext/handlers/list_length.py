@@ -10,8 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
-LATE_PROBE_MIN: Final = 4
-"""The first probe that waits for the delay, counted since a list has last succeeded."""
+PROBES_MAX: Final = 64
+"""After this many probes without a success, the probe is repeated until it succeeds. A list that is
+too long can spoil its probe, for example by breaking the connection, and must not stall the
+handler. Probes are a second apart, so a limit of one request a minute still gets long lists."""
 
 
 class ListLength:
@@ -31,16 +33,10 @@ class ListLength:
         """Whether a recent list was too long."""
         return self.limit < self._batch
 
-    def begin_probe(self, length: int) -> bool:
-        """Note that a list of this length is probed. Returns whether to probe without a delay.
-
-        After a delay, a success says little about the length. But a list that is too long can also
-        spoil the next call, for example by breaking the connection. So that such a list does not
-        stall the handler, the fourth, eighth, sixteenth, ... probe waits.
-        """
+    def begin_probe(self, length: int) -> None:
+        """Note that the next call is the probe of a list of this length."""
         self._probed = length
         self._probes += 1
-        return self._probes < LATE_PROBE_MIN or self._probes.bit_count() > 1
 
     def succeeded(self, length: int) -> None:
         """Note a call that has returned."""
@@ -48,11 +44,12 @@ class ListLength:
             self.limit = (self._probed + 1) // 2
         else:
             self.limit = min(self.limit + self.limit // 8 + 1, self._batch)
-            self._probes = 0
-        self._probed = 0
+        self._probed = self._probes = 0
 
     def failed(self, length: int, *, is_outage: bool) -> bool:
-        """Note a call that has raised. Returns whether the call was a probe."""
+        """Note a call that has raised. Returns whether a probe has ended with that call."""
+        if is_outage and length == 1 and self._probed and self._probes >= PROBES_MAX:
+            return False
         probed, self._probed = self._probed, 0
         if is_outage and length == 1:  # so the length is not the cause
             self.limit = self._batch

@@ -88,6 +88,40 @@ def test_retries_get_a_fifth_of_a_day_with_a_backlog(new_s, retry_s):
     assert spent_s / now_s == pytest.approx(0.2, abs=0.01)
 
 
+def stored_in_a_day(gap_s, length_max):
+    """Run a policy against a service that takes one request in gap_s, even a request that fails."""
+    policy = HandlerPolicy(Handler("app", ["s/#"], print, batch=100, wait_on=OSError))
+    job, lists, now_s, turn_s, stored = Job(), [], 0, 0, 0
+    while now_s < 86_400:
+        length = lists.pop() if lists else 100
+        if length > policy.length.limit:
+            lists += length - length // 2, length // 2
+            continue
+        works = now_s >= turn_s and length <= length_max
+        turn_s = now_s + gap_s if now_s >= turn_s else turn_s
+        job.messages, job.delay_s = [READING] * length, 0
+        match policy.end_call(job, None if works else OSError(), now_s):
+            case Action.ACKNOWLEDGE:
+                stored += length
+            case Action.PROBE:
+                lists += length - 1, 1
+            case Action.REJOIN:
+                lists[-1] += 1
+            case Action.WAIT:
+                lists.append(length)
+        now_s += job.delay_s + 0.01
+    return stored
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("gap_s", "length_max", "per_request"),
+    [(2, 100, 70), (5, 100, 70), (60, 100, 70), (5, 10, 0.3)],
+)
+def test_a_rate_limit_neither_collapses_nor_stalls_lists(gap_s, length_max, per_request):
+    assert stored_in_a_day(gap_s, length_max) * gap_s / 86_400 >= per_request
+
+
 def test_retries_occupy_a_fifth_of_the_workers():
     share = RetryShare(10)
     share.earn(100)
