@@ -100,7 +100,11 @@ class World:
             settings = replace(settings or Settings(), will_recovery_delay_s=0)
             self.core = Core(self.store, settings, self.clock)
             self.do(self.core.start())
-            self.do(self.core.losses.load(self.core.committer, self.core.history.generation, ()))
+            self.do(
+                self.core.losses.load(
+                    self.core.committer, self.core.history.generation, (), can_replay=False
+                )
+            )
             self.core.router.checks_acl = checks_acl
             if checks_acl:
                 self.core.wills.permits = self._permits_will

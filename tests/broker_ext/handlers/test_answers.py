@@ -174,16 +174,14 @@ async def test_answers_on_a_nearly_full_disk_have_an_allowance_and_use_freed_spa
 
 async def test_answers_that_wait_for_disk_space_are_not_blamed_on_the_function(broker, monkeypatch):
     monkeypatch.setattr("storage.commit.committer.ANSWERS_BYTES_MAX", 0)
-    calls = []
 
     async def relay(message):
-        calls.append(message)
         message.publish("out", "on")
         broker.core.committer.is_nearly_full = True
 
     await publish(broker, 1)
     await add(broker, relay)
-    await until(lambda: calls)
+    await until(lambda: broker.core.handlers.runners[CLIENT_ID].monitor.answering)
     assert (await look(broker, after_ms=90_000)).state == "waiting"
     assert "the store cannot take its answers" in problems(broker)["handler_waits"]
     assert "handler_hangs" not in problems(broker)
