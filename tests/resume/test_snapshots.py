@@ -37,6 +37,32 @@ async def test_new_readings_get_new_ids_and_a_witness_tells_the_handler(tmp_path
     assert [loss.code for loss in losses] == ([409] if has_witness else [])
 
 
+async def test_a_stored_qos0_message_keeps_its_id_through_a_rollback(tmp_path):
+    calls = []
+
+    async def run(reading, *, has_handler=True):
+        broker = DurableBroker(tmp_path, bind="127.0.0.1:0")
+        if has_handler:
+
+            @broker.handler("readings", "sensors/#")
+            async def store(message):
+                calls.append((message.id, message.payload))
+
+        async with broker:
+            await broker.publish("sensors/a", reading, qos=0)
+            await until(lambda: not has_handler or reading in dict(calls).values())
+
+    await run(b"1")
+    await run(b"2", has_handler=False)
+    snapshot = Snapshot(tmp_path)
+    for stored, live in ((b"3", b"4"), (b"5", b"6")):
+        await run(stored, has_handler=False)
+        await run(live)
+        snapshot.roll_back()
+    assert b"".join(payload for _, payload in calls) == b"1234256"
+    assert b"".join(dict(calls).values()) == b"123456"
+
+
 @pytest.mark.parametrize(
     ("name", "trouble"),
     [("witness", "file system of the store"), ("unmounted/witness", "cannot be read or written")],
