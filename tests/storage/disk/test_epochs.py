@@ -141,6 +141,15 @@ async def test_beyond_the_limit_only_the_oldest_messages_are_renamed(db, monkeyp
     assert len(EPOCHS.among(db.opened.states)) == 3
 
 
+@pytest.mark.parametrize("release", [run, run_earlier_release])
+async def test_a_renamed_message_does_not_count_as_replaced(db, monkeypatch, release):
+    monkeypatch.setattr(epochs, "EPOCHS_MAX", 2)
+    (first,) = await run(db, 1)
+    await release(db, 1)
+    assert first not in await run(db, 0)
+    assert not MessageIds(db.opened.log, db.opened.states).has_replaced(1, first)
+
+
 async def test_a_retained_copy_keeps_its_id_unless_its_number_goes_to_another_message(db, files):
     async def id_of(payload):
         await run(db, 0)

@@ -90,10 +90,9 @@ async def test_a_new_generation_by_hand_answers_the_evidence(db, files):
     assert not await is_noticed(db)
 
 
-async def test_a_missing_empty_old_or_foreign_file_is_no_evidence_and_is_replaced(db, file):
+async def test_a_missing_empty_or_old_file_is_no_evidence_and_is_replaced(db, file):
     old = json.loads(file.read_text())
-    foreign = old | {"db_id": "other", "generation": "other", "boot": 99, "head": 99}
-    for text in (None, "", json.dumps(old), json.dumps(foreign)):
+    for text in (None, "", json.dumps(old)):
         await db.store.close()
         file.unlink()
         if text is not None:
@@ -129,6 +128,31 @@ async def test_evidence_on_a_share_that_appears_late_is_kept(db, files, file, is
     unmounted.rename(file.parent)
     await until(lambda: json.loads(file.read_text())["head"] == 4)
     assert (witness.NOTICED_LATE in db.store.witness.trouble) == is_restored
+    assert [await is_noticed(db), await is_noticed(db)] == [is_restored, False]
+
+
+async def test_a_start_on_an_empty_disk_keeps_the_evidence(db, files, file, tmp_path_factory):
+    await lose_a_message(db, files)
+    empty = tmp_path_factory.mktemp("unmounted")
+    other = open_store(files.kind, empty)
+    other.witness = WitnessFile(file, empty)
+    await other.open(now_ms=NOW_MS)
+    await other.close()
+    assert witness.OTHER_STORE in other.witness_trouble
+    assert await is_noticed(db)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_restarts_and_new_messages_hide_no_rollback(db, files, file, is_restored, is_running):
+    await (lose_a_message(db, files) if is_restored else db.store.close())
+    unmounted = file.parent.rename(file.parent.with_suffix(".unmounted"))
+    for _ in range(3):
+        assert not await is_noticed(db)
+        await db.append(message(), message())
+    if not is_running:
+        await db.store.close()
+    unmounted.rename(file.parent)
     assert [await is_noticed(db), await is_noticed(db)] == [is_restored, False]
 
 
