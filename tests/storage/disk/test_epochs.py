@@ -126,6 +126,25 @@ async def test_a_webhook_id_names_the_storing_epoch_unless_an_earlier_release_ha
         assert ids.of_claimed(claimed.messages[0]) == wanted
 
 
+async def test_a_webhooks_unclaimed_qos0_message_keeps_its_id_through_a_rollback(db, files):
+    enqueue = Enqueue(b"hook", message()._replace(offset=0, qos=0), NOW_MS)
+    await db.reopen()
+    await db.write(enqueue)
+    await db.store.close()
+    snapshot, sent = Snapshot(files.directory), []
+    for _ in range(2):
+        opened = await db.reopen()
+        ids = MessageIds(opened.log, opened.states)
+        claim = ClaimNext(b"hook", NOW_MS, FOREVER_MS, 2, generation=ids.epoch)
+        _, claimed = await db.write(enqueue, claim)
+        sent += map(ids.of_claimed, claimed.messages)
+        await db.store.close()
+        snapshot.roll_back()
+    queued, lost, queued_again, new = sent
+    assert queued_again == queued
+    assert len({queued, lost, new}) == 3
+
+
 async def test_starts_without_messages_leave_no_epochs(db):
     for count in (1, 0, 0, 0):
         await run(db, count)
