@@ -175,6 +175,7 @@ async def test_a_queue_is_reported_and_a_departed_client_is_skipped(monkeypatch,
         (row,) = (await problems(broker.core))["problems"]
         assert row["kind"] == "login_queue"
         assert "up to 1 at a time" in row["text"]
+        assert "failing or overloaded" in row["text"]
         assert "login_queue" in (await warnings(broker, tmp_path))["logins"]
         leaving.cancel()
         broker.clients[-1].abort()
