@@ -8,6 +8,7 @@ indented line, each with its heading.
 
 from __future__ import annotations
 
+import re
 import shutil
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -20,6 +21,7 @@ NAME_WIDTH_MIN: Final = 16
 """The first column is not narrowed below this."""
 WRAPPED_WIDTH_MIN: Final = 18
 """The last column is not wrapped to less than this."""
+_COMMAND: Final = re.compile(r"`(amqtt-durable|outbox reissue) [^`]*`")
 
 
 def terminal_width() -> int:
@@ -28,19 +30,20 @@ def terminal_width() -> int:
 
 
 def wrapped(text: str, width: int, indent: str = "", more: str = "") -> list[str]:
-    """Break text into lines between its words.
+    """Break text into lines between its words, but not within a command that users copy.
 
     indent: Every line begins with this.
     more: Lines after the first are indented further by this.
     """
-    return textwrap.wrap(
-        text,
+    lines = textwrap.wrap(
+        _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text),
         width,
         initial_indent=indent,
         subsequent_indent=indent + more,
         break_long_words=False,
         break_on_hyphens=False,
     )
+    return [line.replace("\0", " ") for line in lines]
 
 
 def print_wrapped(text: str, indent: str = "", more: str = GAP) -> None:

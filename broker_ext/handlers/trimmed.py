@@ -14,9 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from broker_ext.handlers.dead_letters import BURST_LETTERS, has_exception, is_burst
+from broker_ext.handlers.dead_letters import has_exception
 from broker_ext.history.program_gaps import ProgramGap
 from broker_ext.history.program_notices import gap_notice, notify_program
+from broker_ext.inline.bursts import BURST_LETTERS, is_burst
 from broker_ext.inline.envelope import RetryEnvelope
 from broker_ext.inline.filters import UNWANTED
 from broker_ext.inline.retries import queue_of
@@ -67,22 +68,23 @@ async def _report(
     lost = [
         one
         for one in letters
-        if _is_wanted(one, snapshot) and not losses.program_gaps.was_replayed(client_id, one.offset)
+        if _filters_of(one, snapshot) and not losses.program_gaps.was_replayed(client_id, one)
     ]
     if not lost:
         return
     offsets = [one.offset for one in lost]
     since_ms = min(RetryEnvelope.of(one).arrived_ms for one in lost)
-    gap = ProgramGap(client_id, option, min(offsets) - 1, max(offsets), since_ms)
+    filters = tuple(sorted({name for one in lost for name in _filters_of(one, snapshot)}))
+    gap = ProgramGap(client_id, option, min(offsets) - 1, max(offsets), since_ms, filters=filters)
     if losses.dead_letters_lost(gap):
         session = registry.owners.get(client_id)
         record = None if session is None else session.record
         notify_program(registry.committer, snapshot.consumer, record, gap_notice(option))
 
 
-def _is_wanted(letter: Message, snapshot: Snapshot) -> bool:
-    """Return whether a session subscribes to a message. A retained copy has no offset."""
+def _filters_of(letter: Message, snapshot: Snapshot) -> list[bytes]:
+    """Return a session's filters that match a message. A retained copy has no offset."""
     body = letter.message
     if body is None or not (body.qos and letter.offset):
-        return False
-    return any(matches(one.filter, body.topic) for one in snapshot.subscriptions)
+        return []
+    return [one.filter for one in snapshot.subscriptions if matches(one.filter, body.topic)]

@@ -41,7 +41,7 @@ class HistoryPeriod:
         self.through = committer.head
         self.has_new_gap = False
         self._committer = committer
-        self._filters = filters
+        self.filters = filters
         self._reader = self._reader_of(filters)
 
     def _reader_of(self, filters: Iterable[bytes]) -> Reader:
@@ -79,7 +79,7 @@ class HistoryPeriod:
 
     async def _first_time_after(self, offset: int) -> int:
         """Return the time of the next surviving message of any topic, or else the present."""
-        reader, head = self._reader_of([*self._filters, b"#"]), self._committer.head
+        reader, head = self._reader_of([*self.filters, b"#"]), self._committer.head
         while offset < head:
             entries, offset, _ = await reader.next(offset)
             if entries:

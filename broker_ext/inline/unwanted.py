@@ -22,6 +22,7 @@ from broker_ext.inline.peer import InlinePeer
 from broker_ext.metrics.counters import DropReason
 from broker_ext.outbox.amount import Amount
 from storage.api.outbox import Failure
+from storage.topics.filters import matches
 
 SHARE_MAX: Final = 0.9
 """The rest of each limit is left to other dead letters."""
@@ -46,7 +47,15 @@ def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
         session.client.metrics.drop(DropReason.RETENTION)
         return
     peer.drop(delivery, DropReason.RETENTION)
-    gap = ProgramGap(session.client_id, option, entry.offset - 1, entry.offset, delivery.arrival_ms)
+    filters = tuple(name for name in session.subscriber.subscriptions if matches(name, entry.topic))
+    gap = ProgramGap(
+        session.client_id,
+        option,
+        entry.offset - 1,
+        entry.offset,
+        delivery.arrival_ms,
+        filters=filters,
+    )
     if not delivery.retain and parts.losses.dead_letters_lost(gap):
         assert session.record is not None, "a handler has a name"
         notify_online(session.record, gap_notice(option))

@@ -118,7 +118,7 @@ async def test_the_advised_replay_covers_the_skipped_messages(program):
         await run_retention(broker.core)
         assert began_ms - 1000 < advised_ms(broker, "--since") <= began_ms
         assert began_ms < advised_ms(broker, "--until") <= began_ms + 1000
-        broker.core.losses.program_gaps.replayed(CLIENT_ID, 0, 10)
+        broker.core.losses.program_gaps.replayed(CLIENT_ID, 0, 10, [b"#"])
         await program.deploy(broker)
         assert problems(broker) == {}
 
@@ -190,9 +190,9 @@ async def test_the_trimmed_letters_of_a_bad_release_are_a_loss_until_their_repla
         assert len(await dead_letters(broker)) == 30
         await program.deploy(broker)
         assert began_ms - 1000 < advised_ms(broker, "--since") <= began_ms
-        broker.core.losses.program_gaps.replayed(CLIENT_ID, 122, 154)
+        broker.core.losses.program_gaps.replayed(CLIENT_ID, 122, 154, [b"#"])
         assert "handler_gap" in problems(broker)
-        broker.core.losses.program_gaps.replayed(CLIENT_ID, 121, 154)
+        broker.core.losses.program_gaps.replayed(CLIENT_ID, 121, 154, [b"#"])
         assert "handler_gap" not in problems(broker)
         await program.deploy(broker)
         await publish(broker, "pushes out a dead letter that was replayed")
