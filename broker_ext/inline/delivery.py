@@ -6,8 +6,9 @@ the program assigns to a message changes what the broker does.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final, Protocol
+
+import msgspec
 
 from broker_ext.history.arrival import arrived_ms
 from broker_ext.inline.envelope import RetryEnvelope
@@ -44,8 +45,7 @@ class DeliverySource(Protocol):
         ...
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class InlineDelivery:
+class InlineDelivery(msgspec.Struct, eq=False):  # a dataclass is slower to create
     """One attempt to pass a message to the program, which may take several calls.
 
     id, retain, dup, sequence: as in ``InlineMessage``.
@@ -72,6 +72,10 @@ class InlineDelivery:
     result: Failure | None = None
     said: bytes = b""
     postponed_ms: int = 0
+
+    def __repr__(self) -> str:
+        """No payload in logs (P13)."""
+        return f"<delivery {self.id}>"
 
     @property
     def topic(self) -> str:

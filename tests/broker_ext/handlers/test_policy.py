@@ -7,6 +7,8 @@ import pytest
 from broker_ext.handlers.declaration import Handler
 from broker_ext.handlers.policy import Action, HandlerPolicy, Job
 from broker_ext.handlers.share import RetryShare
+from broker_ext.inline.delivery import InlineDelivery
+from storage.api import Entry
 
 PLAIN = {}
 DECLARED = {"reject_on": (ValueError, KeyError), "wait_on": ConnectionError}
@@ -129,3 +131,9 @@ def test_retries_occupy_a_fifth_of_the_workers():
     assert share.has_turn
     share.begin_retry()
     assert not share.has_turn
+
+
+def test_the_text_of_a_job_has_no_payload():
+    entry = Entry(1, b"s/1", b"secret", 1)
+    delivery = InlineDelivery(None, "a-1", entry, retain=False, dup=False, sequence=1, ordinal=1)
+    assert "secret" not in repr(Job([delivery]))
