@@ -45,14 +45,17 @@ def protections_of(
 def check_protections(of_program: Protections, of_broker: Protections) -> None:
     """Raise ValueError if the broker lacks a protection.
 
-    If the broker has no listener of the same name, any listener may have the protection.
+    If the broker has no listener of the same name, any listener may have the protection. A listener
+    that only the broker has needs the options that all of the program's listeners have.
     """
     anywhere = {one for names in of_broker.values() for one in names}
-    for listener, wanted in of_program.items():
+    everywhere = _OPTIONS.intersection(*of_program.values()) if of_program else set()
+    for listener, wanted in {**dict.fromkeys(of_broker, everywhere), **of_program}.items():
         if missing := wanted - of_broker.get(listener, anywhere):
             raise ValueError(
                 f"the program's configuration protects listener {listener!r} with "
                 f"{', '.join(sorted(missing))}, but the running broker does not. Put these "
                 "settings into the file of `amqtt-durable serve --config`, restart the broker, "
-                "and give the program the same file"
+                "and give the program the same file. If you have removed a setting on purpose, "
+                "restart the program"
             )

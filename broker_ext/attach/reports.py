@@ -39,11 +39,12 @@ class ProgramReports:
         self._since_s: dict[tuple[ProblemKind, bytes], float] = {}
         """When each current condition began, by its kind and its client id."""
         self._listed: set[tuple[ProblemKind, bytes]] = set()
-        self._refused_s = -inf
+        self._refusal = -inf, ""
+        """When a program was last refused because the broker lacks a protection, and why."""
 
-    def login_function_refused(self) -> None:
-        """Report a missing ``AttachedLogin`` at once, and for as long as a program keeps trying."""
-        self._refused_s = self._clock.monotonic()
+    def program_refused(self, text: str) -> None:
+        """Report a missing protection at once, and for as long as a program keeps trying."""
+        self._refusal = self._clock.monotonic(), text
 
     def look(self, handlers: Iterable[AttachedHandler], *, lacks_logins: bool) -> None:
         """List the conditions that last, and clear those that have ended."""
@@ -57,8 +58,9 @@ class ProgramReports:
         now_s = self._clock.monotonic()
         self._since_s = {key: self._since_s.get(key, now_s) for key in texts}
         due = {key for key, since_s in self._since_s.items() if now_s - since_s >= DEPLOY_S}
-        if now_s - self._refused_s < DEPLOY_S:
-            texts[_LOGINS] = NO_PLUGIN
+        refused_s, refusal = self._refusal
+        if now_s - refused_s < DEPLOY_S:
+            texts[_LOGINS] = refusal
             due.add(_LOGINS)
         for key in self._listed - due:
             self._failures.clear(*key)
@@ -102,7 +104,8 @@ def _absent_text(election: Election) -> str:
         )
     return text + (
         "Start the program, or read in its log why the start fails. If the handler was renamed or "
-        "removed, let its backlog be handled first, and then delete the session with forget."
+        "removed, let its backlog be handled first, and then pass this session's name to "
+        "`amqtt-durable forget`."
     )
 
 

@@ -1,10 +1,14 @@
 """A program does not attach to a broker that lacks the protections of its configuration."""
 
+from contextlib import AsyncExitStack
+
 import pytest
 from amqtt.errors import BrokerError
 
 from broker_ext import DurableBroker
+from broker_ext.admin.problems import problems_of
 from broker_ext.attach.protections import check_protections
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.unix_socket
 
@@ -48,3 +52,29 @@ async def test_the_brokers_configuration_attaches_from_anywhere(tmp_path, monkey
 def test_another_listeners_protection_is_not_enough():
     with pytest.raises(ValueError, match="'default' with ssl"):
         check_protections({"default": {"ssl"}}, {"default": set(), "tls": {"ssl"}})
+
+
+def test_a_listener_that_only_the_broker_has_needs_the_common_protections():
+    protected = {"default": {"ssl", "password_file"}}
+    check_protections(protected, protected | {"local": {"password_file"}})
+    with pytest.raises(ValueError, match="'local' with password_file"):
+        check_protections(protected, protected | {"local": set()})
+
+
+@pytest.mark.thorough
+async def test_a_program_does_not_return_to_a_broker_that_has_lost_a_protection(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("broker_ext.attach.program.START_S", 0.0)
+    (tmp_path / "empty").touch()
+    config = {"plugins": PLUGINS["password_file"]}
+    program = DurableBroker("data", config=config, attach=True)
+    async with AsyncExitStack() as running:
+        async with DurableBroker("data", bind="127.0.0.1:0", config=config):
+            await running.enter_async_context(program)
+        await until(lambda: "keeps trying: no broker" in caplog.text)
+        async with DurableBroker("data", bind="127.0.0.1:0") as server:
+            await until(lambda: problems_of(server.plugin.broker, b""))
+            assert "password_file" in problems_of(server.plugin.broker, b"")[0]["text"]
+    assert "is attached again" not in caplog.text
