@@ -149,7 +149,7 @@ async def test_a_long_list_that_also_spoils_its_probe_is_halved_in_the_end(
     monkeypatch.setattr(asyncio, "sleep", reconnect)
     await add(broker, store, batch=20, wait_on=ConnectionError)
     await idle(broker)
-    assert (table.sizes.count(1), table.rows) == (65, list(range(20)))
+    assert (table.sizes.count(1), table.rows) == (66, list(range(20)))
 
 
 async def test_the_broker_gets_turns_while_a_list_is_halved(broker, table):

@@ -90,8 +90,11 @@ def test_retries_get_a_fifth_of_a_day_with_a_backlog(new_s, retry_s):
     assert spent_s / now_s == pytest.approx(0.2, abs=0.01)
 
 
-def stored_in_a_day(gap_s, length_max):
-    """Run a policy against a service that takes one request in gap_s, even a request that fails."""
+def stored_in_a_day(gap_s, length_max, timeout_s):
+    """Run a policy against a service that takes one request in gap_s, even a request that fails.
+
+    A list beyond length_max fails after timeout_s.
+    """
     policy = HandlerPolicy(Handler("app", ["s/#"], print, batch=100, wait_on=OSError))
     job, lists, now_s, turn_s, stored = Job(), [], 0, 0, 0
     while now_s < 86_400:
@@ -99,8 +102,11 @@ def stored_in_a_day(gap_s, length_max):
         if length > policy.length.limit:
             lists += length - length // 2, length // 2
             continue
+        policy.begin_call(job, now_s)
         works = now_s >= turn_s and length <= length_max
-        turn_s = now_s + gap_s if now_s >= turn_s else turn_s
+        if now_s >= turn_s:
+            turn_s = now_s + gap_s
+            now_s += 0 if works else timeout_s
         job.messages, job.delay_s = [READING] * length, 0
         match policy.end_call(job, None if works else OSError(), now_s):
             case Action.ACKNOWLEDGE:
@@ -117,11 +123,11 @@ def stored_in_a_day(gap_s, length_max):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("gap_s", "length_max", "per_request"),
-    [(2, 100, 70), (5, 100, 70), (60, 100, 70), (5, 10, 0.3)],
+    ("gap_s", "length_max", "timeout_s", "per_request"),
+    [(2, 100, 0, 70), (5, 100, 0, 70), (60, 100, 0, 70), (5, 10, 0, 0.3), (5, 10, 2, 1.5)],
 )
-def test_a_rate_limit_neither_collapses_nor_stalls_lists(gap_s, length_max, per_request):
-    assert stored_in_a_day(gap_s, length_max) * gap_s / 86_400 >= per_request
+def test_a_rate_limit_neither_collapses_nor_stalls_lists(gap_s, length_max, timeout_s, per_request):
+    assert stored_in_a_day(gap_s, length_max, timeout_s) * gap_s / 86_400 >= per_request
 
 
 def test_retries_occupy_a_fifth_of_the_workers():
