@@ -12,8 +12,8 @@ BURST_MESSAGES_MAX: Final = 5 * BURST_LETTERS
 
 
 def is_exception(said: bytes) -> bool:
-    """Return whether the text of a failure is an exception, or stands in for an exception."""
-    return bool(said) and not said.startswith(REJECT_CALL)
+    """Return whether the text of a failure is an exception, or a reason in its place."""
+    return said not in {b"", REJECT_CALL}
 
 
 def is_burst(ordinals: Sequence[int]) -> bool:

@@ -241,11 +241,11 @@ async def test_the_limit_of_all_queues_takes_the_oldest_letters_and_tells_their_
         assert [name for name, program in programs.items() if program.told] == ["e"]
 
 
-@pytest.mark.parametrize("kind", ["scattered", "reject()", "reject(text)"])
+@pytest.mark.parametrize("kind", ["scattered", "reject()"])
 async def test_ordinary_dead_letters_are_no_loss(program, kind):
     async def handle(message):
         if kind != "scattered":
-            message.reject(None if kind == "reject()" else "not for us")
+            message.reject()
         elif message.payload.endswith(b"0"):
             raise ValueError
 
@@ -256,6 +256,15 @@ async def test_ordinary_dead_letters_are_no_loss(program, kind):
         assert len(await dead_letters(broker)) == 25
         assert not program.told
         assert "handler_gap" not in problems(broker)
+
+
+async def test_trimmed_letters_with_a_reason_are_a_loss(program):
+    async with limited(max_dead_letters=25, retain_for_s=3600) as broker:
+        await program.start(broker, lambda message: message.reject("unknown schema"))
+        await publish(broker, *range(50))
+        await trim(broker)
+        assert program.told == ["max_dead_letters"]
+        assert "`amqtt-durable replay`" in problems(broker)["handler_rejects"]
 
 
 async def test_trimmed_letters_do_not_end_the_loop_of_a_subscription():
