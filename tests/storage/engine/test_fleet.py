@@ -28,6 +28,7 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
+from storage.api.epochs import EPOCHS
 from storage.api.errors import StoreCorrupt
 from storage.engine.consumers import journal, losses
 from storage.engine.deletion import watermarks
@@ -314,11 +315,14 @@ async def test_a_writer_that_reloads_its_memory_writes_the_same_rows(db, files, 
     twin = Files(files.kind, files.directory / "twin").database()
     await twin.open()
     commit = db.commit
-    # the excluded spaces contain the database's identity
+    # the excluded spaces contain the database's identity, and an epoch has a random name
     spaces = [space for space in Space if space not in {Space.META, Space.CONSUMER}]
 
     def rows(txn):
-        return [list(txn.scan(space)) for space in spaces]
+        return [
+            [row for row in txn.scan(space) if not row[0].startswith(EPOCHS.prefix)]
+            for space in spaces
+        ]
 
     async def commit_both(batch):
         with pytest.raises(KeyError):
