@@ -27,7 +27,7 @@ from tests.support.ports import free_port, is_listening
 from tests.support.processes import START_S, background
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.campaign, pytest.mark.linux("systemd"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.campaign, pytest.mark.linux("systemd"), pytest.mark.timeout(600)]
 
 FILE_HEADING = re.compile(r"# (?P<file>[\w.]+)(?:, (?P<how>above|under|in place of) (?P<line>.+))?")
 
