@@ -43,6 +43,7 @@ class Reader:
         self._replacements = {
             "/etc/": f"{root}/etc/",
             "/var/": f"{root}/var/",
+            "/opt/amqtt-durable/bin/uvicorn": f"{sys.executable} -m uvicorn",
             "/opt/amqtt-durable/bin": str(Path(sys.executable).parent),
             "/opt/": f"{root}/opt/",
             "-o amqtt": f"-o {os.getuid()}",
