@@ -10,6 +10,7 @@ from math import inf
 from tests.simulation.facts import ClockSet, Copied
 from tests.simulation.handlers.program import RECEIVER, REPLAYED_ANSWERS
 from tests.simulation.handlers.rules import TRANSIT_S
+from tests.simulation.oracle.operators import is_needless_503
 from tests.simulation.oracle.timeline import matches
 
 STATES = (
@@ -33,6 +34,8 @@ def findings(evidence, handler):
     yield from _answers(evidence, handler, requests)
     for request in requests:
         evidence.reached[f"replay answered with {request.status}"] += 1
+        if is_needless_503(evidence, request):
+            yield handler.finding("no-answer", "a replay is answered with 503", request.at)
         if request.status == 410 and _keeps_everything(evidence):
             yield handler.finding("needless-410", "a replay is refused", request.at)
         if request.status == 200 and (end := ends.get(request.result["id"])):

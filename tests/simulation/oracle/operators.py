@@ -11,10 +11,14 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S, matches
 
 
+def is_needless_503(evidence, answer):
+    return answer.status == 503 and not evidence.time.has_trouble(answer.since - 2, answer.at)
+
+
 def findings(evidence, outcomes):
     for answer in evidence.answers:
-        is_calm = not evidence.time.has_trouble(answer.since - 2, answer.at)
-        if answer.status == 500 or (answer.status == 503 and is_calm):
+        # Only the rules for handlers know whether a replay has met the stop of a program.
+        if answer.status == 500 or (answer.name != "replay" and is_needless_503(evidence, answer)):
             yield Finding("no-answer", f"{answer.name} is answered with {answer.status}", answer.at)
         if answer.status != 200:
             continue
