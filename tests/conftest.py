@@ -1,7 +1,7 @@
 """Configuration for all tests.
 
-Adds ``--long`` and ``--slow-store``, keeps temporary files in memory, and fails a test that
-leaves a task running.
+Adds ``--long``, ``--slow-store`` and ``--slow-link``, keeps temporary files in memory, and fails a
+test that leaves a task running.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from hypothesis import HealthCheck, settings
 
+from broker_ext.attach.calls import ProgramCalls
 from storage.disk.store import DurableStore
 from tests import campaigns, workers
 from tests.support import seeds
@@ -126,6 +127,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         choices=SLOWED,
         help="delay each read or each write of stores on disk, to find tests that do not wait",
     )
+    parser.addoption(
+        "--slow-link",
+        action="store_true",
+        help="delay each call of an attached handler and its reply, for the same purpose",
+    )
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -140,6 +146,23 @@ def _slow_store(pytestconfig: pytest.Config) -> Iterator[None]:
                 return method(*arguments)
 
             monkeypatch.setattr(DurableStore, name, late)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _slow_link(pytestconfig):
+    """A test can see a function's effect before the broker has the result of the call."""
+    call = ProgramCalls.call
+
+    async def late(*arguments):
+        await asyncio.sleep(SLOW_S)
+        reply = await call(*arguments)
+        await asyncio.sleep(SLOW_S)
+        return reply
+
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        if pytestconfig.getoption("--slow-link"):
+            monkeypatch.setattr(ProgramCalls, "call", late)
         yield
 
 

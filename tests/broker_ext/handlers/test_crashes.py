@@ -14,6 +14,7 @@ from tests.broker_ext.inline.programs import (
     HOUR_MS,
     Readings,
     add,
+    between_calls,
     crash_and_restart,
     create,
     dead_letters,
@@ -232,6 +233,7 @@ async def test_kills_between_the_calls_of_an_outage_count_against_nothing(broker
         program.calls.clear()
         await add(broker, program.store, wait_on=ConnectionError)
         await until(lambda: program.calls)
+        await between_calls(broker)
         await crash_and_restart(broker)
     program.is_down = False
     program.payload = None

@@ -55,6 +55,14 @@ async def idle(broker, after_ms=0):
     await asyncio.wait_for(broker.core.handlers.idle(), REPLY_TIMEOUT_S)
 
 
+async def between_calls(broker):
+    """Return while no call runs. An attached call lasts until the broker has the reply."""
+    policy = broker.core.handlers.runners[CLIENT_ID].policy
+    async with asyncio.timeout(REPLY_TIMEOUT_S):
+        while policy._began_s:  # noqa: ASYNC110 - `until` could miss a short pause
+            await asyncio.sleep(0)
+
+
 async def look(broker, after_ms=0):
     """Return the handler's status after the broker's periodic check."""
     broker.clock.advance(ms=after_ms)
@@ -96,8 +104,8 @@ async def crash_and_restart(broker):
     """Also end the tasks of the handlers, as the end of the process would."""
     inline, handlers = broker.core.inline, broker.core.handlers
     counts = Path(broker.settings.data, COUNTS_FILE)
-    await broker.crash()
     at_the_crash = counts.read_bytes() if counts.exists() else None  # noqa: ASYNC240 - a tiny file
+    await broker.crash()
     await handlers.stop()
     if at_the_crash is not None:
         counts.write_bytes(at_the_crash)  # noqa: ASYNC240
