@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.handlers.calls import running_call
-from broker_ext.inline.failures import LOG_PERIOD_S
+from broker_ext.inline.failures import LoggedSubjects
 from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.session")
@@ -39,11 +39,9 @@ class BlockingWatch:
     """
 
     def __init__(self, clock: Clock, on_blocked: Callable[[str, str], None]) -> None:
-        self._clock = clock
+        self._logged = LoggedSubjects(clock)
         self._on_blocked = on_blocked
         self._stopped: threading.Event | None = None
-        self._quiet_until_s: dict[str, float] = {}
-        """When each handler may be logged again."""
 
     def start(self) -> None:
         """Start the thread, unless the thread is running."""
@@ -71,9 +69,7 @@ class BlockingWatch:
                         self._log(name, stack)
 
     def _log(self, name: str, stack: traceback.StackSummary) -> None:
-        now_s = self._clock.monotonic()
-        if now_s >= self._quiet_until_s.get(name, now_s):
-            self._quiet_until_s[name] = now_s + LOG_PERIOD_S
+        if self._logged.may_log(name):
             lines = "".join(stack.format()).rstrip()
             log.warning("handler %r blocks the event loop. %s\n%s", name, _ADVICE, lines)
 
