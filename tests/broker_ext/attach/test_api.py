@@ -191,3 +191,34 @@ def test_mistakes_of_a_script_say_what_works(program):
         asyncio.run(program.publish("a"))
     with pytest.raises(TypeError, match="expiry must be a number of seconds"):
         program.publish_blocking("a", expiry="1h")
+
+
+async def test_a_program_follows_a_broker_that_restarts_with_another_directory(server, tmp_path):
+    file, got = tmp_path / "broker.yaml", []
+    text = "plugins: {broker_ext.DurableSessionPlugin: {data: %s}}"
+    file.write_text(text % (tmp_path / "data"))
+    program, script = (DurableBroker(config=file, attach=True) for _ in range(2))
+    pinned = DurableBroker(tmp_path / "data", config=file, attach=True)
+    program.handler("app", "s/#")(lambda message: got.append(message.payload))
+    async with program:
+        file.write_text(text % (tmp_path / "moved"))
+        await script.publish("s/1", "before the restart")
+        await until(lambda: got)
+        await asyncio.to_thread(server.stop_thread)
+        async with DurableBroker(config=file, bind="127.0.0.1:0"):
+            await script.publish("s/1", "after the restart", retain=True)
+            await until(lambda: b"after the restart" in got)
+            with pytest.raises(StoreUnavailable, match="no broker is running"):
+                await pinned.publish("s/1", "lost")
+
+
+@pytest.mark.parametrize("edited", [None, "", "plugins: [", "plugins: {}"])
+def test_a_broken_file_leaves_the_directory_as_it_was(tmp_path, edited):
+    file = tmp_path / "broker.yaml"
+    file.write_text(f"plugins:\n  broker_ext.DurableSessionPlugin:\n    data: {tmp_path}/first")
+    script = DurableBroker(config=file, attach=True)
+    file.unlink()
+    if edited is not None:
+        file.write_text(edited)
+    with pytest.raises(StoreUnavailable, match=r"no broker is running on .*first"):
+        script.publish_blocking("s/1")
