@@ -11,6 +11,7 @@ import select
 import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from time import strftime
 from typing import Any, TextIO, cast
 
@@ -30,6 +31,7 @@ from broker_ext.hosting.start import (
 from broker_ext.metrics.events import Event, LineWriter
 from broker_ext.plugin.plugin import DurableSessionPlugin
 from broker_ext.plugin.process import calm_collector, claim_process
+from broker_ext.shards.directory import has_store
 
 logger = logging.getLogger("amqtt_durable")
 
@@ -220,6 +222,9 @@ def check(config: dict[str, Any], *, described: Mapping[str, Any] | None = None)
     typer.echo(f"the configuration is valid: {_summary(described or config)}")
     for line in who_can_connect:
         typer.echo(line)
+    ours = read_settings(plugin_options(config))
+    if described is None and ours.cluster is None and not has_store(Path(ours.data).expanduser()):
+        typer.echo(f"{ours.data} has no store yet, so the broker will start without sessions")
 
 
 def announce(config: Mapping[str, Any], page: str) -> str:

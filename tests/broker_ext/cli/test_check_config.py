@@ -29,6 +29,12 @@ def test_a_valid_configuration_passes_while_its_broker_is_running(tmp_path: Path
     assert ended.out == f"the configuration is valid: {line}\n{who}\n"
 
 
+def test_a_directory_without_a_store_is_mentioned(tmp_path):
+    ended = run("serve", "--data", str(tmp_path / "mistyped"), "--check-config")
+    assert (ended.code, ended.err) == (0, "")
+    assert "mistyped has no store yet" in ended.out
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("config", "told"),
