@@ -81,13 +81,18 @@ class AttachedHandler:
         if elected is not None:
             log.info("process %d runs the handler %r", elected.pid, self.name)
             self._broker.handlers.add(self._stand_ins[elected].handler, self._broker.publisher)
-            self._opening.spawn(self._look_at_queue(self._broker.handlers.runners[self.client_id]))
+            runner = self._broker.handlers.runners[self.client_id]
+            self._opening.spawn(self._look_at_queue(runner, elected))
 
-    async def _look_at_queue(self, runner: HandlerRunner) -> None:
-        """Read the stored retries and dead letters at once, as the start of a broker does."""
+    async def _look_at_queue(self, runner: HandlerRunner, elected: Applicant) -> None:
+        """Report a missing session, and read the stored retries and dead letters at once."""
+        broker = self._broker
         with suppress(StoreError):  # the runner reports that it cannot receive
-            if await runner.client.opened():
-                await self._broker.handlers.look(runner)
+            if not await runner.client.opened():
+                return
+            if elected.is_returning and broker.opened.minted and not runner.client.session_present:
+                broker.losses.program_gaps.add_missing_session(self.client_id)
+            await broker.handlers.look(runner)
 
     async def subscribed(self) -> None:
         """Wait until the next running process's filters are stored. Raises StoreError."""

@@ -2,9 +2,10 @@
 
 import asyncio
 import errno
+import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import pytest
 from amqtt.errors import BrokerError
@@ -13,6 +14,7 @@ from broker_ext import DurableBroker, StoreUnavailable
 from broker_ext.admin.client import call, open_control
 from broker_ext.admin.control import Control
 from broker_ext.attach import attachments, greeting
+from broker_ext.cli.times import utc_moment
 from broker_ext.testing import isolated
 from tests.support.waiting import until, wait_until
 
@@ -210,6 +212,45 @@ async def test_a_program_follows_a_broker_that_restarts_with_another_directory(s
             await until(lambda: b"after the restart" in got)
             with pytest.raises(StoreUnavailable, match="no broker is running"):
                 await pinned.publish("s/1", "lost")
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+async def test_a_new_store_under_a_running_program_is_reported(tmp_path, monkeypatch, is_replaced):
+    data, got, may_attach = tmp_path / "data", [], asyncio.Event()
+    server = DurableBroker(data, bind="127.0.0.1:0", retain_for="1h", history_filters=["s/#"])
+    program = DurableBroker(data, attach=True)
+    program.handler("app", "s/#")(lambda message: got.append(message.payload))
+
+    async def connect_late(*arguments):
+        await may_attach.wait()
+        await greeting.connect_link(*arguments)
+
+    async def problems():
+        return (await asyncio.to_thread(call, data, "problems"))["problems"]
+
+    async with AsyncExitStack() as stack:
+        async with server:
+            await stack.enter_async_context(program)
+            assert not await problems()
+            monkeypatch.setattr("broker_ext.attach.remote.connect_link", connect_late)
+        if is_replaced:
+            data.rename(tmp_path / "old")
+            monkeypatch.setattr(attachments, "RETURN_S", 3600)
+        async with server:
+            await server.publish("s/1", "early")
+            may_attach.set()
+            if is_replaced:
+                (problem,) = await until(problems)
+                since_ms = utc_moment(re.search(r"replay app --since (\S+)", problem["text"])[1])
+                await asyncio.to_thread(call, data, "replay", handler="app", since_ms=since_ms)
+            assert await until(lambda: got) == [b"early"]
+            assert bool(await problems()) == is_replaced
+
+
+@pytest.mark.usefixtures("server")
+async def test_a_program_that_forgets_to_attach_is_told(tmp_path):
+    with pytest.raises(BrokerError, match=r"is in use by .*attach=True"):
+        await DurableBroker(tmp_path / "data", bind="127.0.0.1:0").__aenter__()
 
 
 @pytest.mark.parametrize("edited", [None, "", "plugins: [", "plugins: {}"])
