@@ -50,6 +50,27 @@ async def test_a_call_that_runs_at_a_stop_can_publish_and_is_not_repeated(tmp_pa
         assert await (await broker.connect(b"device")).payloads(1) == calls == [b"1"]
 
 
+async def test_a_call_that_fails_as_the_stop_begins_leaves_its_message_queued(tmp_path):
+    calls, is_signalled = [], asyncio.Event()
+
+    async def compute(message):
+        calls.append(message.payload)
+        await is_signalled.wait()
+        raise ValueError("the same signal has ended the process pool")
+
+    async with running(tmp_path) as broker:
+        broker.plugin.handler("app", "s/#", reject_on=ValueError)(compute)
+        await broker.plugin.handlers_idle()
+        await broker.plugin.publish("s/1", "1")
+        await until(lambda: calls)
+        is_signalled.set()
+        await broker.plugin.on_broker_pre_shutdown()
+    async with running(tmp_path) as broker:
+        broker.plugin.handler("app", "s/#")(lambda message: calls.append(message.payload))
+        await broker.plugin.handlers_idle()
+    assert calls == [b"1", b"1"]
+
+
 async def test_a_name_has_one_use(tmp_path):
     async with running(tmp_path) as broker:
         plugin = broker.plugin
