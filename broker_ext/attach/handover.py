@@ -13,6 +13,7 @@ from broker_ext.attach.stand_in import StandIn
 from broker_ext.broker import Broker
 from broker_ext.handlers.runner import HandlerRunner
 from broker_ext.handlers.status import HandlerProcesses
+from broker_ext.history.program_gaps import NEW_STORE, ProgramGap
 from broker_ext.history.resume import is_blank
 from broker_ext.wire.home import INLINE
 from storage.api.errors import StoreError
@@ -25,12 +26,14 @@ class AttachedHandler:
     """One handler of attached programs. Between two processes, the session is offline.
 
     have_all_returned: tells whether the processes of the broker's last run have had time to attach.
+    reports_new_session: the messages before the creation of the handler's session are a gap.
     """
 
     def __init__(self, broker: Broker, name: str, have_all_returned: Callable[[], bool]) -> None:
         self.name = name
         self.client_id = INLINE + name.encode()
         self.election = Election()
+        self.reports_new_session = False
         self._broker = broker
         broker.handlers.attached[self.client_id] = self._processes
         self._have_all_returned = have_all_returned
@@ -81,18 +84,26 @@ class AttachedHandler:
         if elected is not None:
             log.info("process %d runs the handler %r", elected.pid, self.name)
             self._broker.handlers.add(self._stand_ins[elected].handler, self._broker.publisher)
-            runner = self._broker.handlers.runners[self.client_id]
-            self._opening.spawn(self._look_at_queue(runner, elected))
+            self._opening.spawn(self._look_at_queue(self._broker.handlers.runners[self.client_id]))
 
-    async def _look_at_queue(self, runner: HandlerRunner, elected: Applicant) -> None:
-        """Report a missing session, and read the stored retries and dead letters at once."""
-        broker = self._broker
+    async def _look_at_queue(self, runner: HandlerRunner) -> None:
+        """Read the stored retries and dead letters at once, as the start of a broker does."""
         with suppress(StoreError):  # the runner reports that it cannot receive
-            if not await runner.client.opened():
-                return
-            if elected.is_returning and broker.opened.minted and not runner.client.session_present:
-                broker.losses.program_gaps.add_missing_session(self.client_id)
-            await broker.handlers.look(runner)
+            if await runner.client.opened():
+                if self.reports_new_session and not runner.client.session_present:
+                    self._report_earlier_messages(tuple(runner.client.options.filters))
+                self.reports_new_session = False
+                await self._broker.handlers.look(runner)
+
+    def _report_earlier_messages(self, filters: tuple[bytes, ...]) -> None:
+        broker = self._broker
+        if broker.metrics.published:
+            offsets, since_ms = (
+                (broker.opened.log.head, broker.committer.last),
+                broker.opened.seen_ms,
+            )
+            gap = ProgramGap(self.client_id, NEW_STORE, *offsets, since_ms, filters=filters)
+            broker.losses.program_gaps.add(gap)
 
     async def subscribed(self) -> None:
         """Wait until the next running process's filters are stored. Raises StoreError."""

@@ -104,8 +104,8 @@ def _absent_text(election: Election) -> str:
         )
     return text + (
         "Start the program, or read in its log why the start fails. If the handler was renamed or "
-        "removed, let its backlog be handled first, and then pass this session's name to "
-        "`amqtt-durable forget`."
+        "removed, run the function under the old name too until the backlog is empty. Then pass "
+        "this session's name to `amqtt-durable forget`."
     )
 
 

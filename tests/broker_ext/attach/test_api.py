@@ -228,6 +228,9 @@ async def test_a_new_store_under_a_running_program_is_reported(tmp_path, monkeyp
     async def problems():
         return (await asyncio.to_thread(call, data, "problems"))["problems"]
 
+    async def has_no_problem():
+        return not await problems()
+
     async with AsyncExitStack() as stack:
         async with server:
             await stack.enter_async_context(program)
@@ -244,7 +247,20 @@ async def test_a_new_store_under_a_running_program_is_reported(tmp_path, monkeyp
                 since_ms = utc_moment(re.search(r"replay app --since (\S+)", problem["text"])[1])
                 await asyncio.to_thread(call, data, "replay", handler="app", since_ms=since_ms)
             assert await until(lambda: got) == [b"early"]
-            assert bool(await problems()) == is_replaced
+            await until(has_no_problem)
+
+
+async def test_only_the_first_program_of_a_new_store_has_missed_earlier_messages(tmp_path):
+    data = tmp_path / "data"
+    options = {"bind": "127.0.0.1:0", "retain_for": "1h", "history_filters": ["s/#"]}
+    async with DurableBroker(data, **options) as server:
+        await server.publish("s/1", "early")
+        for name in ("first", "later"):
+            program = DurableBroker(data, attach=True)
+            program.handler(name, "s/#")(print)
+            async with program:
+                (problem,) = (await asyncio.to_thread(call, data, "problems"))["problems"]
+            assert (problem["client_id"], problem["kind"]) == ("$inline/first", "handler_gap")
 
 
 @pytest.mark.usefixtures("server")
