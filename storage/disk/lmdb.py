@@ -33,7 +33,7 @@ from lmdb.verify import VerifyError, verify
 
 from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable
 from storage.disk.ownership import own
-from storage.disk.space import DiskSpace
+from storage.disk.space import DiskSpace, reserve_bytes
 from storage.disk.store import Durability, DurableStore
 from storage.disk.thread import StoreThread
 from storage.disk.trees import ENDS, PREFIXES, trees
@@ -192,8 +192,10 @@ class LmdbDatabase:
     def _bytes_that_fit(self) -> int:
         """Return how large the map may be with the free space of the disk."""
         used = self._file.stat().st_size if self._file.exists() else 0
-        free = shutil.disk_usage(self._file.parent).free
-        return max(MAP_BYTES, min(MAP_BYTES_MAX, used + free - RESERVE_BYTES))
+        total, free = DiskSpace.of(self._file.parent)
+        # On a tiny disk, even the first map would leave no space for deletions.
+        least = min(MAP_BYTES, total - reserve_bytes(total) // 2) or MAP_BYTES  # 0: unknown size
+        return max(least, min(MAP_BYTES_MAX, used + free - RESERVE_BYTES))
 
     def _must_be_whole(self, env: lmdb.Environment) -> None:
         """Check the length of the file: a read behind its end would kill the process (SIGBUS).
