@@ -7,6 +7,8 @@ them must detect a mutation, which is a deliberate bug in the broker.
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 SEEDS = {
@@ -42,8 +44,7 @@ def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
 @pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18", "P20")
 @pytest.mark.parametrize("kind", SEEDS)
 def test_the_first_fixed_seeds_break_no_promise(simulate, kind):
-    last = SEEDS[kind] // (8 if kind in {"bridge", "shards", "cluster"} else 4)
-    code, printed = simulate(f"1-{last}", "--kind", kind)
+    code, printed = simulate(f"1-{SEEDS[kind] // 8}", "--kind", kind)
     assert code == 0, printed
 
 
@@ -53,6 +54,15 @@ def test_the_first_fixed_seeds_break_no_promise(simulate, kind):
 def test_all_fixed_seeds_break_no_promise_and_reach_each_rare_state(simulate, kind):
     code, printed = simulate(f"1-{SEEDS[kind]}", "--kind", kind, "--reach")
     assert code == 0, printed
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+def test_a_handler_is_told_of_a_restore(simulate):
+    """Too few of the fixed seeds combine handlers with a restore."""
+    _, printed = simulate("1-700", "--kind", "handlers", "--having", "restore", "--reach")
+    assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
+    assert re.search(r"[1-9]\d* +on_loss: generation-changed", printed), printed
 
 
 @pytest.mark.timeout(1800)

@@ -17,7 +17,7 @@ LIMITS = {
 }
 """The reason that `on_loss` gets for each option. A world has at most one of these options."""
 STATES = (
-    *(f"on_loss: {reason}" for reason in (*LIMITS.values(), "generation-changed")),
+    *(f"on_loss: {reason}" for reason in LIMITS.values()),
     "on_loss repeated",
 )
 

@@ -44,6 +44,7 @@ from storage.api.outbox import (
     Trim,
 )
 from tests.storage.harness import BACKENDS, NOW_MS, A, B, Database, message, scratch
+from tests.support.cases import nightly_except
 
 pytestmark = pytest.mark.campaign
 
@@ -343,7 +344,9 @@ def outcomes_of(walk: Walk, seed: str, steps: int) -> set[tuple[str, str]]:
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("singly", [False, True], ids=["in batches", "singly"])
+@pytest.mark.parametrize(
+    "singly", nightly_except([False], [False, True]), ids=["in batches", "singly"]
+)
 def test_backends_do_what_the_model_does(*, singly: bool, long: bool) -> None:
     """The model alone is fast. Without ``--long``, it picks the walks that reach a new outcome."""
     seed = random.SystemRandom().randrange(1 << 32) if long else 0
