@@ -98,11 +98,9 @@ class AttachedHandler:
     def _report_earlier_messages(self, filters: tuple[bytes, ...]) -> None:
         broker = self._broker
         if broker.metrics.published:
-            offsets, since_ms = (
-                (broker.opened.log.head, broker.committer.last),
-                broker.opened.seen_ms,
-            )
-            gap = ProgramGap(self.client_id, NEW_STORE, *offsets, since_ms, filters=filters)
+            after, through = broker.opened.log.head, broker.committer.last
+            since_ms = broker.opened.seen_ms
+            gap = ProgramGap(self.client_id, NEW_STORE, after, through, since_ms, filters=filters)
             broker.losses.program_gaps.add(gap)
 
     async def subscribed(self) -> None:
