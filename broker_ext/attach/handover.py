@@ -42,6 +42,15 @@ class AttachedHandler:
         self._opening = Tasks()
         self._stopping: asyncio.Task[None] | None = None
         """Stops the runner of ``election.running``."""
+        if not have_all_returned():
+            self._opening.spawn(self._read_filters())
+
+    async def _read_filters(self) -> None:
+        """Tell the election the stored filters, while the other processes return."""
+        with suppress(StoreError):  # the newest process is then elected
+            if (snapshot := await self._broker.store.snapshot(self.client_id)) is not None:
+                filters = (one.filter.decode() for one in snapshot.subscriptions)
+                self.election.stored_filters = frozenset(filters)
 
     def join(self, applicant: Applicant, stand_in: StandIn, *, is_retired: bool) -> None:
         """Take the offer of a process."""

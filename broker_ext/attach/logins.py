@@ -20,7 +20,7 @@ LOOK_S: Final = 0.5
 
 
 class _LoginOffer(NamedTuple):
-    loaded_s: float
+    started_s: float
     calls_max: int
 
 
@@ -41,9 +41,9 @@ class RemoteLogins:
         """Whether logins can be checked now."""
         return bool(self._offers)
 
-    def join(self, link: ProgramLink, loaded_s: float, calls_max: int) -> None:
+    def join(self, link: ProgramLink, started_s: float, calls_max: int) -> None:
         """Take the offer of a process."""
-        self._offers[link] = _LoginOffer(loaded_s, calls_max)
+        self._offers[link] = _LoginOffer(started_s, calls_max)
         self._update_limit()
         self._joined.set()
 

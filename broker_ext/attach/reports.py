@@ -1,9 +1,10 @@
-"""In the broker: reports an absent or crashing program, and a new version that does not run."""
+"""In the broker: reports an absent or crashing program, and processes of different versions."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from math import inf
 from typing import Final
 
@@ -53,8 +54,9 @@ class ProgramReports:
             election = handler.election
             if election.running is None:
                 texts[ProblemKind.PROGRAM_ABSENT, handler.client_id] = _absent_text(election)
-            elif (new := election.waiting_version) is not None:
-                texts[ProblemKind.OLD_VERSION, handler.client_id] = _old_text(election.running, new)
+            elif (standby := election.waiting_version) is not None:
+                text = _versions_text(election.running, standby, self._clock)
+                texts[ProblemKind.OLD_VERSION, handler.client_id] = text
         now_s = self._clock.monotonic()
         self._since_s = {key: self._since_s.get(key, now_s) for key in texts}
         due = {key for key, since_s in self._since_s.items() if now_s - since_s >= DEPLOY_S}
@@ -99,8 +101,8 @@ def _absent_text(election: Election) -> str:
     if election.retired:
         pids = ", ".join(str(one.pid) for one in election.retired)
         return text + (
-            f"These processes have the filters of an older version: {pids}. Start the new version "
-            "again, or restart these processes to roll back."
+            "These processes may not run the handler, because a later process has changed its "
+            f"filters: {pids}. Start or restart the version that should run."
         )
     return text + (
         "Start the program, or read in its log why the start fails. If the handler was renamed or "
@@ -109,11 +111,19 @@ def _absent_text(election: Election) -> str:
     )
 
 
-def _old_text(running: Applicant, new: Applicant) -> str:
+def _versions_text(running: Applicant, standby: Applicant, clock: Clock) -> str:
+    """A later start does not mean newer code, so only the operator knows which version is right."""
     text = (
-        f"Process {new.pid} has a new version of the handler, but waits behind process "
-        f"{running.pid}. Stop the old process."
+        f"Two processes have different versions of the handler. {_process(running, clock)} runs "
+        f"the handler. {_process(standby, clock)} is a standby. Stop the processes of the version "
+        "that you do not want."
     )
-    if added := sorted(new.filters - running.filters):
-        text += f" Until then, the new filters {added} collect nothing."
+    if added := sorted(standby.filters - running.filters):
+        text += f" The filters {added} take effect only when the standby runs the handler."
     return text
+
+
+def _process(applicant: Applicant, clock: Clock) -> str:
+    age_s = clock.monotonic() - applicant.started_s
+    started = datetime.fromtimestamp(clock.wall_ms() / 1000 - age_s, UTC)
+    return f"Process {applicant.pid} (started {started:%Y-%m-%dT%H:%M:%SZ})"

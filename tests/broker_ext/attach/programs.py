@@ -8,6 +8,7 @@ from broker_ext.attach.attachments import Attachments
 from broker_ext.attach.greeting import RELEASE, LinkPurpose
 from broker_ext.attach.program import AttachedProgram
 from broker_ext.handlers.declaration import Handler
+from tests.support.waiting import until
 
 
 class Host:
@@ -16,7 +17,7 @@ class Host:
     def __init__(self, core, logins=None):
         self.attachments = Attachments(core, logins)
         self.programs = []
-        self._ages = count()
+        self._clock, self._starts = core.clock, count(1)
         self._stop_handlers, core.handlers.stop = core.handlers.stop, self._stop
         core.host = self
         core.handlers.start()
@@ -34,7 +35,8 @@ class Host:
 
     async def start(self, function, name="app", filters=("s/#",), login=None, **options):
         handlers = [Handler(name, filters, function, **options)] if function else []
-        program = AttachedProgram(self.connect, handlers, login, next(self._ages))
+        started_s = self._clock.monotonic() + next(self._starts) / 1e6  # the clock may stand still
+        program = AttachedProgram(self.connect, handlers, login, started_s)
         self.programs.append(program)
         await program.start()
         return program
@@ -44,6 +46,19 @@ class Host:
         for program in self.programs:
             await kill(program)
         await self._stop_handlers()
+
+
+async def restart(broker, *survivors):
+    """Restart the broker, and return its host when the surviving programs have returned."""
+    for program in survivors:
+        Host.of(broker).programs.remove(program)
+    await broker.restart()
+    host = Host.of(broker)
+    for program in survivors:
+        host.programs.append(program)
+        program._connect = host.connect
+    await until(lambda: sum(bool(one.pid) for one in host.attachments._programs) == len(survivors))
+    return host
 
 
 async def kill(program):
