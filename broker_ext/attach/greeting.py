@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from contextlib import ExitStack
 from enum import StrEnum
@@ -38,8 +39,19 @@ class BrokerBusy(NoAnswer):
     """The broker is starting, or has no room for another connection."""
 
 
+def work_together(of_program: str, of_broker: str) -> bool:
+    """Return whether two releases have the same frames, as 1.0.0rc1 and 1.0.1 do."""
+    return _series(of_program) == _series(of_broker)
+
+
+def _series(version: str) -> str:
+    """Return the major and minor version, or the whole text if it has no such numbers."""
+    numbers = re.match(r"\d+\.\d+", version)
+    return numbers[0] if numbers else version
+
+
 def other_release(of_program: str, of_broker: str) -> str:
-    """Return the refusal of a program whose release is not the broker's."""
+    """Return the refusal of a program whose release does not work with the broker's."""
     return (
         f"the program has amqtt-durable {of_program}, but the broker has {of_broker}: install the "
         "same release for both, and restart both"

@@ -6,13 +6,14 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 from broker_ext.attach.election import Applicant, Election
 from broker_ext.attach.frames import RetireRequest
 from broker_ext.attach.stand_in import StandIn
 from broker_ext.broker import Broker
 from broker_ext.handlers.runner import HandlerRunner
-from broker_ext.handlers.status import HandlerProcesses
+from broker_ext.handlers.status import HandlerProcesses, HandlerUptime
 from broker_ext.history.program_gaps import NEW_STORE, ProgramGap
 from broker_ext.history.resume import is_blank
 from broker_ext.wire.home import INLINE
@@ -20,6 +21,9 @@ from storage.api.errors import StoreError
 from storage.system.tasks import Tasks, spawn
 
 log = logging.getLogger("amqtt_durable.program")
+
+DEPLOY_S: Final = 30.0
+"""For this long, an absent program or two versions are part of an ordinary deploy."""
 
 
 class AttachedHandler:
@@ -42,6 +46,8 @@ class AttachedHandler:
         self._opening = Tasks()
         self._stopping: asyncio.Task[None] | None = None
         """Stops the runner of ``election.running``."""
+        self._uptime: HandlerUptime | None = None
+        self._vacated_s = 0.0
         if not have_all_returned():
             self._opening.spawn(self._read_filters())
 
@@ -84,6 +90,7 @@ class AttachedHandler:
         election = self.election
         if self._stopping and self._stopping.done() and election.running not in self._stand_ins:
             self._stopping = None
+            self._vacated_s = self._broker.clock.monotonic()
             election.vacate()
         if election.running is None and self.client_id in self._broker.inline.open:
             return  # the broker's own process has taken the name between two processes
@@ -91,9 +98,17 @@ class AttachedHandler:
         for retired in election.retire():
             self._stand_ins[retired].link.tell(RetireRequest(self.name))
         if elected is not None:
-            log.info("process %d runs the handler %r", elected.pid, self.name)
-            self._broker.handlers.add(self._stand_ins[elected].handler, self._broker.publisher)
-            self._opening.spawn(self._look_at_queue(self._broker.handlers.runners[self.client_id]))
+            self._run(elected)
+
+    def _run(self, elected: Applicant) -> None:
+        log.info("process %d runs the handler %r", elected.pid, self.name)
+        broker = self._broker
+        broker.handlers.add(self._stand_ins[elected].handler, broker.publisher)
+        runner = broker.handlers.runners[self.client_id]
+        if self._uptime is not None and broker.clock.monotonic() - self._vacated_s < DEPLOY_S:
+            runner.monitor.uptime = self._uptime
+        self._uptime = runner.monitor.uptime
+        self._opening.spawn(self._look_at_queue(runner))
 
     async def _look_at_queue(self, runner: HandlerRunner) -> None:
         """Read the stored retries and dead letters at once, as the start of a broker does."""

@@ -9,7 +9,7 @@ from math import inf
 from typing import Final
 
 from broker_ext.attach.election import Applicant, Election
-from broker_ext.attach.handover import AttachedHandler
+from broker_ext.attach.handover import DEPLOY_S, AttachedHandler
 from broker_ext.inline.failures import Failures
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.problems import ClientProblems, ProblemKind
@@ -18,8 +18,6 @@ from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.program")
 
-DEPLOY_S: Final = 30.0
-"""Both conditions are part of an ordinary deploy, so they are listed only after this time."""
 NO_LOGINS: Final = (
     "No attached program has a login function, so clients cannot log in. Start the program, or "
     "read in its log why the start fails."
@@ -41,10 +39,10 @@ class ProgramReports:
         """When each current condition began, by its kind and its client id."""
         self._listed: set[tuple[ProblemKind, bytes]] = set()
         self._refusal = -inf, ""
-        """When a program was last refused because the broker lacks a protection, and why."""
+        """When a program was last refused, and why."""
 
     def program_refused(self, text: str) -> None:
-        """Report a missing protection at once, and for as long as a program keeps trying."""
+        """Report a refusal at once, and for as long as a program keeps trying."""
         self._refusal = self._clock.monotonic(), text
 
     def look(self, handlers: Iterable[AttachedHandler], *, lacks_logins: bool) -> None:
@@ -69,7 +67,7 @@ class ProgramReports:
         for key in sorted(due):
             self._failures.note(*key, texts[key], is_new=False)
             if key not in self._listed:
-                log.warning("%s: %s", text_of(key[1]) or "logins", texts[key])
+                log.warning("%s: %s", text_of(key[1]) or "attached programs", texts[key])
         self._listed = due
 
 

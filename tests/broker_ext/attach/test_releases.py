@@ -1,0 +1,81 @@
+"""A program and a broker with the same major and minor version work together."""
+
+import typing
+from enum import Enum
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.problems import problems_of
+from broker_ext.attach import frames
+from broker_ext.attach.greeting import LinkPurpose, work_together
+from tests.broker_ext.attach.programs import Host
+from tests.support.waiting import until
+
+RECORDED = Path(__file__).with_name("frames.txt")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ("1.0.0", "1.0.1", True),
+        ("1.0.0rc1", "1.0.1", True),
+        ("1.0rc1", "1.0.12.post1+local.2", True),
+        ("unknown", "unknown", True),
+        ("1.0.1", "1.1.0rc1", False),
+        ("1.1.0", "1.10.0", False),
+        ("0.10.0", "1.10.0", False),
+        ("unknown", "1.0.0", False),
+    ],
+)
+def test_only_the_major_and_minor_version_count(first, second, expected):
+    assert work_together(first, second) == work_together(second, first) == expected
+
+
+@pytest.mark.parametrize("purpose", LinkPurpose)
+async def test_problems_names_a_refused_release(broker, monkeypatch, purpose):
+    monkeypatch.setattr("broker_ext.attach.attachments.RELEASE", "1.0.0rc1")
+    attachments = Host.of(broker).attachments
+    with pytest.raises(OperationRefused):
+        attachments.admit("1.1.0", purpose)
+    (problem,) = await until(lambda: problems_of(broker.core, b""))
+    assert "1.1.0, but the broker has 1.0.0rc1" in problem["text"]
+    broker.clock.advance(ms=30_000)
+    attachments.admit("1.0.1", purpose)
+    await attachments.look()
+    assert not problems_of(broker.core, b"")
+
+
+def describe(kind, classes):
+    """Return the name of a type, and add a line to ``classes`` for each class that it contains."""
+    if arguments := typing.get_args(kind):
+        name = typing.get_origin(kind).__name__.replace("UnionType", "Union")
+        return f"{name}[{', '.join(describe(one, classes) for one in arguments)}]"
+    if not isinstance(kind, type):
+        return repr(kind)
+    if issubclass(kind, Enum):
+        classes.add(f"{kind.__name__}: { {one.name: one.value for one in kind} }")
+    elif kind.__module__.startswith(("broker_ext", "storage")):
+        info = msgspec.inspect.type_info(kind)
+        hints = typing.get_type_hints(kind, include_extras=True)
+        fields = [f"{one.encode_name}: {describe(hints[one.name], classes)}" for one in info.fields]
+        shape = "array" if getattr(info, "array_like", issubclass(kind, tuple)) else "map"
+        classes.add(f"{getattr(info, 'tag', None) or kind.__name__}: {shape}({', '.join(fields)})")
+    return kind.__name__
+
+
+def schema():
+    lines = {
+        f"header: {frames.HEADER.format}",
+        f"errors: {[one.__name__ for one in frames.EXPECTED_ERRORS]}",
+        f"delivery: {frames.DELIVERY_FIELDS}",
+    }
+    describe(frames._decode.__self__.type, lines)
+    return sorted(lines)
+
+
+def test_the_frames_are_as_recorded():
+    """Edit the recorded lines only together with a new major or minor version."""
+    assert schema() == RECORDED.read_text().splitlines()
