@@ -48,9 +48,9 @@ class Deployment(Remote):
         assert ended.code == 0, ended
         return ended.out
 
-    def inside(self, *arguments):
-        script = Path(__file__).with_name("inside.py")
-        return json.loads(subprocess.check_output([self.python, "-P", script, *arguments]))
+    def inside(self, *arguments, script="inside.py"):
+        path = Path(__file__).with_name(script)
+        return json.loads(subprocess.check_output([self.python, "-P", path, *arguments]))
 
     async def request(self, method, path, body=None):
         """Ask the control socket. Returns status and text; of a stream its first line."""

@@ -14,11 +14,12 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `handled` is for 0.7.0 alone: it runs handled.py on two new stores.
 `crashed` is for 0.8.0 alone: it does the same with crashed.py.
 `deployed` is for 0.9.0 alone: it does the same with deployed.py.
+`replayed` is for 0.10.0 alone: it does the same with replayed.py.
 
 Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
 format 14 from fc2c9a22, format 15 from 9a024b9a, format 16 from 80af9657, and format 17 from
-4cad9deb. Releases 0.7.0, 0.8.0 and 0.9.0, which also have format 17, are commits d4eeb524, b3205d50
-and 1138b5b3.
+4cad9deb. Releases 0.7.0 to 0.10.0, which also have format 17, are commits d4eeb524, b3205d50,
+1138b5b3 and bcb1bf9c.
 """
 
 import asyncio
@@ -34,7 +35,7 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.releases import bridged, notices, surface, traffic
+from tests.releases import bridged, messages, notices, surface, traffic
 from tests.releases.deployment import Deployment
 
 FIXTURES = Path(__file__).with_name("fixtures")
@@ -79,10 +80,7 @@ def archive_store(deployment, variant, ids, target):
 
 
 def record_stores(python, folder):
-    variants = ["plain", "sealed"]
-    if "option seal_topics" in Deployment(folder, "sqlite", python).inside("declared"):
-        variants.append("topics")
-    for kind, variant in product(("sqlite", "lmdb"), variants):
+    for kind, variant in product(("sqlite", "lmdb"), ("plain", "sealed", "topics")):
         deployment = Deployment(folder / f"{kind}-{variant}", kind, python)
         deployment.folder.mkdir()
         asyncio.run(record_store(deployment, variant))
@@ -136,8 +134,9 @@ def record_commands(python, folder):
 
 def record_surface(python, folder):
     deployment = Deployment(folder, "sqlite", python)
-    lines = {*surface.LIST.read_text().splitlines(), *deployment.inside("declared")}
+    lines = {*surface.LIST.read_text().splitlines(), *deployment.inside(script="declarations.py")}
     lines |= asyncio.run(surface.answered(deployment))
+    lines |= asyncio.run(messages.sent(folder, python))
     os.environ["TMPDIR"] = str(folder)
     lines.update(surface.printed(deployment, "demo", *surface.DEMO))
     surface.LIST.write_text("".join(f"{line}\n" for line in sorted(lines)))
@@ -154,6 +153,7 @@ if __name__ == "__main__":
             "handled": partial(record_new_stores, "handled"),
             "crashed": partial(record_new_stores, "crashed"),
             "deployed": partial(record_new_stores, "deployed"),
+            "replayed": partial(record_new_stores, "replayed"),
             "commands": record_commands,
             "notices": record_notices,
             "bridged": record_bridged,

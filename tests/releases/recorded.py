@@ -27,6 +27,7 @@ DERIVED = {
 }
 """Fields that an upgrade computes again."""
 REMOVED = {"next_topic", "gone", "worker", "unpinned"}
+EPOCH = b"\0epoch".hex()
 
 
 class RecordedDeployment(Deployment):
@@ -62,6 +63,8 @@ class RecordedDeployment(Deployment):
         if recorded["format"] < 16:
             describe_dropped_backlogs(recorded)
             recorded = with_pending_states(recorded)
+        if epochs := [key for key in recorded.get("states", ()) if key.startswith(EPOCH)]:
+            ignored |= {f".states.{max(epochs)}"}  # each dump begins an epoch with a random name
         assert list(differences(recorded, found, ignored)) == []
         return found
 

@@ -84,6 +84,8 @@ async def _pages(deployment):
                 yield f"metric {family.name} {family.type}"
                 for label in {label for sample in family.samples for label in sample.labels}:
                     yield f"metric {family.name} {{{label}}}"
+                for line in _label_values(family):
+                    yield line
         elif path == "/openapi.json":
             for route, methods in json.loads(text)["paths"].items():
                 for method in methods:
@@ -91,6 +93,13 @@ async def _pages(deployment):
         elif path.startswith("/health"):
             for line in keys(f"answer {path} ", json.loads(text)):
                 yield line
+
+
+def _label_values(family):
+    """List the values that alert rules select by."""
+    for sample in family.samples:
+        for label in sample.labels.keys() & {"kind", "reason", "state", "check"}:
+            yield f"metric {family.name} {{{label}={sample.labels[label]}}}"
 
 
 async def _operations(deployment):
