@@ -7,7 +7,7 @@ It does what the option `access.acl_file` does, for configurations that name it 
       broker_ext.DurableSessionPlugin: {data: /var/lib/broker}
 """
 
-from broker_ext.plugin.file_plugins import AclFilePlugin
+from broker_ext import AclFilePlugin
 
 
 class MosquittoAcl(AclFilePlugin):

@@ -7,7 +7,7 @@ It does what the option `access.password_file` does, for configurations that nam
       broker_ext.DurableSessionPlugin: {data: /var/lib/broker}
 """
 
-from broker_ext.plugin.file_plugins import PasswordFilePlugin
+from broker_ext import PasswordFilePlugin
 
 
 class MosquittoUsers(PasswordFilePlugin):
