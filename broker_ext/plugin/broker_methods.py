@@ -3,6 +3,7 @@
 Host programs call these methods and override them, the private ones too. amqtt's own engine must
 never run beside ours: it would acknowledge messages that nobody stores, and skip access checks. So
 every method is in one of three tables, and a test fails if amqtt has a method that is in none.
+Only that test needs the table KEPT, which is therefore in ``test_broker_methods.py``.
 
     table       a call                                    an override
     KEPT        is harmless, or ends in a REPLACED method is called
@@ -47,32 +48,6 @@ _UNSUBSCRIBE: Final = (
 )
 _DELETE: Final = "session_expiry_interval, or `amqtt-durable forget`"
 
-KEPT: Final = (
-    "__init__",
-    "start",
-    "shutdown",
-    "stream_connected",
-    "ws_connected",
-    "external_connected",
-    "internal_message_broadcast",
-    "sessions",
-    "subscriptions",
-    "retained_messages",
-    "_authenticate",
-    "_topic_filtering",
-    "_init_states",
-    "_log_state_change",
-    "_start_listeners",
-    "_create_ssl_context",
-    "_split_bindaddr_port",
-    "_broadcast_loop",
-    "_shutdown_broadcast_loop",
-    "_get_handler",
-    "_stop_handler",
-    "_matches",
-)
-"""``check_overrides`` names the few overrides of these methods that would not be called."""
-
 REPLACED: Final = {
     "_create_server_instance": _OWN_SERVER,
     "_client_connected": _OWN_SERVER,
@@ -114,18 +89,6 @@ TEARDOWN: Final = (
     "_session_monitor",
 )
 """Programs override these methods to fix amqtt's cleanup. The methods decide no access."""
-
-CONTEXT_METHODS: Final = (
-    "__init__",
-    "broadcast_message",
-    "retain_message",
-    "add_subscription",
-    "get_session",
-    "sessions",
-    "subscriptions",
-    "retained_messages",
-)
-"""The methods of ``BrokerContext``. All of them use only KEPT and REPLACED methods."""
 
 _ACCEPTS: Final = {ListenerType.TCP: "stream_connected", ListenerType.WS: "ws_connected"}
 """amqtt's listeners pass each client to these methods. Our listeners have no streams to pass."""

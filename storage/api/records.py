@@ -17,9 +17,6 @@ INCARNATION_BYTES: Final = 16
 NAME_BYTES_MAX: Final = 65_535
 """Longest client id, topic, filter or user name: a UTF-8 string has a 16-bit length [1.5.3]."""
 
-ENTRY_BYTES_MAX: Final = 268_435_455
-"""Largest body of an entry: MQTT's own largest packet."""
-
 BLOCK_ENTRIES_MAX: Final = 512
 BLOCK_BYTES_MAX: Final = 262_144
 """A block is one row of history. It has up to 512 entries or 256 KiB; a larger entry has a block of

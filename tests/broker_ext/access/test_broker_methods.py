@@ -19,13 +19,51 @@ from amqtt.contexts import Action
 from amqtt.errors import BrokerError, PluginInitError
 from amqtt.plugins.base import BasePlugin
 
-from broker_ext.plugin.broker_methods import CONTEXT_METHODS, DISABLED, KEPT, REPLACED, TEARDOWN
+from broker_ext.plugin.broker_methods import DISABLED, REPLACED, TEARDOWN
 from broker_ext.wire import Connect, Reason, encode
 from tests.broker_ext.access.deployment import dial, write
 from tests.broker_ext.access.host_program import OPEN, hosting, make
 from tests.support.amqtt_broker import ANONYMOUS
 
 PASSWORDS = {"password_file": "passwd"}
+
+KEPT = (
+    "__init__",
+    "start",
+    "shutdown",
+    "stream_connected",
+    "ws_connected",
+    "external_connected",
+    "internal_message_broadcast",
+    "sessions",
+    "subscriptions",
+    "retained_messages",
+    "_authenticate",
+    "_topic_filtering",
+    "_init_states",
+    "_log_state_change",
+    "_start_listeners",
+    "_create_ssl_context",
+    "_split_bindaddr_port",
+    "_broadcast_loop",
+    "_shutdown_broadcast_loop",
+    "_get_handler",
+    "_stop_handler",
+    "_matches",
+)
+"""``check_overrides`` names the few overrides of these methods that would not be called."""
+
+CONTEXT_METHODS = (
+    "__init__",
+    "broadcast_message",
+    "retain_message",
+    "add_subscription",
+    "get_session",
+    "sessions",
+    "subscriptions",
+    "retained_messages",
+)
+"""The methods of ``BrokerContext``. All of them use only KEPT and REPLACED methods."""
 
 
 def methods(kind):
