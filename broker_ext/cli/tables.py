@@ -8,7 +8,6 @@ indented line, each with its heading.
 
 from __future__ import annotations
 
-import re
 import shutil
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -16,12 +15,13 @@ from typing import Final
 
 import typer
 
+from broker_ext.system.commands import COMMAND
+
 GAP: Final = "  "
 NAME_WIDTH_MIN: Final = 16
 """The first column is not narrowed below this."""
 WRAPPED_WIDTH_MIN: Final = 18
 """The last column is not wrapped to less than this."""
-_COMMAND: Final = re.compile(r"`(amqtt-durable|outbox reissue) [^`]*`")
 
 
 def terminal_width() -> int:
@@ -36,7 +36,7 @@ def wrapped(text: str, width: int, indent: str = "", more: str = "") -> list[str
     more: Lines after the first are indented further by this.
     """
     lines = textwrap.wrap(
-        _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text),
+        COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text),
         width,
         initial_indent=indent,
         subsequent_indent=indent + more,

@@ -36,12 +36,14 @@ class ReplayResults:
     counts: the messages that were "handled", "rejected", "failed", "expired" and "queued".
     said: the text of the latest exception, which may quote a payload (P13).
     failures_in_a_row: how many of the latest messages have failed.
+    bursts_through: the offset at which the last burst of errors ends, or 0.
     """
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.said = ""
         self.failures_in_a_row = 0
+        self.bursts_through = 0
         self._errors = 0
         self._latest_errors: deque[ReplayPlace] = deque(maxlen=BURST_LETTERS)
         self._first_fault: tuple[ReplayPlace, str] | None = None
@@ -73,6 +75,7 @@ class ReplayResults:
         latest = self._latest_errors
         latest.append(ReplayPlace.of(delivery))
         if len(latest) == BURST_LETTERS and is_burst([one.ordinal for one in latest]):
+            self.bursts_through = max(self.bursts_through, max(latest).offset)
             self._note_fault(
                 min(latest), "the handler has rejected many messages with an exception or a reason"
             )
@@ -100,8 +103,9 @@ class ReplayResults:
 
     @property
     def has_repaired(self) -> bool:
-        """Whether any message is repaired. Filtering out every message repairs nothing."""
-        return bool(self.counts["handled"] or self._errors) and not self.is_mostly_rejected
+        """Whether these results may end a report. Filtering out every message repairs nothing."""
+        only_filters = self.counts["rejected"] and not (self.counts["handled"] or self._errors)
+        return not (only_filters or self.is_mostly_rejected)
 
     @property
     def _called(self) -> int:

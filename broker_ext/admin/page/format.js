@@ -29,6 +29,8 @@ export function duration(ms) {
 /** Format the hour and the minute, for an axis. */
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" });
 
+/** Format a time that commands accept. It names the zone, because the server may be in another. */
 export const time = (ms) => new Date(ms).toLocaleString("en-GB", {
   month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit",
+  timeZoneName: "shortOffset",
 });

@@ -42,6 +42,25 @@ def test_a_time_is_local_unless_it_names_a_zone(text, expected):
     assert iso_date(local_moment(text)) == expected
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("31 Dec, 14:00:05 GMT", "2026-12-31T14:00:05.000Z"),
+        ("31 Dec, 14:00:05 GMT+0", "2026-12-31T14:00:05.000Z"),
+        ("31 Dec at 14:00:05 GMT-5", "2026-12-31T19:00:05.000Z"),
+        ("1 Jan, 03:00:00 GMT+5:30", "2026-12-31T21:30:00.000Z"),
+        ("3 Sept, 14:00:05", "2026-09-03T12:00:05.000Z"),
+        ("2026-12-31 14:00:00 CET (2026-12-31 13:00:00 UTC, 9 h ago)", "2026-12-31T13:00:00.000Z"),
+        ("2026-12-31 14:00:00 +03", "2026-12-31T11:00:00.000Z"),
+        ("1.5 h ago", "2026-12-31T20:30:00.000Z"),
+        ("5 min", "2026-12-31T21:55:00.000Z"),
+    ],
+)
+def test_the_times_of_the_dashboard_and_the_commands_can_be_pasted(monkeypatch, text, expected):
+    monkeypatch.setattr(time, "time", datetime(2026, 12, 31, 22, tzinfo=UTC).timestamp)
+    assert iso_date(local_moment(text)) == expected
+
+
 def test_trace_reads_a_time_without_a_zone_as_utc():
     assert iso_date(utc_moment("2026-12-30T14:00")) == "2026-12-30T14:00:00.000Z"
 
@@ -68,6 +87,8 @@ def test_an_age_counts_back_from_now(text):
         "25:00",
         "2026-13-01",
         "2:00 pm",
+        "31 Feb, 14:00",
+        "3 Foo, 14:00",
         "14:00 Europe",
         "9" * 400 + "d",
     ],
