@@ -1,7 +1,7 @@
 """Runs the three background tasks that bound the size of the history.
 
-- ``Compaction`` deletes each message that no consumer is owed, after ``retain_for``. It also
-  deletes all messages that are older than ``max_age``.
+- ``Compaction`` deletes each message that no consumer is owed, after ``retain_for``, or earlier if
+  ``DiskLimit`` needs the space. It also deletes all messages that are older than ``max_age``.
 - ``HistoryLimit`` enforces ``max_messages`` and ``max_bytes``.
 - ``SessionLimits`` enforces the limits of each session's backlog.
 
@@ -23,6 +23,7 @@ from broker_ext.history.losses import Losses
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
+from broker_ext.retention.disk_limit import DiskLimit
 from broker_ext.retention.history_limit import HistoryLimit
 from broker_ext.retention.report_pace import ReportPace
 from broker_ext.retention.session_limits import SessionLimits
@@ -55,7 +56,10 @@ class Retention:
         self._consumers = consumers
         self._committer = consumers.committer
         self._has_max_age = settings.max_age_s is not None
-        self.compaction = Compaction(self._committer, settings, metrics, bytes_max, self.wake)
+        self.disk_limit = DiskLimit(self._committer, losses.events)
+        self.compaction = Compaction(
+            self._committer, settings, metrics, bytes_max, self.disk_limit, self.wake
+        )
         self.compaction.on_pruned = self._note_drops
         self._losses = losses
         resets = settings.on_history_pruned == "reset"

@@ -340,6 +340,9 @@ class EncryptedDatabase:
         # EncryptedTxn expects a write transaction, but ``work`` calls only the read methods
         return self._database.read(lambda txn: work(EncryptedTxn(txn, self._database_keys)))  # type: ignore[arg-type]
 
+    def is_log_pinned(self) -> bool:
+        return self._database.is_log_pinned()
+
     def reusable_bytes(self) -> int:
         return self._database.reusable_bytes()
 

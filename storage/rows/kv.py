@@ -191,6 +191,10 @@ class Database(Protocol):
         """Run ``work`` in a transaction that reads. Raises StoreUnavailable, and its exceptions."""
         ...
 
+    def is_log_pinned(self) -> bool:
+        """Return whether a long read makes the write-ahead log grow with each commit."""
+        ...
+
     def reusable_bytes(self) -> int:
         """Return the size of the free pages in the file. Raises StoreUnavailable."""
         ...

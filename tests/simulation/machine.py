@@ -150,6 +150,9 @@ class _Database:
     def read(self, work):
         return self._database.read(partial(self._counted, "reads", work))[0]
 
+    def is_log_pinned(self):
+        return False
+
     def reusable_bytes(self):
         return 0
 
