@@ -13,6 +13,7 @@ from amqtt.errors import BrokerError
 
 from broker_ext.plugin.amqtt_config import honour_listeners
 from broker_ext.plugin.plugin import DurableSessionPlugin
+from broker_ext.system.log_frames import protect_logs
 from storage.api.errors import StoreError
 from storage.system.platform import native
 from storage.system.tasks import schedule
@@ -43,6 +44,7 @@ async def open_broker(
     opened: gets the broker's shutdown. Close the stack also if this call is cancelled.
     on_created: is called just before the start.
     """
+    protect_logs()  # amqtt logs a plugin that it cannot create, beside the whole configuration
     broker = create_broker(config)
     on_created(broker)
 

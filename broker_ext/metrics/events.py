@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from broker_ext.metrics.fleet import CertificateWatch, DenialWatch
 from broker_ext.metrics.problems import ClientProblems
+from broker_ext.system.log_frames import hide_frames
 from storage.system.clock import Clock
 
 EVENTS_MAX: Final = 10_000
@@ -119,7 +120,7 @@ class LineWriter(logging.Handler):
 
 def _only_writer(logger: logging.Logger) -> LineWriter | None:
     """Return the root's handler, if it is a LineWriter and nothing else sees a logger's records."""
-    if logger.filters:
+    if logger.filters not in ([], [hide_frames]):
         return None
     while logger.parent is not None:
         if logger.handlers or not logger.propagate:

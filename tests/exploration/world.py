@@ -37,11 +37,12 @@ class Violation(AssertionError):
     """A promise was broken. The message has the promise, the schedule and the trace."""
 
 
-class _Errors(logging.Handler):
+class _Errors(logging.StreamHandler):  # any other handler gets its records one iteration later
     """Reports each exception that the broker logs as a violation."""
 
     def __init__(self, ledger: Ledger) -> None:
-        super().__init__(logging.ERROR)
+        super().__init__()
+        self.setLevel(logging.ERROR)
         self._ledger = ledger
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -38,7 +38,7 @@ OVERDUE_S = 11.0
 DRAIN_S = 7.0
 
 
-class _Log(logging.Handler):
+class _Log(logging.StreamHandler):  # any other handler gets its records one iteration later
     """Collects the brokers' log, and fails the world if the log has an exception or a payload."""
 
     def __init__(self, world):

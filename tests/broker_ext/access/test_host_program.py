@@ -20,6 +20,7 @@ from broker_ext import DurableSessionPlugin
 from broker_ext.plugin.broker_methods import DISABLED
 from broker_ext.plugin.context import OFFLINE_SHOWN_MAX
 from broker_ext.plugin.requires import PATCHES
+from broker_ext.system.log_frames import protect_logs
 from tests.broker_ext.access.deployment import ARGON2, MTLS, TCP, TLS, deployed, users, write
 from tests.support.amqtt_broker import configuration
 from tests.support.waiting import until
@@ -44,6 +45,7 @@ async def test_a_bad_log_format_of_a_plugin_refuses_no_client(monkeypatch):
 
 async def test_errors_of_the_host_are_logged_whole_and_nothing_is_left_behind(caplog):
     write("passwd", f"alice:{ARGON2}")
+    protect_logs()  # this filter stays, because amqtt logs a failed start after the stop
     filters = list(logging.getLogger("amqtt.broker").filters)
     async with deployed(access={"password_file": "passwd"}) as broker:
         assert await broker.admits(b"alice")

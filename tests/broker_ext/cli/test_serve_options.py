@@ -302,7 +302,7 @@ async def test_an_event_is_the_same_line_with_and_without_another_handler(
     monkeypatch.setattr("atexit.register", lambda _: None)
     root, ours = logging.getLogger(), logging.getLogger("amqtt_durable")
     levels, records = (root.level, ours.level), []
-    other = logging.Handler()
+    other = logging.StreamHandler()
     other.emit = records.append
     events = Events(SystemClock())
     with monkeypatch.context() as patched:
