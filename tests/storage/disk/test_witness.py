@@ -170,3 +170,13 @@ async def test_a_hanging_share_stops_no_start_commit_or_stop(db, monkeypatch, ac
         await until(lambda: witness.HANGS in db.store.witness.trouble)
     answers.set()
     await until(lambda: not db.store.witness.trouble)
+
+
+async def test_a_snapshot_that_includes_the_running_broker_keeps_its_evidence(db, file):
+    await until(lambda: json.loads(file.read_text())["head"] == 1)
+    later = file.with_suffix(".later")  # what the broker wrote between snapshot and rollback
+    later.write_text(json.dumps(json.loads(file.read_text()) | {"head": 2}))
+    later.replace(file)
+    await until(lambda: witness.NOTICED_LATE in db.store.witness.trouble)
+    await db.append(message(), message())
+    assert [await is_noticed(db), await is_noticed(db)] == [True, False]
