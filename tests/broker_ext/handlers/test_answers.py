@@ -1,6 +1,7 @@
 """``message.publish`` stores an answer with the acknowledgement of its input, or not at all."""
 
 import asyncio
+import gc
 import pickle
 import threading
 
@@ -8,6 +9,7 @@ import pytest
 
 from broker_ext import StoreUnavailable
 from broker_ext.handlers import runner
+from broker_ext.inline.delivery import InlineDelivery
 from broker_ext.sessions.peer import DISCONNECTED
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
@@ -232,3 +234,31 @@ async def test_a_message_of_subscribe_cannot_answer(broker):
         (message,) = await take(messages, 1, ack=False)
         with pytest.raises(RuntimeError, match="only during a handler's call"):
             message.publish("out")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_message_that_the_program_keeps_does_not_keep_its_list(broker, fails):
+    kept = []
+
+    async def relay(messages):
+        for message in messages:
+            message.publish("out", message.payload)
+        if not kept:
+            kept.extend((messages[0], len(messages)))
+            if fails:
+                raise ConnectionError
+
+    def deliveries():
+        gc.collect()
+        return sum(type(one) is InlineDelivery for one in gc.get_objects())
+
+    await publish(broker, *range(20))
+    await add(broker, relay, batch=20, wait_on=ConnectionError)
+    await idle(broker)
+    await publish(broker, "the handler's last list")
+    await idle(broker)
+    before = deliveries()
+    assert kept.pop() > 10
+    kept.clear()
+    assert before - deliveries() <= 1
