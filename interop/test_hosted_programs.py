@@ -64,7 +64,7 @@ def test_flask_publishes_and_lists_clients_and_retained_messages():
     port, http_port = free_port(), free_port()
     text = printed("frameworks", "panel.py").replace("=8000", f"={http_port}")
     write("panel.py", localized(text, port))
-    with background([sys.executable, "panel.py"]):
+    with background([sys.executable, "panel.py"]) as process:
         wait_until(lambda: is_listening(http_port), timeout_s=START_S)
         with Device(port, "lamp") as lamp:
             lamp.subscribe("lamps/7")
@@ -72,3 +72,5 @@ def test_flask_publishes_and_lists_clients_and_retained_messages():
             assert lamp.take(1) == [b"on"]
             with urlopen(f"http://127.0.0.1:{http_port}/lamps") as answer:
                 assert json.load(answer) == {"online": ["lamp"], "states": {"lamps/7": "on"}}
+        process.terminate()
+        assert process.wait(START_S) == 0
