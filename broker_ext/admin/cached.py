@@ -48,6 +48,11 @@ class CachedAnswer:
             await asyncio.wait({self._asking}, timeout=timeout_s)
         return self.value
 
+    async def refreshed(self, timeout_s: float) -> Any:
+        """Like ``get``, for a query that is cheap but may hang. Such a query is always due."""
+        self.outdate()
+        return await self.get(timeout_s)
+
     def outdate(self) -> None:
         """Make the next ``get`` repeat the query, even if the query is not due."""
         self._is_outdated = True

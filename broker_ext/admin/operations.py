@@ -27,6 +27,7 @@ from storage.system.clock import Clock
 from storage.system.timeline import Timeline
 
 if TYPE_CHECKING:
+    from broker_ext.admin.health import Readiness
     from broker_ext.admin.metrics import Scrapes
 
 log = logging.getLogger("amqtt_durable.control")
@@ -70,7 +71,7 @@ class AdminApi(Protocol):
         """
         ...
 
-    def scrapes(self) -> Scrapes:
+    def scrapes(self, health: Readiness, /) -> Scrapes:
         """Create the handler of Prometheus scrapes for one HTTP server."""
         ...
 
@@ -128,10 +129,10 @@ class Operations:
     def timeline(self) -> Timeline:
         return self.broker.timeline
 
-    def scrapes(self) -> Scrapes:
+    def scrapes(self, health: Readiness, /) -> Scrapes:
         from broker_ext.admin.metrics import BrokerScrapes  # noqa: PLC0415 - only a server needs it
 
-        return BrokerScrapes(self.broker, self._parts.validities)
+        return BrokerScrapes(self.broker, self._parts.validities, health)
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
         nodes, declared = self._nodes_of_shard, self.by_name.get(name)

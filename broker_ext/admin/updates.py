@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from broker_ext.admin.cached import CachedAnswer
+from broker_ext.admin.health import Readiness
 from broker_ext.admin.operations import AdminApi, Caller
 from storage.system.tasks import spawn
 
@@ -40,7 +41,8 @@ SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
 class Updates:
     """Polls one broker for its dashboards."""
 
-    def __init__(self, operations: AdminApi) -> None:
+    def __init__(self, operations: AdminApi, health: Readiness) -> None:
+        self._health = health
         self._operations = operations
         self._clock = operations.clock
         self._parts = {
@@ -49,6 +51,7 @@ class Updates:
             )
             for name, call in SHOWN.items()
         }
+        self._parts["checks"] = CachedAnswer(self._clock, self._checks)
         self._state: dict[str, Any] = {}
         self._answering: list[int] = []
         self._polling: asyncio.Task[None] | None = None
@@ -80,6 +83,7 @@ class Updates:
 
     async def _poll(self) -> None:
         await asyncio.sleep(EVERY_S if self._state else 0)
+        self._parts["checks"].outdate()  # an outage can delay the checks, but they are cheap
         await asyncio.gather(*(part.get(QUERY_TIMEOUT_S) for part in self._parts.values()))
         self._follow_shards()
         known = {name: part for name, part in self._parts.items() if part.at_ms}
@@ -105,6 +109,10 @@ class Updates:
             self._answering = answering
             for part in self._parts.values():
                 part.outdate()
+
+    async def _checks(self) -> Any:
+        _, report = await self._health.ready()
+        return report["checks"]
 
     async def _first_rows(self, operation: str, arguments: dict[str, Any]) -> Any:
         """Join pages until they have ``limit`` rows. The ids of deleted sessions can fill pages."""

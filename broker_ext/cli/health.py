@@ -5,8 +5,9 @@ from __future__ import annotations
 import typer
 
 from broker_ext.admin.client import readiness
+from broker_ext.cli.checks import check_line
 from broker_ext.cli.options import DataOption, JsonOption
-from broker_ext.cli.printing import escaped, print_json
+from broker_ext.cli.printing import print_json
 from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
@@ -23,7 +24,6 @@ def health(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None
         print_json(found)
     else:
         for check in found["checks"]:
-            shard = f" of shard {check['shard']}" if "shard" in check else ""
-            typer.echo(f"{check['state']:7} {check['name']}{shard}: {escaped(check['reason'])}")
+            typer.echo(check_line(check))
     if not found["ready"]:
         raise typer.Exit(1)

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from broker_ext.admin.client import ANSWER_S, call, pages
+from broker_ext.cli.checks import check_lines, shown_by_losses, unhealthy_checks
 from broker_ext.cli.options import DataOption, JsonOption, LimitOption
 from broker_ext.cli.printing import (
     date,
@@ -53,12 +54,15 @@ def top(
 @app.command()
 def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None:
     """Show the history's size, losses and sessions at risk."""
-    found, losses = call(data, "history"), call(data, "losses")
+    losses = call(data, "losses")  # counts the backlogs, which the forecast of `history` uses
+    found = call(data, "history")
     warn_if_incomplete(found, losses)
     if as_json:
         print_json({**found, "losses": losses})
         return
-    for line in (history_line(found, losses), *loss_lines(losses, call(data, "outbox_backlog"))):
+    queues = call(data, "outbox_backlog")
+    checks = check_lines(unhealthy_checks(data), shown_by_losses(losses, queues))
+    for line in (*checks, history_line(found, losses), *loss_lines(losses, queues)):
         print_wrapped(line)
 
 

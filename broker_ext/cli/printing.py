@@ -55,10 +55,6 @@ def history_line(found: dict[str, Any], losses: dict[str, Any]) -> str:
         parts.append(f"full in {lasting(left_ms)} at the last hour's rate")
     if losses["largest"]:
         parts.append(f"largest backlog: {readable(losses['largest'])}")
-    if not found["writing"]:
-        parts.append("THE STORE CANNOT WRITE")
-    elif hangs_s := found.get("commit_hangs_s"):  # a broker of an earlier release lacks the key
-        parts.append(f"A COMMIT HAS NOT FINISHED FOR {lasting(hangs_s * 1000)}")
     return ", ".join(parts)
 
 

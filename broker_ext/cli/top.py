@@ -16,6 +16,7 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.cli import session_views as views
 from broker_ext.cli import shards as shard_views
+from broker_ext.cli.checks import check_lines, shown_by_losses, shown_by_problems, unhealthy_checks
 from broker_ext.cli.printing import (
     history_line,
     loss_lines,
@@ -29,6 +30,8 @@ from broker_ext.system.terminal import keyboard
 ROWS_MAX: Final = 100
 PAGES_MAX: Final = 20
 """How many pages of sessions one frame requests. Each page passes up to 5,000 client ids."""
+SHOWN_BY_SHARDS: Final = {"shards"}
+"""The health checks whose finding the table of shards describes."""
 
 
 def run(data: Path, *, is_once: bool, pause_s: float) -> None:
@@ -144,6 +147,10 @@ def _summary(
         flow.append(f"{dead:,} dead letter{'' if dead == 1 else 's'}")
     if now.missing:
         yield missing_line(now.missing), "red"
+    problems = call(data, "problems", limit=len(views.PROBLEMS))
+    shown = shown_by_problems(problems) | shown_by_losses(losses, queues) | SHOWN_BY_SHARDS
+    for line in check_lines(unhealthy_checks(data), shown):
+        yield line, "red"
     yield history_line(call(data, "history"), losses), ""
     yield ", ".join(flow), ""
     yield views.counts_line(call(data, "session_counts")), ""
@@ -152,5 +159,5 @@ def _summary(
             yield queue_line(queue), ""
     for line in loss_lines(losses, queues):
         yield line, ""
-    for line in views.problem_lines(call(data, "problems", limit=len(views.PROBLEMS))):
+    for line in views.problem_lines(problems):
         yield line, "yellow"

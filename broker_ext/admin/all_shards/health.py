@@ -18,7 +18,7 @@ from broker_ext.admin.health import Check
 from broker_ext.admin.shards import ShardReport, ShardRow
 from broker_ext.retention.urgent_sessions import NEAR
 
-NO_CHECKS: Final = Check("process", "failing", "its health checks do not answer")._asdict()
+NO_CHECKS: Final = Check("process", "failing", "its health checks do not answer").as_json()
 
 
 class HealthOfShards:
@@ -35,13 +35,25 @@ class HealthOfShards:
         report, own = await asyncio.gather(
             shard_report(self._shards), asyncio.gather(*map(_checks_of, self._links))
         )
-        checks = [_shards(report["shards"])._asdict(), _shared_log(report)._asdict()]
-        for row, found in zip(report["shards"], own, strict=True):
-            # The check "shards" already reports an unreachable shard.
-            if found is not None or not row["trouble"]:
-                checks += [check | {"shard": row["number"]} for check in found or [NO_CHECKS]]
+        checks = merged_checks(report, own)
         is_ready = all(check["state"] != "failing" for check in checks)
         return is_ready, {"ready": is_ready, "checks": checks}
+
+
+def merged_checks(
+    report: ShardReport, own: Sequence[list[dict[str, Any]] | None]
+) -> list[dict[str, Any]]:
+    """Return the supervisor's checks, followed by the checks of each shard.
+
+    own: The checks of each shard, or None for a shard that has not answered.
+    """
+    checks = [_shards(report["shards"]).as_json(), _shared_log(report).as_json()]
+    for row, found in zip(report["shards"], own, strict=True):
+        if found is not None:
+            checks += [check | {"shard": row["number"]} for check in found]
+        elif not row["trouble"]:  # the check "shards" already reports an unreachable shard
+            checks.append(NO_CHECKS | {"shard": row["number"]})
+    return checks
 
 
 async def _checks_of(link: SocketLink) -> list[dict[str, Any]] | None:

@@ -15,10 +15,11 @@ from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 
+from broker_ext.admin.all_shards.health import merged_checks
 from broker_ext.admin.all_shards.link import SocketLink, Unreachable
 from broker_ext.admin.all_shards.processes import shard_report
 from broker_ext.admin.all_shards.shard_set import ShardSet
-from broker_ext.admin.metrics import encoded
+from broker_ext.admin.metrics import encoded, health_gauge
 from broker_ext.admin.shards import ShardReport, ShardRow
 
 PREFIX: Final = "amqtt_durable_"
@@ -69,7 +70,9 @@ class ShardScrapes:
             "0 while a shard does not answer, so that its own metrics are missing; else 1.",
             labels=["shard"],
         )
-        merged: dict[str, Metric] = {}
+        # A shard's own checks arrive with its other metrics.
+        health = health_gauge(merged_checks(report, [[] if one else None for one in own]))
+        merged = {health.name: health}
         for shard, families in enumerate(own):
             scraped.add_metric([str(shard)], bool(families))
             for family in families:

@@ -24,6 +24,7 @@ from storage.system.clock import Clock
 from storage.system.timeline import Timeline
 
 if TYPE_CHECKING:
+    from broker_ext.admin.health import Readiness
     from broker_ext.admin.metrics import Scrapes
 
 log = logging.getLogger("amqtt_durable.control")
@@ -82,7 +83,7 @@ class MergedOperations:
     def timeline(self) -> Timeline:
         return Timeline()
 
-    def scrapes(self) -> Scrapes:
+    def scrapes(self, _health: Readiness, /) -> Scrapes:
         from broker_ext.admin.all_shards.metrics import ShardScrapes  # noqa: PLC0415 - only a server needs it
 
         return ShardScrapes(self._shards, self._links, self._restarts)

@@ -24,6 +24,8 @@ def chromium():
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     for argument in ("--headless=new", "--disable-dev-shm-usage", "--window-size=1200,1000"):
         options.add_argument(argument)
+    for feature in ("background-networking", "component-update", "sync", "quic", "gpu"):
+        options.add_argument(f"--disable-{feature}")
     if os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # its sandbox does not work for root
     started = webdriver.Chrome(options, webdriver.ChromeService(shutil.which(driver)))

@@ -55,16 +55,14 @@ async def test_the_dashboard_updates_without_a_reload(
         await asyncio.to_thread(page.shows, "There are none yet.")
         await broker.offline_session(b"device-7", b"a")
         await asyncio.to_thread(page.shows, "device-7", "table")
-        broker.store.witness_trouble = "witness_file does not answer"
-        await asyncio.to_thread(page.shows, "witness_file does not answer.", ".need")
         gate = broker.store.hang_submit()
         broker.core.committer.append(b"a", b"1", 1)
         await broker.turns(lambda: broker.core.committer.duration.is_running)
         broker.clock.advance(ms=20_000)
-        await asyncio.to_thread(page.shows, "A commit has not finished for", ".verdict.loss")
+        await asyncio.to_thread(page.shows, "a commit has not finished for", ".verdict.loss")
         gate.release()
         broker.core.committer.failing_since = 0.0
-        await asyncio.to_thread(page.shows, "The store cannot write.", ".verdict.loss")
+        await asyncio.to_thread(page.shows, "the store has not written", ".verdict.loss")
 
 
 async def test_an_update_keeps_the_text_in_an_input_field(
@@ -77,7 +75,7 @@ async def test_an_update_keeps_the_text_in_an_input_field(
             page.until(lambda: field.get_property("value") == "a")
             field.send_keys("/b")
             broker.core.committer.failing_since = 0.0
-            page.shows("The store cannot write.", ".verdict")
+            page.shows("the store has not written", ".verdict")
             assert field.get_property("value") == "a/b"
 
         await asyncio.to_thread(type_slowly)

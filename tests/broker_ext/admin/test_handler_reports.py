@@ -1,6 +1,7 @@
 """The backlog, the state and the dead letters of a handler, as operators see them."""
 
 import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -46,7 +47,7 @@ async def test_each_report_has_the_whole_backlog(broker, name, failed):
 
 async def test_scrapes_reuse_the_count_of_a_large_backlog_and_not_the_state(broker, monkeypatch):
     monkeypatch.setattr(metrics, "LARGE_BACKLOG", 3)
-    scrapes = metrics.BrokerScrapes(broker.core, list)
+    scrapes = metrics.BrokerScrapes(broker.core, list, Health(broker.core, Path(), lambda: True))
 
     async def scraped():
         text = (await scrapes.answer(""))[0].decode()

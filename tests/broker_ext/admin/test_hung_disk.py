@@ -2,7 +2,6 @@
 
 from broker_ext.admin.health import Health
 from broker_ext.admin.overview import history
-from broker_ext.cli.printing import history_line
 from storage.commit import duration
 from tests.broker_ext.admin.steps import samples
 from tests.support.mqtt import running
@@ -35,9 +34,8 @@ async def test_a_hanging_commit_is_logged_once_and_measured(monkeypatch, caplog)
 
         async def reported():
             found = await history(broker.core)
-            is_printed = "A COMMIT HAS NOT FINISHED" in history_line(found, {"largest": ""})
             seconds = (await samples(broker))["store_commit_running_seconds",]
-            return round(seconds), found["commit_hangs_s"], is_printed
+            return round(seconds), found["commit_hangs_s"]
 
         await broker.offline_session(b"device", b"cmd")
         await broker.settled()
@@ -48,10 +46,10 @@ async def test_a_hanging_commit_is_logged_once_and_measured(monkeypatch, caplog)
         await commit.reached.wait()
         broker.clock.advance(ms=40_000)
         await until(lambda: "a commit has not finished for 0.01 s" in caplog.text)
-        assert await reported() == (40, 40, True)
+        assert await reported() == (40, 40)
         monkeypatch.undo()
         commit.release()
         await broker.settled()
-        assert await reported() == (0, 0, False)
+        assert await reported() == (0, 0)
     assert caplog.text.count("a commit has not finished") == 1
     assert caplog.text.count("the commit has finished after 40 s") == 1

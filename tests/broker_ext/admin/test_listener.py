@@ -220,7 +220,7 @@ async def test_the_update_stream_sends_everything_first_and_then_only_changes(
     monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
     async with admin_listener_of(broker, tmp_path) as operator:
         answer = await operator.session.get(operator.listener.url + "/updates")
-        assert (await event(answer)).keys() == {"at_ms", "looked_ms", *SHOWN}
+        assert (await event(answer)).keys() == {"at_ms", "looked_ms", "checks", *SHOWN}
         await broker.offline_session(b"c", b"a")
         while "sessions" not in (news := await event(answer)):
             # A query during which the clock advances counts as slow, and is cached for longer.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from broker_ext.admin import session_scan
 from broker_ext.admin.catalog import OPERATIONS
+from broker_ext.admin.health import Health
 from broker_ext.admin.operations import Operations
 from broker_ext.admin.session_scan import session_counts
 from broker_ext.admin.sessions import session, sessions
@@ -116,7 +119,9 @@ async def test_the_dashboard_and_top_list_sessions_behind_pages_of_deleted_ids(b
     async with controlled(broker, tmp_path):
         top = (await command(tmp_path, "top", "--once")).output
     assert [name for name in names if name in top] == names
-    updates = Updates(Operations(broker.core, OPERATIONS))
+    updates = Updates(
+        Operations(broker.core, OPERATIONS), Health(broker.core, Path(), lambda: True)
+    )
     page = await anext(one["sessions"] async for one in updates.stream() if "sessions" in one)
     await updates.stop()
     assert ([row["client_id"] for row in page["sessions"]], page["next"]) == (names, "")
