@@ -1,18 +1,23 @@
-"""The durable store of amqtt-durable. ``storage.api`` says what it promises."""
+"""The durable store of amqtt-durable. ``storage.api`` says what it promises.
+
+Importing this package loads no other module of the store. A command that only asks the running
+broker needs little more than ``storage.system``, and a container runs `health` every few seconds.
+"""
 
 from __future__ import annotations
 
 import shutil
 import tempfile
 import weakref
+from importlib import import_module
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from storage.api import Batch, Opened, Position, Store
-from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
-from storage.disk.store import DurableStore
-from storage.disk.support import PAGE_SIZES, require_lmdb
-from storage.encryption.keys import Keyring
+if TYPE_CHECKING:
+    from storage.api import Batch, Opened, Position, Store
+    from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
+    from storage.disk.store import DurableStore
+    from storage.encryption.keys import Keyring
 
 __all__ = [
     "Batch",
@@ -24,6 +29,24 @@ __all__ = [
     "StoreUnusable",
     "open_store",
 ]
+
+_MODULES = {
+    "storage.api": ("Batch", "Opened", "Position", "Store"),
+    "storage.api.errors": ("StoreError", "StoreUnavailable", "StoreUnusable"),
+    "storage.disk.store": ("DurableStore",),
+    "storage.encryption.keys": ("Keyring",),
+}
+
+
+def _import_on_first_use(name: str) -> object:
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(import_module(module), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # or a type checker would accept any name
+    __getattr__ = _import_on_first_use
 
 
 def open_store(
@@ -52,6 +75,8 @@ def open_store(
     Opening a store of an earlier release upgrades the store. Only the chosen backend is imported,
     so the packages of the other backend need not be installed.
     """
+    from storage.disk.support import PAGE_SIZES, require_lmdb  # noqa: PLC0415
+
     if seal_topics and keyring is None:
         raise ValueError("seal_topics needs keys: set seal_key_file or seal_key_env")
     if page_size is not None and page_size not in PAGE_SIZES:
