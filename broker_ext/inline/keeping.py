@@ -3,6 +3,9 @@
 QoS 0 messages for an online session wait in memory, and QoS 0 is the default of most clients. So
 each deploy would lose what a busy handler has not reached yet. Instead, the stop moves those
 messages to the handler's outbox queue, from which they come first after the next start.
+
+So kept messages can overtake older QoS 1 and 2 messages, and a second stop during that backlog can
+reorder QoS 0 messages. Nothing is kept while the store cannot write.
 """
 
 from __future__ import annotations
