@@ -147,6 +147,25 @@ async def owed_usage(broker: Broker) -> Usage:
     return history_usage(broker, _owed_part(broker, await broker.store.log(), backlogs.values()))
 
 
+async def history_full_ms(broker: Broker, log: LogState) -> int:
+    """Estimate when the whole history will reach ``max_bytes``. Returns 0 for never.
+
+    The messages that only ``retain_for`` keeps stop piling up when the oldest are deleted. From
+    then on, growth means a higher rate than before, and ends within another ``retain_for``.
+    """
+    full_ms, retain_ms = _full_ms(broker, log, log), broker.settings.retain_for_s * 1000
+    if not (full_ms and retain_ms):
+        return full_ms
+    owed = _owed_part(broker, log, broker.retention.urgency.last_counted)
+    if owed.bytes > log.bytes / 2:  # the growth comes from backlogs, which stay
+        return full_ms
+    now_ms = broker.clock.now_ms()
+    growth_ends_ms = await broker.store.stored_ms(log.floor + 1) + retain_ms
+    if growth_ends_ms <= now_ms:
+        growth_ends_ms = now_ms + retain_ms
+    return full_ms if full_ms < growth_ends_ms else 0
+
+
 def _full_ms(broker: Broker, log: LogState, part: LogState) -> int:
     """Estimate when a part of the history will reach ``max_bytes``. Returns 0 for never.
 

@@ -12,6 +12,7 @@ from broker_ext.admin import compat, responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
+from broker_ext.admin.losses import history_full_ms
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
 from broker_ext.metrics.events import LEVELS, Event, text_of
@@ -48,23 +49,18 @@ async def figures(broker: Broker) -> responses.Statistics:
 
 async def history(broker: Broker) -> responses.History:
     """Get the size, limits and growth of the history."""
-    log, bytes_max = await broker.store.log(), broker.bytes_max
-    growth = broker.hour.growth
-    full_ms = 0
-    if bytes_max and growth > 0:
-        room = max(broker.retention.compaction.bytes_max - log.bytes, 0)
-        full_ms = broker.clock.now_ms() + int(room / growth * 1000)
+    log = await broker.store.log()
     return {
         "bytes": log.bytes,
-        "bytes_max": bytes_max,
+        "bytes_max": broker.bytes_max,
         "messages": log.messages,
         "messages_max": broker.settings.max_messages or 0,
         "age_max_s": broker.settings.max_age_s or 0,
         "head": log.head,
         "floor": log.floor,
         "generation": log.generation,
-        "bytes_per_s": round(growth),
-        "full_ms": full_ms,
+        "bytes_per_s": round(broker.hour.growth),
+        "full_ms": await history_full_ms(broker, log),
         "writing": broker.is_writing,
         "commit_hangs_s": round(broker.committer.duration.hanging_s),
         "witness_trouble": broker.store.witness_trouble,

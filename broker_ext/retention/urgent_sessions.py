@@ -76,6 +76,11 @@ class UrgentSessions:
                 self._valid_until_s = ended_s + URGENT_REST * (ended_s - begun_s)
         return self._answer
 
+    @property
+    def last_counted(self) -> list[BacklogSize]:
+        """The backlogs at ``counted_ms``, for a caller that must not wait for a new count."""
+        return list(self._answer.values())
+
     async def _count(self) -> dict[bytes, BacklogSize]:
         settings, store = self._settings, self._committer.store
         orders = [BacklogOrder.MESSAGES, BacklogOrder.BYTES, BacklogOrder.EXPIRY]

@@ -362,6 +362,30 @@ async def test_history_forecasts_when_max_bytes_is_reached_from_recent_growth(
         assert told["full_ms"] == broker.clock.now_ms() + int(left_s * 1000)
 
 
+@pytest.mark.parametrize(
+    ("retain_for_s", "topic", "age_s", "is_forecast"),
+    [
+        pytest.param(3600, b"kept", 400, False, id="kept messages leave in time"),
+        pytest.param(86_400, b"kept", 400, True, id="retain_for needs more than max_bytes"),
+        pytest.param(86_400, b"kept", 80_000, False, id="the oldest messages leave soon"),
+        pytest.param(86_400, b"kept", 90_000, True, id="the rate has risen"),
+        pytest.param(3600, b"queued", 400, True, id="a backlog outlasts retain_for"),
+    ],
+)
+async def test_the_forecast_knows_retain_for(tmp_path, retain_for_s, topic, age_s, is_forecast):
+    """At the measured rate, the history would be full in about 11 hours."""
+    options = {"max_bytes": 1 << 20, "retain_for_s": retain_for_s, "history_filters": ("kept",)}
+    async with running(**options) as broker, controlled(broker, tmp_path):
+        await broker.offline_session(b"s", b"queued")
+        await (await broker.connect(b"p", clean=True)).deliver(topic, b"x" * 10_000)
+        await broker.core._sample()
+        broker.clock.advance(ms=400_000)
+        await broker.core._sample()
+        await ask(tmp_path, "losses")
+        broker.clock.advance(ms=(age_s - 400) * 1000)
+        assert bool((await ask(tmp_path, "history"))["full_ms"]) == is_forecast
+
+
 async def test_hour_reports_the_increases_between_samples_and_keeps_360(tmp_path: Path) -> None:
     async with running() as broker, controlled(broker, tmp_path):
         publisher = await broker.connect(b"p", clean=True)
