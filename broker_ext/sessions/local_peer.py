@@ -16,6 +16,7 @@ class LocalPeer:
     packet_bytes_max = 0
     will_flags: Final = 0
     has_hung_up: Final = False
+    is_throttled: Final = False
     peername = ""
 
     def refusal(self, connect: Connect) -> None:

@@ -1,8 +1,13 @@
 """``health``, the log, the metrics and ``history`` show a commit that neither fails nor ends."""
 
+import shutil
+import threading
+
 from broker_ext.admin.health import Health
 from broker_ext.admin.overview import history
+from storage.api.errors import StoreUnavailable
 from storage.commit import duration
+from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.steps import samples
 from tests.support.mqtt import running
 from tests.support.waiting import until
@@ -53,3 +58,36 @@ async def test_a_hanging_commit_is_logged_once_and_measured(monkeypatch, caplog)
         assert await reported() == (0, 0)
     assert caplog.text.count("a commit has not finished") == 1
     assert caplog.text.count("the commit has finished after 40 s") == 1
+
+
+async def test_a_disk_that_does_not_answer_blocks_one_thread_and_no_check(
+    broker, tmp_path, monkeypatch
+):
+    calls, released = [], threading.Event()
+
+    def hang(path):
+        calls.append(path)
+        released.wait()
+        raise OSError
+
+    monkeypatch.setattr(shutil, "disk_usage", hang)
+    monkeypatch.setattr("broker_ext.admin.health.DISK_TIMEOUT_S", 0.01)
+    health = Health(broker.core, tmp_path, lambda: True)
+    try:
+        for _ in range(3):
+            _, report = await health.ready()
+            assert [one["name"] for one in report["checks"] if one["state"] != "ok"] == ["disk"]
+        assert await until(lambda: calls) == [tmp_path]
+    finally:
+        released.set()
+
+
+async def test_problems_works_while_the_checks_cannot_read_the_store(broker, tmp_path, monkeypatch):
+    async def fail():
+        raise StoreUnavailable("disk I/O error")
+
+    monkeypatch.setattr(broker.store, "log", fail)
+    async with controlled(broker, tmp_path):
+        ended = await command(tmp_path, "problems")
+    monkeypatch.undo()
+    assert (ended.exit_code, "the checks do not answer" in ended.output) == (0, True)
