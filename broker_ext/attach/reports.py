@@ -8,12 +8,13 @@ from datetime import UTC, datetime
 from math import inf
 from typing import Final
 
-from broker_ext.attach.election import Applicant, Election
+from broker_ext.attach.election import Applicant
 from broker_ext.attach.handover import DEPLOY_S, AttachedHandler
 from broker_ext.inline.failures import Failures
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.problems import ClientProblems, ProblemKind
 from broker_ext.metrics.restarts import note_crash
+from broker_ext.system.commands import command
 from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.program")
@@ -51,7 +52,7 @@ class ProgramReports:
         for handler in handlers:
             election = handler.election
             if election.running is None:
-                texts[ProblemKind.PROGRAM_ABSENT, handler.client_id] = _absent_text(election)
+                texts[ProblemKind.PROGRAM_ABSENT, handler.client_id] = _absent_text(handler)
             elif (standby := election.waiting_version) is not None:
                 text = _versions_text(election.running, standby, self._clock)
                 texts[ProblemKind.OLD_VERSION, handler.client_id] = text
@@ -94,18 +95,18 @@ class ProgramCrashes:
         self._problems.clear(ProblemKind.CRASHES, client_id)
 
 
-def _absent_text(election: Election) -> str:
+def _absent_text(handler: AttachedHandler) -> str:
     text = "No attached process runs the handler, and its messages stay queued. "
-    if election.retired:
-        pids = ", ".join(str(one.pid) for one in election.retired)
+    if retired := handler.election.retired:
+        pids = ", ".join(str(one.pid) for one in retired)
         return text + (
             "These processes may not run the handler, because a later process has changed its "
             f"filters: {pids}. Start or restart the version that should run."
         )
     return text + (
         "Start the program, or read in its log why the start fails. If the handler was renamed or "
-        "removed, run the function under the old name too until the backlog is empty. Then pass "
-        "this session's name to `amqtt-durable forget`."
+        "removed, run the function under the old name too until the backlog is empty. Only then "
+        f"run {command('forget', text_of(handler.client_id))}."
     )
 
 
