@@ -8,10 +8,17 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+import typer
+
+from broker_ext.admin.client import call
+from broker_ext.admin.errors import CannotOperate
 from broker_ext.config.data_directory import default_data
-from broker_ext.system.commands import COMMAND
+from broker_ext.system.commands import COMMAND, command
+
+COUNT_S: Final = 3.0
+"""How long `problems` waits for the number of dead letters."""
 
 
 def data_option(data: Path) -> list[str]:
@@ -24,3 +31,15 @@ def locate_commands(problems: Iterable[dict[str, Any]], data: Path) -> None:
     if option := shlex.join(data_option(data)):
         for problem in problems:
             problem["text"] = COMMAND.sub(lambda found: f"`{found[1]} {option}`", problem["text"])
+
+
+def print_dead_letter_count(data: Path) -> None:
+    """Mention the stored dead letters, because a report can end although they are not repaired."""
+    try:
+        queues = call(data, "outbox_backlog", timeout_s=COUNT_S)
+    except CannotOperate:  # `problems` has to work while the store does not
+        typer.echo("\nthe dead letters cannot be counted now")
+        return
+    if count := sum(one["dead"] for one in queues):
+        listing = command("outbox", "dead-letters", *data_option(data))
+        typer.echo(f"\nstored dead letters: {count:,}; see {listing}")

@@ -439,7 +439,7 @@ class Group:
             self._has_warned = True
             log.warning(
                 "group %r waits for an offline member, because no online member can receive %d of "
-                "its messages; if that member is retired, run `amqtt-durable forget` for it",
+                "its messages; if that member is retired, delete its session with `forget`",
                 self.name,
                 WITHHELD_MAX,
             )

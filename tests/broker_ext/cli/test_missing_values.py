@@ -98,6 +98,7 @@ COMMANDS = [
         same("MESSAGE", [EMPTY, NULL], {"retained r/1"}),
     ),
     Use("outbox drop", {"ID": "1", **LIVE}, {"letter 1"}),
+    Use("outbox drop --all-topics", {"ID": "2", "--since": "2000-01-01", **LIVE}, LETTERS),
     Use("outbox reissue", {"ID": "1", **LIVE}, {"letter 1"}),
     Use("outbox reissue", {"--all": "erp", **LIVE}, LETTERS),
     Use(

@@ -264,7 +264,7 @@ async def test_trimmed_letters_with_a_reason_are_a_loss(program):
         await publish(broker, *range(50))
         await trim(broker)
         assert program.told == ["max_dead_letters"]
-        assert "`amqtt-durable replay app --since TIME`" in problems(broker)["handler_rejects"]
+        assert "`amqtt-durable replay app --since 20" in problems(broker)["handler_rejects"]
 
 
 async def test_trimmed_letters_do_not_end_the_loop_of_a_subscription():
