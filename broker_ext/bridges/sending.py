@@ -303,6 +303,10 @@ class BridgeSender:
         self._next_s = max(self._next_s, now_s - CATCH_UP_S)
         while queue and self._attempt is None and not self._connection.is_congested:
             message = queue[0]
+            if self._has_expired(message):
+                self._dequeue(message)
+                self._drop(message.packet_id, DropReason.EXPIRED)
+                continue
             if self._has_to_wait(message):
                 return
             if self._next_s > now_s:
@@ -320,6 +324,13 @@ class BridgeSender:
             self._next_s += self._spacing_s
             self._write(message)
 
+    def _has_expired(self, message: _Outbound) -> bool:
+        """Whether ``expire_in_flight`` ends a message that has waited in this queue."""
+        entry, inflight = message.entry, self._window.inflights.get(message.packet_id)
+        if entry is None or inflight is None:
+            return False
+        return self._subscriber.sender.has_expired_in_flight(inflight, entry)
+
     def _wake(self) -> None:
         self._timer = None
         self.write_due()
@@ -328,7 +339,8 @@ class BridgeSender:
     # ------------------------------------------------------------------------------ suspects
 
     def _others(self, packet_id: int) -> list[Candidate]:
-        return [one.candidate for one in self._queue if one.packet_id not in (0, packet_id)]
+        others = (one for one in self._queue if one.packet_id not in (0, packet_id))
+        return [one.candidate for one in others if not self._has_expired(one)]
 
     @property
     def _has_more(self) -> bool:
@@ -542,8 +554,6 @@ class BridgeSender:
         if not packet_id:
             self._client.outcomes.dropped(self._client.id, entry._replace(qos=0), reason)
             return
-        self.refusal = ""
-        self._poison_detector.forget(packet_id)
         # resent with QoS 2, so the remote broker may hold the id
         if message.first & 0x0E == _DUP | 4:
             if self._connection.ended:
@@ -551,6 +561,11 @@ class BridgeSender:
             else:
                 self._subscriber.sender.pubrel(packet_id)
         add_dead_letter(self._client, self._metrics, entry, failure, why)
+        self._drop(packet_id, reason)
+
+    def _drop(self, packet_id: int, reason: DropReason) -> None:
+        self.refusal = ""
+        self._poison_detector.forget(packet_id)
         self._subscriber.sender.drop(self._window.inflights[packet_id], reason)
 
     # -------------------------------------------------------------------------- each second

@@ -268,6 +268,10 @@ class Member:
         for_good: the session has ended, too.
         """
         inflights = self.inflights
+        if not for_good and self.client.record is not None:
+            # This also saves the next packet id. A group may drop or reassign a delivery, whose
+            # late PUBACK must not settle a new message on the next connection.
+            self.client.record.save_position(lazy=True)
         self.ready.clear()
         assigned = [*inflights, *self._copies.values()]
         groups = dict.fromkeys([*self.groups, *(f.group for f in assigned)])

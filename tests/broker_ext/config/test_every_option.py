@@ -80,6 +80,7 @@ CLASSES = {
             max_retained_messages max_retained_bytes max_delayed_wills max_delayed_will_bytes
             connect_timeout takeover_timeout max_connects_per_second max_failed_logins
             receive_maximum topic_alias_maximum max_keep_alive wildcard_subscriptions on_unavailable
+            expire_in_flight
             subscription_identifiers queue_qos0 checkpoint_interval retain_for max_downtime
             max_held_messages max_held_bytes on_history_pruned on_generation_change denial_grace
             max_delivery_attempts shared_order publish_wills_after_crash will_recovery_delay events

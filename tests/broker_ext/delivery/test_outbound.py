@@ -260,13 +260,13 @@ def test_a_group_delivery_occupies_a_packet_id_and_a_slot_until_released() -> No
     assert not window.add(again, 2)  # a retransmission whose packet id is in use
     assert window.add(again, 7)
     window.claim(entry(2), 1)
-    assert sorted(window.inflights) == [1, 2, 3, 7]
-    assert [d.packet_id for c in window.collect().claims for d in c.deliveries] == [1, 3]
+    assert sorted(window.inflights) == [1, 2, 7, 8]
+    assert [d.packet_id for c in window.collect().claims for d in c.deliveries] == [1, 8]
     window.note_sent(lent)
     assert window.sent == 1
     window.release(lent)
     window.release(again)
-    assert (sorted(window.inflights), window.sent) == ([1, 3], 0)
+    assert (sorted(window.inflights), window.sent) == ([1, 8], 0)
 
 
 # ------------------------------------------------------------------------------ settling

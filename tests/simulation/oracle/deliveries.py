@@ -244,8 +244,10 @@ def _wrong(evidence, outcomes, arrival):
         yield "refused", "which the broker had refused"
     if all(time.denials(link.client, message.topic, link.opened, arrival.at)):
         yield "forbidden", "which the ACL denies"
+    expires_in_flight = set(time.values("expire_in_flight", link.opened, arrival.at)) == {True}
+    must_be_fresh = not packet.dup or (packet.qos == 1 and expires_in_flight)
     if packet.retain:
-        if not packet.dup and 0 < message.expiry_s < link.opened - message.routed:
+        if must_be_fresh and 0 < message.expiry_s < link.opened - message.routed:
             yield "expired", "which had expired"
         return
     takers = [one for one in outcomes.takers[message] if one.client == link.client]
@@ -274,7 +276,7 @@ def _wrong(evidence, outcomes, arrival):
             yield "wrong-qos", f"with QoS {packet.qos}"
     late_s = GRACE_S if time.has_trouble(arrival.at - GRACE_S, arrival.at) else TRANSIT_S
     written = link.opened if link.spans("deaf") else max(link.opened, arrival.at - late_s)
-    if not packet.dup and message.routed + evidence.lifetime_s(message)[1] < written - 0.01:
+    if must_be_fresh and message.routed + evidence.lifetime_s(message)[1] < written - 0.01:
         yield "expired", "which had expired"
 
 

@@ -148,7 +148,12 @@ class _Session:
                     evidence.links_in(one, arrival.at, until) for one in others - {self._client}
                 ):
                     return True
-        return bool(self._ends(arrival, until) & reasons)
+        ends = self._ends(arrival, until)
+        may_expire = any(evidence.time.values("expire_in_flight", arrival.link.opened, until))
+        if may_expire and arrival.packet.qos == 1 and manual.EXPIRED in ends:
+            evidence.grants(manual.NOT_RESENT)
+            return True
+        return bool(ends & reasons)
 
     def _is_over(self, arrival):
         """Whether a delivery may stay incomplete: it was dropped, or completed elsewhere."""

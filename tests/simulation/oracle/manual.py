@@ -87,6 +87,7 @@ AGAIN_AFTER_RESTORE = cite(
 )
 RESET_REPEATED = cite("reset repeated", "guarantees", "repeats the report in every CONNACK")
 STATE_DISCARDED = cite("state discarded", "guarantees", "may receive a QoS 2 message twice")
+NOT_RESENT = cite("not resent", "mqtt", "expired QoS 1 message is dropped instead of retransmitted")
 IN_FLIGHT_EXPIRED = cite("expired in flight", "mqtt", "is retransmitted, even with 0 seconds left")
 
 # Why a receipt or a will is missing
