@@ -29,7 +29,8 @@ class Notice(NamedTuple):
     code: 409 or 410. With 0, CONNACK gives no reason.
     reason: a stable name, such as "history-pruned".
     position: the offset up to which the session had received everything.
-    through: with 409 the head of the history, with 410 the last lost offset.
+    through: with 409 the head of the history, with 410 the last lost offset. If nothing is
+        pending, a program's last report stands for the losses up to this offset.
     times: how many connections were told and had no packet to acknowledge.
     """
 
@@ -44,6 +45,11 @@ class Notice(NamedTuple):
     def is_reset(self) -> bool:
         """Whether CONNACK has Session Present 0."""
         return self.pending is Pending.RESET
+
+    def has_told(self, gap: Notice) -> bool:
+        """Return whether this notice is left from a report that also stands for a later gap."""
+        is_within = gap.pending is Pending.GAP and 0 < gap.through <= self.through
+        return is_within and self.pending is Pending.NOTHING
 
 
 NO_NOTICE: Final = Notice(Pending.NOTHING)
