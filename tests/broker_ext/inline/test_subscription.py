@@ -103,12 +103,8 @@ async def test_a_pruned_backlog_is_raised_once(disk, policy, in_flight, last_top
         await broker.restart()
         await publish(broker, 10)
         async with subscribe(broker) as messages:
-            if policy == "skip":
-                expected = [8, 9, 10] if last_topic == b"s/1" else [10]
-            elif in_flight:  # these alone exceed the limit, so the session is reset
-                expected = [10]
-            else:  # the device's backlog becomes the largest
-                expected = [8, 9, 10] if last_topic == b"s/1" else [6, 7, 10]
+            is_reset = policy == "reset" and in_flight  # these alone exceed the limit
+            expected = [8, 9, 10] if last_topic == b"s/1" and not is_reset else [10]
             assert await numbers(messages, len(expected)) == expected
 
 
