@@ -56,9 +56,9 @@ class Retention:
         self._consumers = consumers
         self._committer = consumers.committer
         self._has_max_age = settings.max_age_s is not None
-        self.disk_limit = DiskLimit(self._committer, losses.events)
+        self._disk_limit = DiskLimit(self._committer, losses.events)
         self.compaction = Compaction(
-            self._committer, settings, metrics, bytes_max, self.disk_limit, self.wake
+            self._committer, settings, metrics, bytes_max, self._disk_limit, self.wake
         )
         self.compaction.on_pruned = self._note_drops
         self._losses = losses
@@ -88,6 +88,12 @@ class Retention:
         if "compaction" in self._running and self._committer.clock.monotonic() >= self._recount_s:
             self._note_lagging()
         self._start("compaction", self._compact_and_start_others)
+
+    @property
+    def is_limited_by_disk(self) -> bool:
+        """Whether the disk currently keeps the history shorter than ``retain_for``."""
+        state = self.compaction.state
+        return state is not None and self._disk_limit.is_reached(state.bytes)
 
     async def urgent(self) -> dict[bytes, BacklogSize]:
         """Return the sessions that are most at risk of losing messages, with their backlogs."""
