@@ -24,6 +24,7 @@ import pytest
 import yaml
 
 from broker_ext.admin.metrics import _nodes
+from interop.support.prometheus import check_alerts, promtool
 from tests.broker_ext.shards.served import served
 from tests.support.processes import Process, background, run, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -144,13 +145,6 @@ def test_every_metric_of_the_dashboard_and_the_alerts_is_measured(tmp_path: Path
     assert {name for query in asked for name in NAME.findall(query)} <= measured
 
 
-def promtool(*arguments: str, given: bytes = b"") -> None:
-    if shutil.which("promtool") is None:
-        pytest.skip("there is no Prometheus here")
-    done = subprocess.run(["promtool", *arguments], input=given, capture_output=True, check=False)
-    assert done.returncode == 0, (done.stdout + done.stderr).decode()
-
-
 def test_promtool_accepts_the_metrics(tmp_path: Path) -> None:
     promtool("check", "metrics", given=metrics(tmp_path))
 
@@ -236,9 +230,25 @@ def test_the_problems_of_a_whole_fleet_raise_alerts(tmp_path: Path) -> None:
     check_alerts(tmp_path, [({series % kind: values}, due) for kind, values, due in cases])
 
 
+def test_the_general_alert_leaves_client_problems_to_their_own_rules(tmp_path: Path) -> None:
+    cases = [
+        ('check="logins"', "1x80", ["HealthCheckWarns"]),
+        ('check="logins"', "0x77 1x3", []),
+        ('check="logins",problems="login_queue"', "1x80", []),
+        ('check="handlers",problems="handler_fails"', "1x80", []),
+        ('check="a later check"', "2x80", ["HealthCheckWarns"]),
+    ]
+    series = "amqtt_durable_health_check{%s}"
+    check_alerts(tmp_path, [({series % labels: values}, due) for labels, values, due in cases])
+
+
 def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path: Path) -> None:
     busy, quiet = {"handler_handled_total": "0+600x80"}, {"handler_handled_total": "0x80"}
     old_burst = {'handler_state{state="rejecting"}': "0x9 1x70"}
+    repaired = {
+        'handler_state{state="rejecting"}': "0x60 1x17 0x1",
+        'handler_state{state="working"}': "1x60 0x17 1x1",
+    }
     cases = [
         # one faulty sensor of a hundred
         (busy | {"handler_dead_total": "0+6x80", "handler_retrying_messages": "0+6x80"}, []),
@@ -257,6 +267,10 @@ def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path
         # a bad release that was rolled back, before and after the reissue
         (busy | old_burst | {"handler_dead_total": "0x9 600 1200 0x68"}, ["HandlerDeadLetters"]),
         (busy | {"handler_dead_total": "0x9 600 1200 0x68"}, []),
+        (quiet | repaired | {"handler_dead_total": "0x60 0+50x9 0x9"}, []),
+        # the only worker is recycled every four minutes
+        ({"handler_lag_seconds": " ".join(["90 90 90 0"] * 21)}, ["HandlerLags"]),
+        ({'handler_state{state="waiting"}': " ".join(["1 1 1 0"] * 21)}, ["HandlerStalled"]),
         ({'client_problems{kind="topics_rejected"}': "1x80"}, []),
         ({'client_problems{kind="handler_loops"}': "0x78 1x2"}, []),
         ({'client_problems{kind="handler_loops"}': "0x70 1x10"}, ["HandlerLoops"]),
@@ -278,29 +292,6 @@ def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path
     ]
     named = [({f"amqtt_durable_{name}": one[name] for name in one}, due) for one, due in cases]
     check_alerts(tmp_path, named)
-
-
-def check_alerts(tmp_path: Path, cases: list[tuple[dict[str, str], list[str]]]) -> None:
-    """Each case has the samples of some series, and the alerts that fire after 80 minutes."""
-    tests = [
-        {
-            "interval": "1m",
-            "input_series": [{"series": name, "values": values} for name, values in series.items()],
-            "promql_expr_test": [
-                {
-                    "expr": "count by (alertname) (ALERTS{alertstate='firing'})",
-                    "eval_time": "80m",
-                    "exp_samples": [
-                        {"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts
-                    ],
-                }
-            ],
-        }
-        for series, alerts in cases
-    ]
-    file = tmp_path / "tests.yml"
-    file.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": tests}))
-    promtool("test", "rules", str(file))
 
 
 class Contained:

@@ -54,7 +54,7 @@ PROBLEMS: Final = {
     "handler_hangs": ProblemNames("handler hangs", "handlers whose call does not return"),
     "handler_waits": ProblemNames("handler waits", "handlers that wait for an outage to end"),
     "handler_lags": ProblemNames("handler lags", "handlers that are behind"),
-    "old_version": ProblemNames("old version", "handlers whose new version waits"),
+    "old_version": ProblemNames("old version", "handlers with processes of different versions"),
     "not_opened": ProblemNames("not opened", "subscriptions with a backlog that no code reads"),
     "locked_out": ProblemNames("locked out", "locked out, logins refused"),
     "handler_rejects": ProblemNames("handler rejects", "handlers that have rejected many messages"),

@@ -28,7 +28,7 @@ const PROBLEMS = {
   handler_rejects: { label: "handler rejects", one: "has rejected many messages", many: "have rejected many messages", isPast: true },
   topics_rejected: { label: "topics rejected", one: "rejects every message of some topics", many: "reject every message of some topics" },
   handler_lags: { label: "handler lags", one: "is far behind", many: "are far behind" },
-  old_version: { label: "old version", one: "still runs in an old process", many: "still run in old processes" },
+  old_version: { label: "old version", one: "has processes of different versions", many: "have processes of different versions" },
   not_opened: { label: "not opened", one: "has a backlog that no code reads", many: "have backlogs that no code reads" },
   locked_out: { label: "locked out", one: "is locked out", many: "are locked out" },
   takeovers: { label: "takeovers", one: "keeps being taken over", many: "keep being taken over" },

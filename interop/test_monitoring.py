@@ -1,0 +1,209 @@
+"""Each health check reaches every view and an alert, and a healthy day raises no alert."""
+
+import asyncio
+import inspect
+import random
+import re
+import shutil
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from broker_ext.access.expiry import Validity
+from broker_ext.admin import health
+from broker_ext.admin.control import Control
+from broker_ext.admin.listener import AdminListener
+from broker_ext.admin.operations import Operations
+from broker_ext.config.settings import AdminSettings
+from broker_ext.config.sinks import WebhookSettings
+from broker_ext.metrics.problems import ProblemKind
+from interop.support.prometheus import FIRING, check_alerts, require, scrape
+from tests.broker_ext.admin.conftest import chromium
+from tests.broker_ext.admin.control_socket import command
+from tests.broker_ext.admin.dashboard import Page
+from tests.broker_ext.admin.fake_cluster import OWNER, FakeCluster
+from tests.broker_ext.attach.programs import Host
+from tests.broker_ext.inline.conftest import data_directory
+from tests.support.cases import nightly_except
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.retention import run_retention
+from tests.support.waiting import until
+
+__all__ = ["chromium", "data_directory"]
+
+
+@asynccontextmanager
+async def monitored(folder, monkeypatch, **settings):
+    """Yield a broker with its admin API, and with the surroundings that its checks look at."""
+    require("promtool")
+    site = SimpleNamespace(is_listening=True, keys=[], validities=[])
+    site.disk = SimpleNamespace(total=10**12, free=10**11)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: site.disk)
+    async with running(**settings) as site.broker:
+        core, validities = site.broker.core, site.validities.copy
+        checks = health.Health(core, folder, lambda: site.is_listening, site.keys, validities)
+        operations = Operations(core, validities=validities)
+        listener = AdminListener(operations, checks, AdminSettings(bind="127.0.0.1:0"), folder, ())
+        control = Control(operations, checks, folder)
+        listener.start()
+        control.start()
+        site.url = listener.url
+        try:
+            yield site
+        finally:
+            await listener.stop()
+            await control.stop()
+            core.cluster = None
+
+
+CHECKS = {
+    "listeners": ("HealthCheckWarns", "listeners are not open"),
+    "store": ("StoreDoesNotWrite", "publishers wait"),
+    "disk": ("HealthCheckWarns", "3% of the disk"),
+    "sessions": ("HealthCheckWarns", "90% of max_messages|max_messages is at 9 of 10"),
+    "sinks": ("SinkDown", "cannot deliver|erp has 1 queued: failing"),
+    "handlers": ("ProgramAbsent", "program.absent|without their program|program is not running"),
+    "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
+    "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
+    "logins": ("HealthCheckWarns", "login check has failed"),
+    "tokens": ("HealthCheckWarns", "tokens are refused"),
+    "witness": ("WitnessFailing", "witness_file does not answer"),
+    "certificates": ("CertificateNeedsRenewal", "expires at"),
+    "cluster": ("ClusterHasNoStandby", "no other node could take over"),
+    "log": ("HealthCheckWarns", "NATS servers do not answer"),
+}
+"""The alert of each check, and a pattern for the words in which the views state the finding."""
+KINDS = {name: kind for kind, (name, _) in health.WARNINGS.items()}
+KINDS["handlers"] = ProblemKind.PROGRAM_ABSENT
+
+
+async def upset(site, check):
+    broker, core, now_ms = site.broker, site.broker.core, site.broker.clock.now_ms()
+    match check:
+        case "listeners":
+            site.is_listening = False
+        case "store":
+            core.committer.is_nearly_full = True
+            core.committer.note_space = lambda **_: None
+        case "disk":
+            site.disk.free = site.disk.total * 0.03
+        case "sessions":
+            await broker.offline_session(b"device", b"cmd")
+            await (await broker.connect(clean=True)).deliver(b"cmd", *[b"1"] * 9)
+        case "sinks":
+            await (await broker.connect(clean=True)).deliver(b"orders", b"1")
+            await until(lambda: core.sinks.sinks[0].trouble)
+        case "logins":
+            core.events.problems.login_check_failed(now_ms)
+        case "tokens":
+            site.keys.append(SimpleNamespace(current=()))
+        case "witness":
+            core.settings = replace(core.settings, witness_file="/mnt/witness/file")
+            broker.store.witness_trouble = "witness_file does not answer"
+        case "certificates":
+            ends = datetime.fromtimestamp(now_ms / 1000, UTC) + timedelta(days=1)
+            site.validities.append(("tls", Validity("certificate", ends - timedelta(90), ends)))
+        case "cluster":
+            core.cluster = FakeCluster(OWNER)
+            leader = (await core.cluster.servers())[:1]
+            core.cluster.servers = lambda: asyncio.sleep(0, leader)
+        case "log":
+            core.cluster = FakeCluster()
+            core.cluster.servers = lambda: asyncio.sleep(0, [])
+        case _:
+            core.events.problems.note(KINDS[check], b"", "Details.", now_ms, is_new=True)
+
+
+def test_no_check_is_left_out():
+    names = re.findall(r'Check\(\s*"([\w ]+)"', inspect.getsource(health))
+    assert {*names, *KINDS} == set(CHECKS)
+
+
+@pytest.mark.parametrize("check", nightly_except(["store", "logins", "handlers"], CHECKS))
+async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chromium):
+    alert, words = CHECKS[check]
+    hook = WebhookSettings(name="erp", filters=("orders",), url=f"http://127.0.0.1:{free_port()}/")
+    async with monitored(tmp_path, monkeypatch, max_messages=10, sinks=(hook,)) as site:
+        await upset(site, check)
+        for line in ("health", "problems", "top --once", "history"):
+            text = " ".join((await command(tmp_path, *line.split())).output.split())
+            assert len(re.findall(words, text)) == 1, text
+        assert f'"name": "{check}"' in (await command(tmp_path, "problems", "--json")).output
+
+        def look():
+            page = Page(chromium)
+            chromium.get(site.url)
+            page.shows("connection", ".facts")
+            page.until(lambda: len(re.findall(words, page.text(".need [role=status]"))) == 1)
+            chromium.get("about:blank")
+            return scrape(site.url)
+
+        samples = await asyncio.to_thread(look)
+    (state,) = (value for name, value in samples.items() if f'check="{check}"' in name)
+    assert float(state) > 0
+    series = {name: f"{float(value):f}x10" for name, value in samples.items()}
+    check_alerts(tmp_path, [(series, [alert])], minutes=10)
+
+
+@pytest.mark.campaign
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+async def test_a_healthy_day_raises_no_alert(tmp_path, monkeypatch):
+    """Twenty devices publish each minute, and 1 % of their payloads are bad.
+
+    Half of the devices wake for each reading. All announce themselves on a denied topic after each
+    CONNECT. The worker is recycled every 17 minutes, and a deploy takes a minute every four hours.
+    As a control, the day is followed by ten minutes without the program.
+    """
+    chance = random.Random(1)  # noqa: S311 - picks the bad payloads
+    day = 24 * 60
+    scrapes, online, stored = [], {}, []
+
+    async def store(message):
+        stored.append(float(message.payload))
+
+    async def publish(name, *, sleeps):
+        if name not in online:
+            online[name] = await broker.connect(name)
+            await online[name].deliver(b"forbidden/discovery/" + name, b"{}")
+        await online[name].deliver(b"s/" + name, b"bad" if chance.random() < 0.01 else b"20.5")
+        if sleeps:
+            await online.pop(name).disconnect()
+
+    async def run_timers():
+        for _ in range(2):
+            broker.clock.advance(ms=30_000)
+            await core.look_at_outbox()
+            await core.handlers.look()
+            await host.attachments.look()
+        await core._sample()
+        await run_retention(core)
+
+    options = {"retain_for_s": 3600, "history_filters": ("s/#",), "max_bytes": 10**8}
+    async with monitored(tmp_path, monkeypatch, **options) as site:
+        broker, core, host, worker = site.broker, site.broker.core, Host.of(site.broker), None
+        broker.slow = True  # so that the hooks act as an ACL
+        for minute in range(day + 10):
+            is_absent = minute % 240 == 100 or minute > day
+            if worker and (is_absent or minute % 17 == 0):
+                await worker.stop()
+                worker = None
+            if not (worker or is_absent):
+                worker = await host.start(store, reject_on=ValueError, timeout=60 + minute // 240)
+            await asyncio.gather(*(publish(b"%d" % n, sleeps=n % 2) for n in range(20)))
+            await core.handlers.idle()
+            await run_timers()
+            scrapes.append(await asyncio.to_thread(scrape, site.url))
+    assert 0.98 < len(stored) / (20 * day) < 0.995
+    assert float(scrapes[day]['amqtt_durable_client_problems{kind="acl_drops"}']) == 10
+    series = {
+        name: " ".join(f"{float(one[name]):f}" if name in one else "stale" for one in scrapes)
+        for name in set().union(*scrapes)
+    }
+    check_alerts(tmp_path, [(series, [])], minutes=day, query=f"count_over_time({FIRING}[1d])")
+    control = {name: " ".join(values.split()[day:]) for name, values in series.items()}
+    check_alerts(tmp_path, [(control, ["ProgramAbsent"])], minutes=9)
