@@ -361,7 +361,7 @@ class Database:
             taken += [entry for entry, _ in chunk.entries]
             if chunk.through >= chunk.head:
                 return taken
-            assert offsets, "a chunk that is not the last one has an entry"
+            assert chunk.through > after, "every read makes progress"
             after = chunk.through
 
     async def pages(self, limit: int) -> tuple[list[Consumer], list[Entry]]:

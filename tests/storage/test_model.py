@@ -592,9 +592,9 @@ class Machine(RuleBasedStateMachine):
                 assert entries == whole, name
                 chunk = self.run(database.read(after, accept, filters=filters, **limits))
                 assert (chunk.head, chunk.loss) == (first.head, first.loss), name
-                taken = len(chunk.entries)  # a chunk may be shorter, but not empty
+                taken = len(chunk.entries)  # a chunk may be shorter, or empty
                 assert chunk.entries == first.entries[:taken], name
-                assert taken or not first.entries, name
+                assert all(entry.offset > chunk.through for entry in whole[taken:]), name
         topics = [*wanted, *TOPICS]
         newest = self.run(self.model.store.newest(topics))
         last = {entry.topic: entry.qos for entry in self.run(self.model.history())}

@@ -18,11 +18,7 @@ from typing import Final, TypeAlias
 from storage.api import HistoryRange
 from storage.api.errors import EntryDamaged
 from storage.engine.indexing.extension import IndexExtension
-from storage.engine.reads.block_ranges import (
-    UnindexedBlocks,
-    block_range_at,
-    indexed_block_range,
-)
+from storage.engine.reads.block_ranges import UnindexedBlocks, indexed_block_range
 from storage.engine.reads.reading import ROW_BYTES, Given, Query, Search, Wanted
 from storage.rows.blocks import PICK_PART
 from storage.rows.kv import ReadTxn
@@ -122,11 +118,8 @@ class _Searches:
             offset = offsets[0] if offsets else key
             # the range is the same for all, unless damage has hidden where the block ends
             if given is None or not given[0].first <= offset <= given[0].last:
-                block_range = (
-                    indexed_block_range(txn, counters, offset, key, is_shared=wanted >= SHARED_MIN)
-                    if offsets
-                    else block_range_at(txn, counters, offset)
-                )
+                is_shared = wanted >= SHARED_MIN
+                block_range = indexed_block_range(txn, counters, offset, key, is_shared=is_shared)
                 block = block_range.block
                 are_few = block is not None and wanted * PICK_PART < block.count
                 given = block_range, are_few, (len(block_range.raw) + ROW_BYTES) // len(waiting)
