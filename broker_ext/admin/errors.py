@@ -8,6 +8,11 @@ CannotOperate           the text is one line that says what failed and what to d
 
 from __future__ import annotations
 
+from typing import Final
+
+CONTINUE_AT: Final = "; the search has run out of time, and can continue at "
+"""In the refusal of an unfinished search, this text precedes the date that was reached."""
+
 
 class CannotOperate(Exception):
     """An operation cannot be carried out."""
@@ -30,3 +35,9 @@ class OperationRefused(CannotOperate):
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
         self.code = code
+
+
+def continuation_of(refusal: OperationRefused) -> str:
+    """Return the ISO date at which an unfinished search continues, or "" for another refusal."""
+    reason, _, date = str(refusal).rpartition(" ")
+    return date if f"{reason} ".endswith(CONTINUE_AT) else ""

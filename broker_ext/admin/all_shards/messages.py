@@ -12,7 +12,7 @@ from typing import Any, Final
 from broker_ext.admin import responses
 from broker_ext.admin.all_shards.paging import page_size
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
-from broker_ext.admin.errors import OperationRefused
+from broker_ext.admin.errors import OperationRefused, continuation_of
 from broker_ext.admin.shards import check_shard
 from broker_ext.admin.trace import joined
 
@@ -58,7 +58,7 @@ async def trace(shards: ShardSet, given: Result) -> Result:
             raise result
     if not traces:
         found.require_all()  # a missing shard may have the message
-        raise found.results[asked[0]]
+        raise max(found.results.values(), key=continuation_of)
     messages = [one["message"] for one in traces]
     newest = max(messages, key=lambda message: message.get("stored_ms", 0))
     return found.marked({**joined(traces, newest, page_size(given)), "messages": messages})

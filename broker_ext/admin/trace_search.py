@@ -1,0 +1,163 @@
+"""Finds the newest message of a topic, for ``trace``.
+
+The store has no index by topic, and reading a week of history takes minutes. So the search goes
+backwards in steps, and stops before the request times out. Its refusal then names the time from
+which another search continues.
+
+A message that a subscriber still needs is found at any age, because that subscriber's index or
+deliveries list the message. These lists are used only after the recent history, because they can
+lack a newer message of the topic: a QoS 0 message, or a message acknowledged out of order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from broker_ext.admin.errors import CONTINUE_AT, OperationRefused
+from broker_ext.broker import Broker
+from broker_ext.metrics.events import text_of
+from storage.api import BacklogOwner, Store
+from storage.api.errors import EntryDamaged, EntryGone
+from storage.system.timeline import iso_date
+from storage.topics.filters import matches
+
+PAGE: Final = 500
+RECENT_OFFSETS: Final = 3000
+"""How many offsets the first step goes back."""
+STEP_READS: Final = 8
+STEP_READS_MAX: Final = 24
+"""How many reads a step should take, and when the step is repeated with fewer offsets.
+
+The offsets do not tell what a step costs, because most of them may have been deleted.
+"""
+SEARCH_S: Final = 15.0
+"""A command waits 30 s for its response, and a shard waits 20 s for another shard."""
+
+
+async def subscribers_of(store: Store, topic: bytes) -> AsyncIterator[BacklogOwner]:
+    """Yield the consumers that subscribe to a topic, each with only its matching filters."""
+    after = (0, -1)
+    while page := await store.backlog_owners(after, PAGE):
+        after = page[-1][:2]
+        for owner in page:
+            if filters := tuple(one for one in owner.filters if matches(one[0], topic)):
+                yield owner._replace(filters=filters)
+
+
+class _SearchStep(NamedTuple):
+    """The result of searching a range of offsets.
+
+    found: the offset of the newest message, or 0.
+    reads: how many reads the step has taken.
+    is_complete: whether the reads have reached the end of the range.
+    """
+
+    found: int
+    reads: int
+    is_complete: bool
+
+
+class TopicSearch:
+    """The searches of one request, which share a time limit.
+
+    at_ms: the broker time at which a message has to be the newest; 0 means now.
+    """
+
+    def __init__(self, broker: Broker, at_ms: int) -> None:
+        self._store = broker.store
+        self._clock = broker.clock
+        self._timeline = broker.timeline
+        self._at_ms = at_ms
+        self._ends_s = broker.clock.monotonic() + SEARCH_S
+
+    @property
+    def _is_late(self) -> bool:
+        return self._clock.monotonic() > self._ends_s
+
+    async def find(self, topic: bytes) -> int:
+        """Return the offset of a topic's newest message. Raises OperationRefused."""
+        log = await self._store.log()
+        highest = through = await self._last_at(self._at_ms) if self._at_ms else log.head
+        distance = RECENT_OFFSETS
+        while through:
+            if self._is_late:
+                await self._give_up(topic, through, highest)
+            # The last step begins at 0, to find a message that was deleted below the floor.
+            after = through - distance if through - distance > log.floor else 0
+            found, reads, is_complete = await self._step(topic, after, through)
+            distance = max(min(distance, through - log.floor) * STEP_READS // reads, 1)
+            if not is_complete:
+                continue
+            if not found and after and through == highest:
+                found = await self._newest_owed(topic, after)
+            if found:
+                return found
+            through = after
+        then = " from then or before" if self._at_ms else ""
+        hint = "a message may have been deleted, or never stored"
+        reason = f"the history has no message of {text_of(topic)!r}{then}: {hint}"
+        raise OperationRefused(404, reason)
+
+    async def _step(self, topic: bytes, after: int, through: int) -> _SearchStep:
+        """Search a range for a topic's newest message.
+
+        Unless a time was given, every deleted message above ``after`` counts too.
+        """
+        found = reads = 0
+        while after < through and reads < STEP_READS_MAX:
+            reads += 1
+            read = await self._store.read(
+                after, topic.__eq__, filters=[topic], entries_max=PAGE, bytes_max=1 << 20
+            )
+            offsets = [entry.offset for entry, _ in read.entries if entry.offset <= through]
+            if not self._at_ms and read.loss is not None and read.loss.topic == topic:
+                offsets.append(read.loss.pruned_through)
+            found, after = max([found, *offsets]), read.through
+        return _SearchStep(found, reads, is_complete=after >= through)
+
+    async def _newest_owed(self, topic: bytes, through: int) -> int:
+        """Return the offset of a topic's newest message that is queued or in flight, or 0."""
+        filters: set[bytes] = set()
+        candidates: set[int] = set()
+        async for owner in subscribers_of(self._store, topic):
+            filters.update(name for name, _ in owner.filters)
+            candidates.update(owner.in_flight)
+        # A search reads only so many messages, so a wide filter must not hide a narrow filter.
+        for name in sorted(filters, key=lambda name: (name != topic, -len(name), name)):
+            (offset,) = await self._store.newest([topic], [name], with_qos0=True, through=through)
+            candidates.update((offset, offset - 1))  # the store adds 1 for a stale message
+            if offset or self._is_late:
+                break
+        for offset in sorted((one for one in candidates if 0 < one <= through), reverse=True):
+            with suppress(EntryGone, EntryDamaged):
+                if (await self._store.fetch([offset]))[0].topic == topic:
+                    # A newer message may have been deleted.
+                    return (await self._step(topic, offset - 1, offset)).found
+            if self._is_late:
+                break
+        return 0
+
+    async def _give_up(self, topic: bytes, through: int, highest: int) -> None:
+        """Raise OperationRefused with the time of ``through``, if a search can continue from there.
+
+        That search must leave nothing out, and must begin below ``highest``. Neither is certain,
+        because messages can share a time, and the wall clock may have been set back.
+        """
+        date_ms = self._timeline.date_of(stored_ms := await self._store.stored_ms(through))
+        if stored_ms and through <= await self._last_at(self._timeline.time_of(date_ms)) < highest:
+            reason = f"no message of {text_of(topic)!r} was found so far"
+            raise OperationRefused(404, f"{reason}{CONTINUE_AT}{iso_date(date_ms)}")
+
+    async def _last_at(self, at_ms: int) -> int:
+        """Return the offset of the last message that was stored at or before ``at_ms``."""
+        log = await self._store.log()
+        low, high = log.floor, log.head
+        while low < high:
+            middle = (low + high + 1) // 2
+            if await self._store.stored_ms(middle) <= at_ms:
+                low = middle
+            else:
+                high = middle - 1
+        return low
