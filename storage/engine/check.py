@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, TypeAlias
 
 from storage.api import GROUP, RETAINED_COPY, UNRECORDED, Claim, Subscription
 from storage.api.errors import RecordDamaged
@@ -48,16 +48,21 @@ from storage.rows.names import KEPT_BYTES, subscription_key, topic_key
 from storage.rows.records import ConsumerRow, decode_subscription, decode_will, indexes, sound
 from storage.topics.filters import is_nested_share
 
+OnPercent: TypeAlias = Callable[[int], None]
+"""Is told how many percent of the history have been checked."""
+PROGRESS_BLOCKS: Final = 500_000
+"""Progress is reported after this many blocks, which take about ten seconds."""
 
-def findings(txn: ReadTxn) -> list[str]:
+
+def findings(txn: ReadTxn, on_percent: OnPercent = lambda _: None) -> list[str]:
     """Return the result of ``Store.check``: all damage, and intact rows that the broker ignores.
 
     A copy of a store only needs to pass ``check``, because an ignored row must not stop an upgrade.
     """
-    return [*check(txn), *_nested_shares(txn)]
+    return [*check(txn, on_percent), *_nested_shares(txn)]
 
 
-def check(txn: ReadTxn) -> list[str]:
+def check(txn: ReadTxn, on_percent: OnPercent = lambda _: None) -> list[str]:
     """Return a sentence for each damage."""
     try:
         read_format(txn)
@@ -74,7 +79,7 @@ def check(txn: ReadTxn) -> list[str]:
     return [
         *faults,
         *_counters(txn, counters),
-        *_history_faults(txn, counters, filter_states),
+        *_history_faults(txn, counters, filter_states, on_percent),
         *_watermarks(txn, counters),
         *_consumers(txn, counters, journal, filter_states),
         *_messages(txn),
@@ -114,12 +119,14 @@ def _counters(txn: ReadTxn, counters: StoreCounters) -> Iterator[str]:
 
 
 def _history_faults(
-    txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates | None
+    txn: ReadTxn, counters: StoreCounters, filter_states: FilterStates | None, on_percent: OnPercent
 ) -> Iterator[str]:
     """Check the blocks of the history, and their index."""
     blocks = _HistoryCheck(txn, counters, filter_states or FilterStates())
     for key, raw in txn.scan(Space.HISTORY):
         yield from blocks.add(int.from_bytes(key, "big"), raw)
+        if not blocks.blocks % PROGRESS_BLOCKS and blocks.blocks < counters.blocks:
+            on_percent(100 * blocks.blocks // counters.blocks)
     yield from blocks.totals()
     if filter_states is not None:
         yield from blocks.index.totals(has_seen_all=blocks.is_sound)

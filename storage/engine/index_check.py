@@ -14,11 +14,11 @@ from typing import Final
 
 from storage.engine.deletion.tasks import CompactionTask
 from storage.engine.indexing import index
-from storage.engine.indexing.filter_state import FilterStates
+from storage.engine.indexing.filter_state import FilterState, FilterStates
 from storage.outbox.check import missing, surplus
 from storage.rows.blocks import Block
 from storage.rows.index import OPEN, QOS0, IndexDamaged, IndexEntry, IndexSums, key_of_row
-from storage.rows.kv import ReadTxn, Space
+from storage.rows.kv import MAX_OFFSET, ReadTxn, Space
 from storage.rows.meta import StoreCounters
 
 ROWS_MAX: Final = 2048
@@ -34,13 +34,14 @@ class IndexCheck:
         self._counters = counters
         self._filter_states = filter_states
         self._slowest = cache(lambda filter_state: filter_state.slowest_reader(txn))
+        self._unlisted_through = cache(self._find_unlisted)
         self._row = lru_cache(maxsize=ROWS_MAX)(self._decode)
         self._bounds: dict[int, int] = {}
         self._found: Counter[int] = Counter()
 
     def add(self, block: Block) -> Iterator[str]:
         """Check that the index lists the needed entries of a block, with the right metadata."""
-        if block.first > self._counters.watermark:
+        if block.first > self._counters.watermark or self._is_unlisted(block):
             return
         for filter_state, positions in self._filter_states.in_block(block).items():
             number = filter_state.id
@@ -59,6 +60,25 @@ class IndexCheck:
                 yield f"the index of filter {number} differs from block {block.first}"
             elif absent and self._slowest(filter_state) < absent[-1] <= self._counters.indexed:
                 yield f"the index of filter {number} does not name the block of {block.first}"
+
+    def _is_unlisted(self, block: Block) -> bool:
+        """Return whether no index has, or should have, an entry of a block.
+
+        With ``retain_for``, that applies to nearly all blocks.
+        """
+        for filter_states in self._filter_states.of_topics(block.topics):
+            for filter_state in filter_states:
+                if block.last > self._unlisted_through(filter_state):
+                    return False
+        return True
+
+    def _find_unlisted(self, filter_state: FilterState) -> int:
+        """Return the offset up to which a filter neither has nor needs index entries."""
+        try:
+            first, _ = next(index.places(self._txn, filter_state.id, 0), (MAX_OFFSET, 0))
+        except IndexDamaged:
+            return 0
+        return min(first - 1, self._slowest(filter_state))
 
     def _look_up(self, filter_id: int, offset: int) -> IndexEntry | None:
         """Return the index entry at an offset, or None. Each filter's offsets must ascend. Raises

@@ -29,12 +29,12 @@ from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
 from storage.disk.support import require_lmdb
 from storage.encryption.keys import Keyring
-from storage.engine.check import check
 from storage.maintenance.files import (
     INCOMING,
     MANIFEST,
     Kind,
     Step,
+    check_copy,
     database_file,
     files_in,
     identity_of,
@@ -170,8 +170,7 @@ def back_up(
                     store_format, identity, counters.head, counters.floor, applied.sequence
                 )
                 if is_checked:
-                    step("checking the copy")
-                    violations = opened_with(keyring, database, data).read(check)
+                    violations = check_copy(opened_with(keyring, database, data), step)
         on_copied(summary)
         copy.with_name(f"{copy.name}-lock").unlink(missing_ok=True)  # LMDB's lock file
         sync_file(copy)

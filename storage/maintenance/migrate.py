@@ -8,10 +8,10 @@ from pathlib import Path
 from storage.api.errors import StoreCorrupt, StoreUnusable
 from storage.disk.identity import with_new_generation
 from storage.encryption.keys import Keyring
-from storage.engine.check import check
 from storage.maintenance.files import (
     Kind,
     Step,
+    check_copy,
     copy_rows,
     database_file,
     files_in,
@@ -67,8 +67,7 @@ def migrate(
         with closing(open_database(incoming, target, create=True)) as new:
             step("copying")
             rows = old.read(lambda txn: copy_rows(txn, new))
-            step("checking the copy")
-            if violations := opened_with(keyring, new, data).read(check):
+            if violations := check_copy(opened_with(keyring, new, data), step):
                 reason = (
                     f"it is damaged ({len(violations)} findings, the first: {violations[0]});"
                     " run `amqtt-durable check --repair` first. Nothing was changed"

@@ -60,6 +60,15 @@ def tree(directory: Path) -> dict[str, bytes]:
 # --------------------------------------------------------------------------------- backup
 
 
+async def test_a_long_check_reports_its_progress(files: Files, monkeypatch) -> None:
+    monkeypatch.setattr("storage.engine.check.PROGRESS_BLOCKS", 1)
+    await populate(files)
+    steps: list[str] = []
+    back_up(files.data, files.path / "backup", now_ms=5, step=steps.append)
+    blocks, _ = inspect(files.data, step=steps.append).rows["history"]
+    assert {f"checking the copy: {100 // blocks} %", f"checking: {100 // blocks} %"} <= set(steps)
+
+
 @pytest.mark.main_path
 async def test_a_backup_has_all_contents_and_a_manifest(files: Files) -> None:
     before = await populate(files)
