@@ -173,13 +173,17 @@ class PasswordFile:
         async with self._reading:
             await self._reload()
 
-    async def _reload(self) -> None:
-        stamp = self._stamp()
+    def read(self) -> tuple[dict[str, str], list[str]]:
+        """Return the users and the problems that the file has now. Raises ValueError."""
         refuse = self._refuse
         if refuse is _Refuse.NONE and not self.problems:
             refuse = _Refuse.MALFORMED
+        return _read(self.path, self._hashes, refuse)
+
+    async def _reload(self) -> None:
+        stamp = self._stamp()
         try:
-            self._use(*await asyncio.to_thread(_read, self.path, self._hashes, refuse))
+            self._use(*await asyncio.to_thread(self.read))
         except ValueError as error:
             self._seen = stamp
             raise ValueError(f"{error}; the previous users stay in force") from None

@@ -323,7 +323,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
         for name in OPERATIONS:
             operation, given = document["paths"][f"/api/{name}"]["post"], arguments.get(name, {})
             response = await session.post(f"/api/{name}", json=given)
-            needs_all = name in {"outbox_purge", "rekey", "rekey_progress", "reload"}
+            needs_all = name.startswith(("outbox_purge", "rekey", "reload"))
             is_replay = name.startswith("replay")
             assert is_replay == ("needs a single broker" in await response.text())
             is_refused = needs_all or is_replay
