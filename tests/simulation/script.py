@@ -657,6 +657,8 @@ class Script:
         count = self.chance.choice([0, 1, 1, 2])
         rules = [[self.device(), self.chance.choice(self.topics)] for _ in range(count)]
         self.add("operator", "deny", rules=rules)
+        if self.plan.kind == "single":  # during the reload, and beside any fault
+            self.add("operator", "ask", 0, name="reload_dry_run")
 
     def webhook(self):
         answer = self.chance.choice(["accepted", "accepted", "rejected", "failed", "down", "down"])
