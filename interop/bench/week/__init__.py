@@ -1,0 +1,1 @@
+"""The production setup with a week of kept readings."""
