@@ -12,7 +12,7 @@ from functools import partial
 
 from storage.api import settle
 from storage.api.errors import StoreFull, StoreUnavailable
-from storage.disk.space import DiskSpace
+from storage.disk.space import RESERVE_BYTES_MAX, SLACK_BYTES_MAX, DiskSpace
 from storage.disk.thread import StoreThread
 from storage.maintenance.files import open_database
 from tests.simulation.loop import CURRENT
@@ -27,6 +27,7 @@ class Disk(Enum):
 
     SOUND = "is sound"
     STALLED = "is stalled"
+    SMALL = "has room for half of the history"
     NEARLY_FULL = "is nearly full"
     FULL = "is full"
     FAILING = "fails each write"
@@ -46,6 +47,8 @@ class Machine:
     rows: how many rows were read or written.
     longest: the most rows of one transaction, for "reads" and "writes".
     after_commit: is called after each commit that has changed a row, before anybody hears of it.
+    history_bytes: returns the size of the stored history.
+    capacity_bytes: the size of the history above which a SMALL disk is nearly full.
     """
 
     def __init__(self, loop, directory, chance, commit_s):
@@ -60,6 +63,8 @@ class Machine:
         self.rows = 0
         self.longest = Counter()
         self.after_commit = lambda: None
+        self.history_bytes = lambda: 0
+        self.capacity_bytes = 0
         self._booted_s = -100.0
         self._stalled = []
         directory.mkdir()
@@ -75,10 +80,14 @@ class Machine:
         self._booted_s = self.loop.time()
 
     def space(self):
+        if self.disk is Disk.SMALL:
+            room = self.capacity_bytes - self.history_bytes()
+            return DiskSpace(DISK_BYTES, RESERVE_BYTES_MAX + SLACK_BYTES_MAX + room)
         return DiskSpace(DISK_BYTES, _FREE_BYTES.get(self.disk, DISK_BYTES // 2))
 
     def set_disk(self, disk):
         self.disk = disk
+        self.capacity_bytes = self.history_bytes() // 2
         stalled, self._stalled = self._stalled, []
         for process, job in stalled:
             self.loop.call_soon(job, context=process.context.copy())
@@ -221,5 +230,6 @@ async def connect(store, file, *, create):
     process = CURRENT.get()
     database = _Database(process.machine, open_database(file, "sqlite", create=create))
     process.on_death += [database.close, store._lock.release]
+    process.machine.history_bytes = lambda: store._history.counters.bytes if store._history else 0
     store._writer = _Thread(process.machine, database, writes=True)
     store._reader = _Thread(process.machine, database, writes=False)

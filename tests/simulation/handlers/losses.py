@@ -12,6 +12,7 @@ from tests.simulation.handlers import crashes, exemptions
 
 LIMITS = {
     "max_held_messages": "max_held_messages",
+    "max_messages": "max_messages",
     "max_age": "history-pruned",
     "max_dead_letters": "max_dead_letters",
 }
@@ -34,6 +35,11 @@ def _calls(evidence, handler):
 
 def _is_told_after(evidence, handler, at):
     return any(one.has_returned and one.at > at for one in _calls(evidence, handler))
+
+
+def may_be_reset(evidence, handler, since):
+    """Whether a limit may have reset the session, because all its messages were in flight."""
+    return limit_of(evidence)[0] == "max_messages" and _is_told_after(evidence, handler, since)
 
 
 def findings(evidence, handler):

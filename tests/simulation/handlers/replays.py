@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from math import inf
 
-from tests.simulation.facts import ClockSet, Copied
+from tests.simulation.facts import ClockSet, Copied, Trouble
 from tests.simulation.handlers.program import RECEIVER, REPLAYED_ANSWERS
 from tests.simulation.handlers.rules import TRANSIT_S
+from tests.simulation.machine import Disk
 from tests.simulation.oracle.operators import is_needless_503
 from tests.simulation.oracle.timeline import matches
 
@@ -36,7 +37,7 @@ def findings(evidence, handler):
         evidence.reached[f"replay answered with {request.status}"] += 1
         if is_needless_503(evidence, request):
             yield handler.finding("no-answer", "a replay is answered with 503", request.at)
-        if request.status == 410 and _keeps_everything(evidence):
+        if request.status == 410 and _keeps_everything(evidence, request.at):
             yield handler.finding("needless-410", "a replay is refused", request.at)
         if request.status == 200 and (end := ends.get(request.result["id"])):
             evidence.reached[f"replay {end.result['state']}"] += 1
@@ -47,7 +48,9 @@ def findings(evidence, handler):
                 yield from _complete(evidence, handler, request, keys)
 
 
-def _keeps_everything(evidence):
+def _keeps_everything(evidence, until):
+    if any(one.what.endswith(Disk.SMALL.value) and one.at < until for one in evidence.of(Trouble)):
+        return False
     is_original = not (evidence.time.restores or evidence.of(Copied))
     return is_original and all(
         one.get("history_filters") == ["#"] and one.get("retain_for") == 3600

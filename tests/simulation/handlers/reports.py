@@ -107,5 +107,7 @@ def _true_outcomes(evidence, handler, calls, answer):
     )
     if not has_succeeded and losses.exemption(evidence, handler, message):
         yield "lost"
+    elif losses.may_be_reset(evidence, handler, calls[0].got.at):
+        yield "lost"  # a call that outlasts the reset cannot acknowledge its message
     if time.next_up(message.sent) < answer.at:  # a broker knows no drop from before its start
         yield "delivered or given up"

@@ -19,6 +19,7 @@ FLAWS = ("bad", "bad", "unwanted", "flaky", "flaky", "slow", "fatal", "flaky fat
 RELEASES = ("raises", "rejects", "crashes", "mistypes")
 LIMITS = {
     "max_held_messages": [4, 10, 20],
+    "max_messages": [10, 20],
     "max_age": [2, 5],
     "max_dead_letters": [2, 10],
 }
@@ -57,6 +58,7 @@ class HandlerScript(Script):
         moves = [self.burst, self.burst, self.outage, self.outage, self.reissue, self.kick]
         moves += [self.deploy] * 4 * self.has("deploys") + [self.stop_in_call] * self.has("stops")
         moves += [self.replay] * 4 * self.has("replays")
+        moves += [self.fill_disk] * 4 * self.has("small_disk")
         for _ in range(chance.choice([2, 4, 6])):
             if RECEIVER in clients and self.maybe(0.3):
                 self.add(RECEIVER, "connect", 0)
@@ -108,6 +110,13 @@ class HandlerScript(Script):
         if self.maybe(0.15):
             self.add("operator", "ask", 0.05, name="replay_cancel", handler=handler)
         chance.choice([self.publish, self.publish, self.burst, self.outage])()
+
+    def fill_disk(self):
+        """Kept messages have to give way, beside backlogs, faults or a replay."""
+        self.publish()
+        self.add("operator", "disk", state="SMALL", seconds=self.chance.choice([1.5, 4, 12]))
+        moves = [self.publish, self.burst, self.outage] + [self.replay] * 2 * self.has("replays")
+        self.chance.choice(moves)()
 
     def burst(self):
         """Good and flawed messages arrive together, and a fault may interrupt their calls."""
@@ -181,4 +190,6 @@ def draw(plan):
             plan.constants[constant] = chance.choice(values)
     _draw_replays(plan)
     _draw_limit(plan)
+    if plan.options.get("retain_for") == 3600 and plan.chance("small disk").random() < 0.4:
+        plan.features.append("small_disk")
     HandlerScript(plan).write()

@@ -11,10 +11,12 @@ from functools import cached_property
 from math import inf
 from typing import NamedTuple
 
+from tests.simulation.facts import Called, CallEnded
 from tests.simulation.oracle import manual
 from tests.simulation.oracle.timeline import GRACE_S, matches
 
 SINK = "$sink"
+HANDLERS = "$inline"
 OVERHEAD_BYTES = 160
 """An upper bound of a message's stored size beyond its payload, with properties and encryption."""
 EVENT_BYTES = 500
@@ -47,7 +49,7 @@ def _amount(holdings, option):
 
 
 class Backlogs:
-    """The bounds for each consumer: a client, a shared subscription, or SINK."""
+    """The bounds for each consumer: a client, a shared subscription, SINK or all HANDLERS."""
 
     def __init__(self, evidence):
         self._evidence = evidence
@@ -78,6 +80,22 @@ class Backlogs:
                 )
         for reader in {one.client for one in self._evidence.subscriptions if one.name[:2] == "$e"}:
             held[reader] += self._events(reader, dict(held))
+        if of_handlers := self._of_handlers():
+            held[HANDLERS] = of_handlers
+        return held
+
+    def _of_handlers(self):
+        """A message may be queued until each handler has ended its last call for the message."""
+        ends = {one.call: one.at for one in self._evidence.of(CallEnded)}
+        last_ends = defaultdict(dict)
+        for one in self._evidence.of(Called):
+            last_ends[one.handler][one.key] = ends.get(one.call, inf)
+        held = []
+        for message in self.takers if last_ends else ():
+            end = self._time.by(max(one.get(message.key, inf) for one in last_ends.values()))
+            size = message.size + OVERHEAD_BYTES
+            if message.qos and not message.is_refused:
+                held.append(Holding(message, message.sent, end, message.copies, size))
         return held
 
     def _joins_backlog(self, subscription, message):
