@@ -71,7 +71,12 @@ async def test_a_bad_frame_ends_only_its_own_connection(broker, data, caplog):
 
 
 @pytest.mark.parametrize(
-    "reply", [frames.LinkReply(), frames.CallReply(None, [(0, None), (1, None)])]
+    "reply",
+    [
+        frames.LinkReply(),
+        frames.CallReply(None, [(0, None), (1, None)]),
+        frames.CallReply(None, [], [(0, (Entry(0, b"out/#", b"", 1), 0))]),
+    ],
 )
 async def test_a_bad_reply_acknowledges_nothing(broker, reply):
     host, readings = Host.of(broker), Readings()
