@@ -195,3 +195,10 @@ def test_the_replay_benchmark_reports_both_rates():
     ((messages, *figures),) = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert messages == "2,000"
     assert all(float(rate.replace(",", "")) > 0 for rate in figures[:2])
+
+
+def test_the_production_benchmark_measures_connected_and_waking_devices():
+    command = [sys.executable, "-m", "interop.bench.production", "--tiny"]
+    rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert [name for name, *_ in rows] == ["stay connected", "wake for each reading"]
+    assert all(float(cpu) > 0 for _, cpu, _ in rows)
