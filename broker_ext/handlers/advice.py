@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from broker_ext.handlers.dead_letters import DeadLetterWatch
+from broker_ext.handlers.dead_letters import BURST_MS, DeadLetterWatch
 from broker_ext.handlers.incidents import Incident, IncidentSearch, LetterSummary, earliest
 from broker_ext.history.program_gaps import replay_command
 from broker_ext.inline.client import InlineClient
@@ -38,35 +38,36 @@ class RepairAdvice:
         self._watch = watch
         self._committer = registry.committer
         self._gaps = registry.losses.program_gaps
-        self._settings = registry.parts.settings
+        self._retained_ms = round(registry.parts.settings.retain_for_s * 1000)
         self._queue = queue_of(client.client_id)
         self._begin_search()
 
     def _begin_search(self) -> None:
         was_replayed = partial(self._gaps.was_replayed, self._client.client_id)
-        self._search = IncidentSearch(self._committer.store.outbox, was_replayed)
+        # Older dead letters are neither reported nor replayable.
+        since_ms = max(self._committer.clock.now_ms() - BURST_MS - self._retained_ms, 0)
+        self._search = IncidentSearch(self._committer.store.outbox, was_replayed, since_ms)
         self._replayed = self._gaps.replayed_ranges(self._client.client_id)
 
-    async def look(self, topics: Sequence[bytes]) -> None:
+    async def look(self, topics: Mapping[bytes, int]) -> None:
         """Read the dead letters, if there is a report. Raises StoreError.
 
-        topics: the topics whose every message the handler rejects.
+        topics: the result of ``RejectedTopics.listed``.
         """
         watch = self._watch
         if not (watch.burst or watch.unintended or topics or self._client.suspect_filters):
-            self._begin_search()
             return
         if self._search.is_complete and await self._has_seen_repair(topics):
             self._begin_search()
         await self._search.read(self._queue)
 
-    async def _has_seen_repair(self, topics: Sequence[bytes]) -> bool:
+    async def _has_seen_repair(self, topics: Mapping[bytes, int]) -> bool:
         """Return whether dead letters that the advice names were replayed, reissued or deleted."""
         if self._client.replay is not None and self._client.replay.is_running:
             return False
         if self._replayed != self._gaps.replayed_ranges(self._client.client_id):
             return True
-        named = [self._search.unintended, self._main_of(topics)]
+        named = [self._search.unintended, self._main_of(self.with_dead_letters(topics))]
         if self._watch.burst and (burst := self._search.burst_with(self._watch.burst)):
             named += [burst, burst.main_topic]
         for incident in filter(None, named):
@@ -78,10 +79,15 @@ class RepairAdvice:
         incidents = filter(None, map(self._search.topics.get, topics))
         return max(incidents, key=lambda one: one.count, default=None)
 
-    def with_dead_letters(self, topics: Sequence[bytes]) -> list[bytes]:
-        """Leave out the topics whose dead letters are known to be deleted."""
-        search = self._search
-        return [one for one in topics if one in search.topics or not search.is_complete]
+    def with_dead_letters(self, topics: Mapping[bytes, int]) -> list[bytes]:
+        """Return the listed topics, except those whose counted dead letters were deleted."""
+        if not self._search.is_complete:
+            return list(topics)
+        return [
+            topic
+            for topic, since_ms in topics.items()
+            if (incident := self._search.topics.get(topic)) and incident.last.ended_ms >= since_ms
+        ]
 
     # ------------------------------------------------------------------------------ the texts
 
@@ -116,7 +122,7 @@ class RepairAdvice:
         reissue += ", which also sends the old answers"
         since_ms = earliest(*(one.since_ms for one in incidents))
         age_ms = self._committer.clock.now_ms() - max(one.last.ended_ms for one in incidents)
-        if not (self._gaps.can_replay and since_ms) or age_ms > self._settings.retain_for_s * 1000:
+        if not (self._gaps.can_replay and since_ms) or age_ms > self._retained_ms:
             return f"When the cause is repaired, run {reissue}."
         # Without --partial, a replay from the history's oldest message would be refused.
         replay = replay_command(self._client.client_id, self._date(since_ms), "--partial")

@@ -2,7 +2,7 @@
 
 ``dead_letters`` and ``rejected_topics`` decide whether there is a report, and look only at recent
 messages. But a bad release may have run for a weekend, and through many restarts. So while there is
-a report, the whole queue is read once, and its dead letters are grouped into *incidents*.
+a report, the older dead letters are read once too, and are grouped into *incidents*.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from broker_ext.inline.envelope import RetryEnvelope
 from broker_ext.metrics.problems import TOPIC_BYTES_MAX
 from storage.api.outbox import Message, OutboxReads
 
-PAGES_MAX: Final = 250
+PAGES_MAX: Final = 125
 """One call of ``read`` reads no more pages."""
 BURST_TOPICS_MAX: Final = 100
 """How many topics of a burst are counted. A topic with a majority is among the first."""
@@ -91,22 +91,24 @@ def _continued(incident: Incident | None, letter: LetterSummary, pause_ms: int) 
 
 
 class IncidentSearch:
-    """Reads one queue from its oldest dead letter on. Begin a new search after a repair.
+    """Reads one queue from a time on. Begin a new search after a repair.
 
-    is_complete: the search has reached the newest dead letter, and now follows the queue.
+    is_complete: the search has reached the newest dead letter in its last ``read``.
     bursts: the bursts of the last day, oldest first. Bursts within LISTED_MS are one incident.
     unintended: the latest dead letters that the program has not rejected itself.
     topics: the latest dead letters with an exception or a reason, by their topic.
     """
 
-    def __init__(self, outbox: OutboxReads, was_replayed: Callable[[Message], bool]) -> None:
+    def __init__(
+        self, outbox: OutboxReads, was_replayed: Callable[[Message], bool], since_ms: int
+    ) -> None:
         self.is_complete = False
         self.bursts: deque[Incident] = deque()
         self.unintended: Incident | None = None
         self.topics: OrderedDict[bytes, Incident] = OrderedDict()
         self._outbox = outbox
         self._was_replayed = was_replayed
-        self._after = (0, 0)
+        self._after = (since_ms, 0)
         self._latest: deque[LetterSummary] = deque(maxlen=BURST_LETTERS)
         self._near: Incident | None = None
         """The latest dead letters that are each within NEAR_MESSAGES of the next."""
@@ -122,6 +124,7 @@ class IncidentSearch:
             if len(letters) < PAGE:
                 self.is_complete = True
                 return
+        self.is_complete = False
 
     def _add(self, stored: Message) -> None:
         letter = LetterSummary.of(stored)

@@ -26,6 +26,7 @@ TOPICS_MAX: Final = 10_000
 class _Rejections(NamedTuple):
     topic: bytes
     in_a_row: int
+    first_arrival_ms: int
     last_ms: int
 
 
@@ -52,14 +53,17 @@ class RejectedTopics:
             elif delivery.result is Failure.REJECTED and delivery.said:
                 before = topics.pop(hash(topic), None)
                 in_a_row = 1 if before is None else before.in_a_row + 1
-                topics[hash(topic)] = _Rejections(topic[:TOPIC_BYTES_MAX], in_a_row, now_ms)
+                first_ms = delivery.arrival_ms if before is None else before.first_arrival_ms
+                topics[hash(topic)] = _Rejections(
+                    topic[:TOPIC_BYTES_MAX], in_a_row, first_ms, now_ms
+                )
                 if len(topics) > TOPICS_MAX:
                     topics.popitem(last=False)
 
-    def listed(self, now_ms: int) -> list[bytes]:
-        """Return the topics to report, the least recent first. Long topics are truncated."""
-        return [
-            one.topic
+    def listed(self, now_ms: int) -> dict[bytes, int]:
+        """Return the topics to report, truncated, and when their first rejected message arrived."""
+        return {
+            one.topic: one.first_arrival_ms
             for one in self._topics.values()
             if one.in_a_row >= IN_A_ROW_MIN and now_ms - one.last_ms < LISTED_MS
-        ]
+        }

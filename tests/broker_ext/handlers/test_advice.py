@@ -237,6 +237,15 @@ async def test_the_drop_deletes_only_the_named_topic_and_period(broker, operator
     assert (left, problems(broker)) == ([b"earlier", b"other", b"later"], {})
 
 
+async def test_an_earlier_dead_letter_does_not_keep_a_dropped_topic_listed(broker, operator):
+    await operator.deploy()
+    await operator.send(["earlier", *range(100)])
+    for _ in range(2):
+        await operator.send(["bad"] * 25)
+        await operator.follow("outbox drop")
+        assert (len(await dead_letters(broker)), problems(broker)) == (1, {})
+
+
 async def test_one_drop_ends_a_burst_of_many_topics_and_spares_other_queues(broker, operator):
     await operator.deploy()
     await programs.add(broker, lambda message: message.reject(), "other", ["s/1"])
