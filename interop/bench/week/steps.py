@@ -92,7 +92,7 @@ def all_steps(kind: str) -> list[BenchStep]:
         _command("outbox purge --dead 0s"),
         _command("kick '$inline/alarms'"),
         _command("assign sleeper --to d007"),
-        _command("forget --older-than 90d"),
+        _command("forget --older-than 90d", prints="0 sessions deleted"),
         _command("forget sleeper"),
         _command("replay readings --since 2h"),
         _command("backup unchecked --no-check", Extent.MAIN),
