@@ -46,7 +46,7 @@ async def subscribers_of(store: Store, topic: bytes) -> AsyncIterator[BacklogOwn
                 yield owner._replace(filters=filters)
 
 
-class _SearchStep(NamedTuple):
+class _SearchedRange(NamedTuple):
     """The result of searching a range of offsets.
 
     found: the offset of the newest message, or 0.
@@ -100,7 +100,7 @@ class TopicSearch:
         reason = f"the history has no message of {text_of(topic)!r}{then}: {hint}"
         raise OperationRefused(404, reason)
 
-    async def _step(self, topic: bytes, after: int, through: int) -> _SearchStep:
+    async def _step(self, topic: bytes, after: int, through: int) -> _SearchedRange:
         """Search a range for a topic's newest message.
 
         Unless a time was given, every deleted message above ``after`` counts too.
@@ -115,7 +115,7 @@ class TopicSearch:
             if not self._at_ms and read.loss is not None and read.loss.topic == topic:
                 offsets.append(read.loss.pruned_through)
             found, after = max([found, *offsets]), read.through
-        return _SearchStep(found, reads, is_complete=after >= through)
+        return _SearchedRange(found, reads, is_complete=after >= through)
 
     async def _newest_owed(self, topic: bytes, through: int) -> int:
         """Return the offset of a topic's newest message that is queued or in flight, or 0."""
