@@ -27,6 +27,7 @@ from tests.broker_ext.admin.dashboard import Page
 from tests.broker_ext.admin.fake_cluster import OWNER, FakeCluster
 from tests.broker_ext.attach.programs import Host
 from tests.broker_ext.inline.conftest import data_directory
+from tests.storage.harness import OnDisk
 from tests.support.cases import nightly_except
 from tests.support.mqtt import running
 from tests.support.ports import free_port
@@ -184,7 +185,8 @@ async def test_a_healthy_day_raises_no_alert(tmp_path, monkeypatch):
         await run_retention(core)
 
     options = {"retain_for_s": 3600, "history_filters": ("s/#",), "max_bytes": 10**8}
-    async with monitored(tmp_path, monkeypatch, **options) as site:
+    backend = OnDisk("sqlite", tmp_path / "store")
+    async with monitored(tmp_path, monkeypatch, backend=backend, **options) as site:
         broker, core, host, worker = site.broker, site.broker.core, Host.of(site.broker), None
         broker.slow = True  # so that the hooks act as an ACL
         for minute in range(day + 10):

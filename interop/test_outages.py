@@ -185,9 +185,9 @@ class RejectingRelease(Site):
         await self.printed("replay", "readings", "--since", "1h", "--partial")
 
 
-async def publish_until(sites, look, expected):
-    """Let the devices publish, for up to eight minutes."""
-    for _ in range(8 * 12):
+async def publish_until(sites, look, expected, *, minutes):
+    """Let the devices publish, until ``look`` returns the expected value for each site."""
+    for _ in range(minutes * 12):
         for site in sites:
             site.device.publish(b"sensors/1", b"20.5")
         await asyncio.sleep(5)
@@ -202,17 +202,21 @@ async def test_each_outage_shows_in_all_views_until_its_repair(tmp_path, chromiu
         sites = [kind(tmp_path, stack) for kind in Site.__subclasses__()]
         alerts = stack.enter_context(prometheus(tmp_path, [site.admin for site in sites]))
         page = Page(chromium)
+
+        def firing(target):
+            return {name for name, state in alerts(target).items() if state == "firing"}
+
         for site in sites:
             site.device = await site.log_in(b"sensor")
             views = await site.views(page, "before.png")
             assert not any(views.values()), (site, views)
             await site.cause()
-        await publish_until(sites, alerts, [dict.fromkeys(site.alerts, "firing") for site in sites])
+        await publish_until(sites, firing, [set(site.alerts) for site in sites], minutes=8)
         for site in sites:
             views = await site.views(page, "outage.png")
             assert all(views.values()), (site, views)
             await site.repair()
-        await publish_until(sites, alerts, [{}] * len(sites))
+        await publish_until(sites, alerts, [{}] * len(sites), minutes=2)
         for site in sites:
             views = await site.views(page, "repaired.png")
             assert not any(views.values()), (site, views)
