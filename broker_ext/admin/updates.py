@@ -60,6 +60,8 @@ class Updates:
     async def stream(self) -> AsyncIterator[dict[str, Any]]:
         """Yield the whole state first, and then the parts that changed."""
         sent: dict[str, Any] = {}
+        if self._polling is not None and self._polling.done():
+            self._state = {}  # no dashboard is open, so the last poll may be days old
         while not self._is_over:
             if sent or not self._state:
                 if self._polling is None or self._polling.done():

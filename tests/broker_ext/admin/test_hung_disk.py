@@ -4,7 +4,9 @@ import shutil
 import threading
 
 from broker_ext.admin.health import Health
+from broker_ext.admin.operations import Operations
 from broker_ext.admin.overview import history
+from broker_ext.admin.updates import Updates
 from storage.api.errors import StoreUnavailable
 from storage.commit import duration
 from tests.broker_ext.admin.control_socket import command, controlled
@@ -91,3 +93,17 @@ async def test_problems_works_while_the_checks_cannot_read_the_store(broker, tmp
         ended = await command(tmp_path, "problems")
     monkeypatch.undo()
     assert (ended.exit_code, "the checks do not answer" in ended.output) == (0, True)
+
+
+async def test_a_dashboard_does_not_open_with_the_last_visits_state(broker, tmp_path, monkeypatch):
+    async def store_state():
+        checks = (await anext(updates.stream()))["checks"]
+        return next(one["state"] for one in checks if one["name"] == "store")
+
+    monkeypatch.setattr("broker_ext.admin.updates.QUERY_TIMEOUT_S", 20)
+    updates = Updates(Operations(broker.core), Health(broker.core, tmp_path, lambda: True))
+    assert await store_state() == "ok"
+    broker.core.committer.failing_since = 0.0
+    assert await store_state() == "failing"
+    broker.core.committer.failing_since = None
+    await updates.stop()
