@@ -154,29 +154,32 @@ async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chr
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 async def test_a_healthy_day_raises_no_alert(tmp_path, monkeypatch):
-    """Twenty devices publish each minute, and 1 % of their payloads are bad.
+    """The fleet publishes twenty readings a minute, and 1 % of the payloads are bad.
 
-    Half of the devices wake for each reading. All announce themselves on a denied topic after each
-    CONNECT. The worker is recycled every 17 minutes, and a deploy takes a minute every four hours.
+    Two gateways stay online, and ten devices wake for each reading. All announce themselves on a
+    denied topic after each CONNECT. The worker is recycled every 17 minutes, and a deploy takes a
+    minute every four hours.
     As a control, the day is followed by ten minutes without the program.
     """
     chance = random.Random(1)  # noqa: S311 - picks the bad payloads
     day = 24 * 60
     scrapes, online, stored = [], {}, []
 
-    async def store(message):
-        stored.append(float(message.payload))
+    async def store(messages):
+        stored.extend([float(message.payload) for message in messages])
 
-    async def publish(name, *, sleeps):
+    async def publish(name, readings, *, sleeps=False):
         if name not in online:
             online[name] = await broker.connect(name)
             await online[name].deliver(b"forbidden/discovery/" + name, b"{}")
-        await online[name].deliver(b"s/" + name, b"bad" if chance.random() < 0.01 else b"20.5")
+        payloads = [b"bad" if chance.random() < 0.01 else b"20.5" for _ in range(readings)]
+        await online[name].deliver(b"s/" + name, *payloads)
         if sleeps:
             await online.pop(name).disconnect()
 
     async def run_timers():
         for _ in range(2):
+            await broker.settled()
             broker.clock.advance(ms=30_000)
             await core.look_at_outbox()
             await core.handlers.look()
@@ -195,8 +198,12 @@ async def test_a_healthy_day_raises_no_alert(tmp_path, monkeypatch):
                 await worker.stop()
                 worker = None
             if not (worker or is_absent):
-                worker = await host.start(store, reject_on=ValueError, timeout=60 + minute // 240)
-            await asyncio.gather(*(publish(b"%d" % n, sleeps=n % 2) for n in range(20)))
+                worker = await host.start(store, reject_on=ValueError, batch=100 + minute // 240)
+            await asyncio.gather(
+                publish(b"north", 10),
+                publish(b"south", 9),
+                publish(b"%d" % (minute % 10), 1, sleeps=True),
+            )
             await core.handlers.idle()
             await run_timers()
             scrapes.append(await asyncio.to_thread(scrape, site.url))
