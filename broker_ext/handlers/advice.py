@@ -141,7 +141,8 @@ class RepairAdvice:
         return (
             f"{show_command(bad.last.id)} prints a dead letter and its reason. "
             f"{self._repair(incidents)} If the payloads are bad instead, correct the devices. Then "
-            f"{drop} deletes the handler's dead letters of {topics} from that time to {until}."
+            f"{drop} deletes the handler's dead letters of {topics} with that type of error, "
+            f"from that time to {until}."
         )
 
     def _date(self, time_ms: int) -> str:

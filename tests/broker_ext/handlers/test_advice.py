@@ -167,6 +167,16 @@ async def test_any_name_and_location_can_be_copied(operator, monkeypatch, tmp_pa
     assert "handler rejects" not in await operator.report()
 
 
+async def test_the_drop_of_bad_payloads_spares_what_a_bad_release_has_rejected(broker, operator):
+    await operator.deploy(is_bad=True)
+    await operator.send(range(25))
+    await operator.deploy()
+    await operator.send(["bad"] * 25)
+    await operator.follow("outbox drop")
+    assert len(await dead_letters(broker)) == 25
+    assert "ConnectionError" in await operator.follow("outbox show")
+
+
 async def test_the_replay_in_the_log_ends_the_report(broker, operator, caplog, monkeypatch):
     monkeypatch.setenv(DATA_VARIABLE, str(operator.data))
     await operator.deploy(is_bad=True)
