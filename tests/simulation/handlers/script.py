@@ -107,8 +107,8 @@ class HandlerScript(Script):
         flags = {"partial": self.maybe(0.3), "answers": self.maybe(0.2)}
         after_s = chance.choice([0.01, 0.3, 2])
         self.add("operator", "replay", after_s, handler=handler, age_s=age_s, **flags)
-        if self.maybe(0.15):
-            self.add("operator", "ask", 0.05, name="replay_cancel", handler=handler)
+        if self.maybe(0.3):
+            self.add("operator", "ask", 0.01, name="replay_cancel", handler=handler)
         chance.choice([self.publish, self.publish, self.burst, self.outage])()
 
     def fill_disk(self):
