@@ -376,6 +376,9 @@ class LmdbDatabase:
         """Return False. LMDB has no log, and the pages that a reader pins count as reusable."""
         return False
 
+    def keep_free_pages(self, size: int) -> None:
+        """Do nothing, because the file never shrinks."""
+
     def reusable_bytes(self) -> int:
         dbs = dict(zip(trees("shared"), self._dbs, strict=True))  # each tree once
         try:

@@ -343,6 +343,9 @@ class EncryptedDatabase:
     def is_log_pinned(self) -> bool:
         return self._database.is_log_pinned()
 
+    def keep_free_pages(self, size: int) -> None:
+        self._database.keep_free_pages(size)
+
     def reusable_bytes(self) -> int:
         return self._database.reusable_bytes()
 

@@ -195,6 +195,10 @@ class Database(Protocol):
         """Return whether a long read makes the write-ahead log grow with each commit."""
         ...
 
+    def keep_free_pages(self, size: int) -> None:
+        """Keep this many bytes of free pages in the file while disk space is low."""
+        ...
+
     def reusable_bytes(self) -> int:
         """Return the size of the free pages in the file. Raises StoreUnavailable."""
         ...

@@ -136,6 +136,7 @@ class _Database:
         self._database = database
         self._is_open = True
         self.scrub = database.scrub
+        self.keep_free_pages = database.keep_free_pages
 
     def _counted(self, kind, work, txn):
         machine, counted = self._machine, _CountedTxn(txn)
