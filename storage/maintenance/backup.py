@@ -233,7 +233,7 @@ def _copy_lmdb(source: Path, copy: Path) -> None:
     except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
         raise StoreCorrupt(str(source), str(error)) from error
     except lmdb.Error as error:
-        raise StoreUnavailable(f"{source}: {error}") from error
+        raise _copy_failed(source, copy, error) from error
 
 
 def _copy_sqlite(source: Path, copy: Path) -> None:
@@ -247,7 +247,12 @@ def _copy_sqlite(source: Path, copy: Path) -> None:
     except sqlite3.Error as error:
         if error.sqlite_errorcode in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             raise StoreCorrupt(str(source), str(error)) from error
-        raise StoreUnavailable(f"{source}: {error}") from error
+        raise _copy_failed(source, copy, error) from error
+
+
+def _copy_failed(source: Path, copy: Path, error: Exception) -> StoreUnavailable:
+    """Name both places, because neither database says which of its files has failed."""
+    return StoreUnavailable(f"{source} cannot be copied to {copy.parent.parent}: {error}")
 
 
 def _sha256(file: Path) -> str:

@@ -446,3 +446,13 @@ async def test_a_missing_or_old_sidecar_makes_a_new_generation_and_check_says_so
     sidecar = Sidecar.read(files.sidecar)
     assert sidecar is not None
     assert sidecar.generation == third.log.generation
+
+
+@pytest.mark.each_store
+async def test_a_backup_that_cannot_be_written_names_its_target(files: Files) -> None:
+    def remove_target(_step: str) -> None:
+        shutil.rmtree(files.path / "other-disk")
+
+    await populate(files)
+    with pytest.raises(StoreError, match=r"cannot be copied to .*other-disk: "):
+        back_up(files.data, files.path / "other-disk" / "monday", now_ms=5, step=remove_target)
