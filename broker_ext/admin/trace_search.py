@@ -82,11 +82,9 @@ class TopicSearch:
         highest = through = await self._last_at(self._at_ms) if self._at_ms else log.head
         distance = RECENT_OFFSETS
         while through:
-            if self._is_late:
-                await self._give_up(topic, through, highest)
             # The last step begins at 0, to find a message that was deleted below the floor.
             after = through - distance if through - distance > log.floor else 0
-            found, reads, is_complete = await self._step(topic, after, through)
+            found, reads, is_complete = await self._step(topic, after, through, highest)
             distance = max(min(distance, through - log.floor) * STEP_READS // reads, 1)
             if not is_complete:
                 continue
@@ -100,13 +98,17 @@ class TopicSearch:
         reason = f"the history has no message of {text_of(topic)!r}{then}: {hint}"
         raise OperationRefused(404, reason)
 
-    async def _step(self, topic: bytes, after: int, through: int) -> _SearchedRange:
+    async def _step(self, topic: bytes, after: int, through: int, highest: int) -> _SearchedRange:
         """Search a range for a topic's newest message.
 
         Unless a time was given, every deleted message above ``after`` counts too.
+
+        highest: where the search began. Only a step below that offset stops at the time limit.
         """
         found = reads = 0
         while after < through and reads < STEP_READS_MAX:
+            if self._is_late and through < highest:
+                await self._give_up(topic, through, highest)
             reads += 1
             read = await self._store.read(
                 after, topic.__eq__, filters=[topic], entries_max=PAGE, bytes_max=1 << 20
@@ -134,7 +136,7 @@ class TopicSearch:
             with suppress(EntryGone, EntryDamaged):
                 if (await self._store.fetch([offset]))[0].topic == topic:
                     # A newer message may have been deleted.
-                    return (await self._step(topic, offset - 1, offset)).found
+                    return (await self._step(topic, offset - 1, offset, offset)).found
             if self._is_late:
                 break
         return 0

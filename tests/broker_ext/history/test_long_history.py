@@ -142,3 +142,17 @@ async def test_a_step_of_trace_that_is_too_long_is_shortened(broker, monkeypatch
     with pytest.raises(OperationRefused) as refusal:
         await traced(broker, "s/silent")
     assert utc_moment(continuation_of(refusal.value)) > began_ms + READINGS * 1000 / 2
+
+
+async def test_trace_stops_within_a_step_on_a_slow_machine(broker, monkeypatch):
+    await grow(broker)
+    read, began_s = broker.store.read, broker.clock.monotonic()
+
+    async def slow_read(*arguments, **options):
+        broker.clock.advance(ms=4000)
+        return await read(*arguments, **options)
+
+    monkeypatch.setattr(broker.store, "read", slow_read)
+    with pytest.raises(OperationRefused, match="can continue"):
+        await traced(broker, "s/typo")
+    assert broker.clock.monotonic() - began_s < trace_search.SEARCH_S + 4
