@@ -17,7 +17,7 @@ from broker_ext.handlers.rejected_topics import LISTED_MS, TOPICS_MAX
 from broker_ext.inline.bursts import BURST_LETTERS, is_burst
 from broker_ext.inline.envelope import RetryEnvelope
 from broker_ext.metrics.problems import TOPIC_BYTES_MAX
-from storage.api.outbox import Message, OutboxReads
+from storage.api.outbox import Failure, Message, OutboxReads
 
 PAGES_MAX: Final = 125
 """One call of ``read`` reads no more pages."""
@@ -33,6 +33,7 @@ class LetterSummary(NamedTuple):
 
     topic: the beginning of the topic.
     arrived_ms: when the message arrived, or 0 if no replay can pass the message.
+    was_retried: such messages become dead letters in any order.
     """
 
     ended_ms: int
@@ -40,6 +41,7 @@ class LetterSummary(NamedTuple):
     topic: bytes
     ordinal: int
     arrived_ms: int
+    was_retried: bool
 
     @classmethod
     def of(cls, letter: Message) -> LetterSummary:
@@ -48,7 +50,13 @@ class LetterSummary(NamedTuple):
         topic = b"" if body is None else body.topic[:TOPIC_BYTES_MAX]
         is_replayable = body is not None and body.qos and letter.offset
         arrived_ms = envelope.arrived_ms if is_replayable else 0
-        return cls(letter.ended_ms, letter.id, topic, envelope.ordinal, arrived_ms)
+        was_retried = any(failure is not Failure.REJECTED for _, failure in letter.failed_attempts)
+        return cls(letter.ended_ms, letter.id, topic, envelope.ordinal, arrived_ms, was_retried)
+
+    def is_near(self, previous: LetterSummary) -> bool:
+        """Return whether this dead letter may have the cause of the previous dead letter."""
+        has_order = not (self.was_retried or previous.was_retried)
+        return not has_order or self.ordinal - previous.ordinal <= NEAR_MESSAGES
 
 
 def earliest(*times_ms: int) -> int:
@@ -111,7 +119,7 @@ class IncidentSearch:
         self._after = (since_ms, 0)
         self._latest: deque[LetterSummary] = deque(maxlen=BURST_LETTERS)
         self._near: Incident | None = None
-        """The latest dead letters that are each within NEAR_MESSAGES of the next."""
+        """The latest dead letters that are each near the previous dead letter."""
 
     async def read(self, queue: bytes) -> None:
         """Read further dead letters. Raises StoreError."""
@@ -137,7 +145,7 @@ class IncidentSearch:
             return
         if is_unintended(stored):
             self.unintended = _continued(self.unintended, letter, BURST_MS)
-        if self._near and letter.ordinal - self._near.last.ordinal > NEAR_MESSAGES:
+        if self._near and not letter.is_near(self._near.last):
             self._near = None
         self._near = _continued(self._near, letter, LISTED_MS)
         latest = self._latest
@@ -145,15 +153,17 @@ class IncidentSearch:
             latest.clear()  # the ordinals of an earlier process may be near by chance
         latest.append(letter)
         if len(latest) == BURST_LETTERS and is_burst([one.ordinal for one in latest]):
-            self._add_burst(self._near.since_ms)
+            self._add_burst()
+        if self.bursts and (burst := self.bursts[-1]).last >= self._near.first:
+            burst.since_ms = earliest(burst.since_ms, self._near.since_ms)
 
-    def _add_burst(self, since_ms: int) -> None:
+    def _add_burst(self) -> None:
         bursts, first = self.bursts, self._latest[0]
         if bursts and first.ended_ms - bursts[-1].last.ended_ms < LISTED_MS:
             burst = bursts[-1]
             letters = [one for one in self._latest if one > burst.last]
         else:
-            burst, letters = Incident(first, first, since_ms), list(self._latest)
+            burst, letters = Incident(first, first), list(self._latest)
             bursts.append(burst)
         for letter in letters:
             burst.add(letter)

@@ -177,6 +177,18 @@ async def test_the_drop_of_bad_payloads_spares_what_a_bad_release_has_rejected(b
     assert "ConnectionError" in await operator.follow("outbox show")
 
 
+async def test_the_replay_includes_older_retries_that_are_rejected_after_a_burst(broker, operator):
+    await operator.deploy(reject_on=(), retry=["1m", "2h"])
+    await operator.send(["bad", *range(200)], then_ms=300_000)
+    await operator.send([payload for number in range(20) for payload in ("bad", number)])
+    await operator.deploy()  # the start tries the retries in the order in which they are due
+    await broker.restart()
+    received = []
+    await programs.add(broker, received.append)
+    await operator.follow("replay")
+    assert [one.payload for one in received].count(b"bad") == 21
+
+
 async def test_the_replay_in_the_log_ends_the_report(broker, operator, caplog, monkeypatch):
     monkeypatch.setenv(DATA_VARIABLE, str(operator.data))
     await operator.deploy(is_bad=True)
