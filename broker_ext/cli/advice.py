@@ -33,6 +33,15 @@ def locate_commands(problems: Iterable[dict[str, Any]], data: Path) -> None:
             problem["text"] = COMMAND.sub(lambda found: f"`{found[1]} {option}`", problem["text"])
 
 
+def leave_out_commands(problems: Iterable[dict[str, Any]]) -> None:
+    """End each text before its first command, for a screen that would break a long command."""
+    for problem in problems:
+        if first := COMMAND.search(problem["text"]):
+            finding, stop, _ = problem["text"][: first.start()].rpartition(". ")
+            if finding:
+                problem["text"] = f"{finding}{stop}See `problems` for the next step."
+
+
 def print_dead_letter_count(data: Path) -> None:
     """Mention the stored dead letters, because a report can end although they are not repaired."""
     try:

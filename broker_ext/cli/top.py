@@ -16,6 +16,7 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.cli import session_views as views
 from broker_ext.cli import shards as shard_views
+from broker_ext.cli.advice import leave_out_commands
 from broker_ext.cli.checks import check_lines, shown_by_losses, shown_by_problems, unhealthy_checks
 from broker_ext.cli.printing import (
     history_line,
@@ -93,6 +94,8 @@ def _frame(
     lines += [Text(), *_shard_lines(data, console.width)]
     limit = min(max(console.height - len(lines) - 1, 1), ROWS_MAX)
     sessions = _first_sessions(data, limit)
+    for session in sessions:
+        leave_out_commands(session["problems"])
     rows = [views.cells(session) for session in sessions]
     table = Table(views.COLUMNS, rows, console.width)
     lines += [Text(line, "bold") for line in table.heading()]

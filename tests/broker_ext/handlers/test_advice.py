@@ -160,6 +160,8 @@ async def test_any_name_and_location_can_be_copied(operator, monkeypatch, tmp_pa
     await operator.send(range(25))
     await operator.deploy(name=name)
     assert ("--data" in await operator.report()) is (by == "--config")
+    top = await operator.run("top", "--once", *operator.location)
+    assert ("`problems`" in top, "--since" in top) == (True, False)
     for view in (["sessions"], ["session", f"$inline/{name}"]):
         await operator.follow("outbox show", await operator.run(*view, *operator.location))
     await operator.follow("replay")
