@@ -106,9 +106,8 @@ class HandlerScript(Script):
         handler, age_s = chance.choice(list(self.plan.handlers)), chance.choice([0.5, 3, 1000])
         flags = {"partial": self.maybe(0.3), "answers": self.maybe(0.2)}
         after_s = chance.choice([0.01, 0.3, 2])
+        flags["cancels"] = self.maybe(0.3)
         self.add("operator", "replay", after_s, handler=handler, age_s=age_s, **flags)
-        if self.maybe(0.3):
-            self.add("operator", "ask", 0.01, name="replay_cancel", handler=handler)
         chance.choice([self.publish, self.publish, self.burst, self.outage])()
 
     def fill_disk(self):
