@@ -107,51 +107,42 @@ class _ShardPermissions:
     A member draws messages to its shard, which cannot offer a denied message to other shards.
     """
 
-    __slots__ = ("permissions",)
+    __slots__ = ("_permissions",)
 
     def __init__(self, permissions: Permissions) -> None:
-        self.permissions = permissions
+        self._permissions = permissions
 
     def may_publish(self, topic: bytes) -> bool:
-        return self.permissions.may_publish(topic)
+        return self._permissions.may_publish(topic)
 
     def may_subscribe(self, topic_filter: bytes) -> bool:
         if is_shared(topic_filter):
-            return self.permissions.reads_all(unshared(topic_filter))
-        return self.permissions.may_subscribe(topic_filter)
+            return self._permissions.reads_all(unshared(topic_filter))
+        return self._permissions.may_subscribe(topic_filter)
 
     def may_receive(self, topic: bytes) -> bool:
-        return self.permissions.may_receive(topic)
+        return self._permissions.may_receive(topic)
 
 
 class _AllOf:
     """Allows an action only if all of several ACLs allow it."""
 
-    __slots__ = ("acls",)
+    __slots__ = ("_acls",)
 
     def __init__(self, acls: Sequence[ClientAcl]) -> None:
-        self.acls = acls
+        self._acls = acls
 
     def may_publish(self, topic: bytes) -> bool:
-        return all(acl.may_publish(topic) for acl in self.acls)
+        return all(acl.may_publish(topic) for acl in self._acls)
 
     def may_subscribe(self, topic_filter: bytes) -> bool:
-        return all(acl.may_subscribe(topic_filter) for acl in self.acls)
+        return all(acl.may_subscribe(topic_filter) for acl in self._acls)
 
     def may_receive(self, topic: bytes) -> bool:
-        return all(acl.may_receive(topic) for acl in self.acls)
+        return all(acl.may_receive(topic) for acl in self._acls)
 
 
 UNRESTRICTED: Final[ClientAcl] = _AllOf(())
-
-
-def cached_topics(acl: ClientAcl, wanted: int) -> list[bytes]:
-    """Return ``Permissions.cached_topics`` of all ACL files within a client's ACL."""
-    if isinstance(acl, _AllOf):
-        return [topic for one in acl.acls for topic in cached_topics(one, wanted)]
-    if isinstance(acl, _ShardPermissions):
-        acl = acl.permissions
-    return acl.cached_topics(wanted) if isinstance(acl, Permissions) else []
 
 
 async def _verdict(plugin: BaseTopicPlugin, **question: Any) -> bool:
