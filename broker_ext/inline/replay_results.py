@@ -58,7 +58,8 @@ class ReplayResults:
         else:
             self.failures_in_a_row = 0
         if is_exception(said):
-            self.said = said.decode(errors="replace")
+            if kind == "failed" or not self.counts["failed"]:  # a reject must not hide a failure
+                self.said = said.decode(errors="replace")
             if kind == "rejected":
                 self._rejected_as_error(delivery)
 
