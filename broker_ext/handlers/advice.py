@@ -96,8 +96,8 @@ class RepairAdvice:
         if not self._search.is_complete:
             return SEARCHING
         if (burst := self._search.burst_with(first)) is None:  # most of the burst was replayed
-            letter = LetterSummary.of(first)
-            burst = Incident(letter, letter, letter.arrived_ms)
+            letter, last = LetterSummary.of(first), LetterSummary.of(self._watch.burst_end or first)
+            burst = Incident(letter, last, letter.arrived_ms)
         if (main := burst.main_topic) is None:
             return self._repair_or_drop([burst], burst, has_one_topic=False)
         advice = self._repair_or_drop([burst], main, has_one_topic=True)

@@ -191,6 +191,18 @@ async def test_the_replay_includes_older_retries_that_are_rejected_after_a_burst
     assert [one.payload for one in received].count(b"bad") == 21
 
 
+async def test_one_drop_ends_the_report_of_bad_payloads_before_a_replayed_release(broker, operator):
+    await operator.deploy()
+    await operator.send(["bad"] * 12, then_ms=5000)
+    since = iso_date(broker.clock.wall_ms())
+    operator.readings.is_down = True
+    await operator.send(range(25))
+    operator.readings.is_down = False
+    await operator.run("replay", "app", "--since", since, *operator.location)
+    await operator.follow("outbox drop")
+    assert (len(await dead_letters(broker)), problems(broker)) == (25, {})
+
+
 async def test_the_replay_in_the_log_ends_the_report(broker, operator, caplog, monkeypatch):
     monkeypatch.setenv(DATA_VARIABLE, str(operator.data))
     await operator.deploy(is_bad=True)
