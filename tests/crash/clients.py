@@ -722,6 +722,7 @@ class Subscriber(Client):
 
     async def _forget(self) -> None:
         """Throw the session away, and begin a fresh one."""
+        self._granted.clear()  # kills may lose this CONNACK, and that of the new session too
         if self.link is not None:
             self.link.close(politely=True)
         if await self.connect(clean=True) and self.link is not None:
