@@ -58,6 +58,9 @@ from storage.rows.meta import (
 from storage.system.files import make_directory, sqlite_uri, sync_directory, sync_file, write_file
 from storage.system.platform import native
 
+SYNC_PAGES: Final = 4096
+"""A SQLite copy is synced after this many pages. One sync of gigabytes would delay the broker's
+commits on the same disk."""
 MANIFEST_VERSION: Final = 2
 """Version 1 had no field "version", and with store format 12 neither "file" nor "boot"."""
 
@@ -243,7 +246,11 @@ def _copy_sqlite(source: Path, copy: Path) -> None:
             closing(sqlite3.connect(sqlite_uri(source), uri=True, timeout=60)) as reading,
             closing(sqlite3.connect(copy)) as writing,
         ):
-            reading.backup(writing)
+            # Without an open read transaction, each commit of the broker would restart the copy.
+            reading.execute("BEGIN")
+            reading.execute("PRAGMA schema_version").fetchall()
+            # No other process uses the copy, so the sync may drop SQLite's locks.
+            reading.backup(writing, pages=SYNC_PAGES, progress=lambda *_: sync_file(copy))
     except sqlite3.Error as error:
         if error.sqlite_errorcode in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             raise StoreCorrupt(str(source), str(error)) from error
