@@ -82,6 +82,7 @@ async def test_a_disk_that_does_not_answer_blocks_one_thread_and_no_check(
         assert await until(lambda: calls) == [tmp_path]
     finally:
         released.set()
+        await health._disk_check.stop()
 
 
 async def test_problems_works_while_the_checks_cannot_read_the_store(broker, tmp_path, monkeypatch):
