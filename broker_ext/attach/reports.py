@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from math import inf
 from typing import Final
 
@@ -16,6 +15,7 @@ from broker_ext.metrics.problems import ClientProblems, ProblemKind
 from broker_ext.metrics.restarts import note_crash
 from broker_ext.system.commands import command
 from storage.system.clock import Clock
+from storage.system.timeline import iso_second
 
 log = logging.getLogger("amqtt_durable.program")
 
@@ -123,6 +123,5 @@ def _versions_text(running: Applicant, standby: Applicant, clock: Clock) -> str:
 
 
 def _process(applicant: Applicant, clock: Clock) -> str:
-    age_s = clock.monotonic() - applicant.started_s
-    started = datetime.fromtimestamp(clock.wall_ms() / 1000 - age_s, UTC)
-    return f"Process {applicant.pid} (started {started:%Y-%m-%dT%H:%M:%SZ})"
+    age_ms = round((clock.monotonic() - applicant.started_s) * 1000)
+    return f"Process {applicant.pid} (started {iso_second(clock.wall_ms() - age_ms)})"

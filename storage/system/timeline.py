@@ -155,6 +155,11 @@ def iso_date(date_ms: int) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
 
 
+def iso_second(date_ms: int) -> str:
+    """Format a date as one word, rounded down to a second, such as 2026-05-17T08:30:00Z."""
+    return f"{datetime.fromtimestamp(date_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def _rounded(shift_ms: int) -> int:
     """Return 0 for a shift that is only the time between two readings, or a short restart."""
     return shift_ms if abs(shift_ms) > STEP_MS else 0
