@@ -39,6 +39,9 @@ class HealthOfShards:
         is_ready = all(check["state"] != "failing" for check in checks)
         return is_ready, {"ready": is_ready, "checks": checks}
 
+    async def stop(self) -> None:
+        """Do nothing: no query outlasts a check."""
+
 
 def merged_checks(
     report: ShardReport, own: Sequence[list[dict[str, Any]] | None]

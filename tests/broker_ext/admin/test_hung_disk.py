@@ -1,5 +1,6 @@
 """``health``, the log, the metrics and ``history`` show a commit that neither fails nor ends."""
 
+import asyncio
 import shutil
 import threading
 
@@ -82,7 +83,21 @@ async def test_a_disk_that_does_not_answer_blocks_one_thread_and_no_check(
         assert await until(lambda: calls) == [tmp_path]
     finally:
         released.set()
-        await health._disk_check.stop()
+        await health.stop()
+
+
+async def test_a_stop_ends_the_query_of_a_disk_that_does_not_answer(broker, tmp_path, monkeypatch):
+    queries = []
+
+    async def hang(_health):
+        queries.append(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Health, "_disk", hang)
+    monkeypatch.setattr("broker_ext.admin.health.DISK_TIMEOUT_S", 0.01)
+    async with controlled(broker, tmp_path):
+        await command(tmp_path, "health")
+    assert [query.cancelled() for query in queries] == [True]
 
 
 async def test_problems_works_while_the_checks_cannot_read_the_store(broker, tmp_path, monkeypatch):
