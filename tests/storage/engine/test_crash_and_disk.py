@@ -107,6 +107,25 @@ def test_a_disk_that_is_full_has_room_again_when_history_is_pruned(files: Files)
     assert head > 40 << 20 >> 13
 
 
+@pytest.mark.thorough
+def test_a_start_on_a_disk_without_any_space_names_the_cause(tmp_path: Path) -> None:
+    mount = f"mount -t tmpfs -o size=48m tmpfs {tmp_path}"
+    if subprocess.call([*IN_MOUNT_NAMESPACE, mount], stderr=subprocess.DEVNULL):
+        pytest.skip("no file system can be mounted here")
+    program = f"""
+import asyncio, pathlib, storage
+async def main():
+    store = storage.open_store("sqlite", pathlib.Path("{tmp_path}/data"))
+    await store.open(now_ms=1)
+    await store.close()
+asyncio.run(main())
+"""
+    start = f"{sys.executable} -c '{program}'"
+    script = f"{mount} && {start} && ! cat /dev/zero > {tmp_path}/log && {start}"
+    ended = subprocess.run([*IN_MOUNT_NAMESPACE, script], capture_output=True, check=False)
+    assert b"the disk may be full" in ended.stderr
+
+
 async def test_pruning_shrinks_the_sqlite_file(tmp_path: Path) -> None:
     files = Files("sqlite", tmp_path)
     db = files.database()
