@@ -108,24 +108,25 @@ class AttachedHandler:
         if self._uptime is not None and broker.clock.monotonic() - self._vacated_s < DEPLOY_S:
             runner.monitor.uptime = self._uptime
         self._uptime = runner.monitor.uptime
-        self._opening.spawn(self._look_at_queue(runner))
+        self._opening.spawn(self._look_at_queue(runner, elected))
 
-    async def _look_at_queue(self, runner: HandlerRunner) -> None:
+    async def _look_at_queue(self, runner: HandlerRunner, elected: Applicant) -> None:
         """Read the stored retries and dead letters at once, as the start of a broker does."""
         with suppress(StoreError):  # the runner reports that it cannot receive
             if await runner.client.opened():
-                if self.reports_new_session and not runner.client.session_present:
+                # A returning program has left its queue in another store.
+                has_missed = elected.is_returning or self._broker.metrics.published
+                if self.reports_new_session and has_missed and not runner.client.session_present:
                     self._report_earlier_messages(tuple(runner.client.options.filters))
                 self.reports_new_session = False
                 await self._broker.handlers.look(runner)
 
     def _report_earlier_messages(self, filters: tuple[bytes, ...]) -> None:
         broker = self._broker
-        if broker.metrics.published:
-            after, through = broker.opened.log.head, broker.committer.last
-            since_ms = broker.opened.seen_ms
-            gap = ProgramGap(self.client_id, NEW_STORE, after, through, since_ms, filters=filters)
-            broker.losses.program_gaps.add(gap)
+        after, through = broker.opened.log.head, broker.committer.last
+        since_ms = broker.opened.seen_ms
+        gap = ProgramGap(self.client_id, NEW_STORE, after, through, since_ms, filters=filters)
+        broker.losses.program_gaps.add(gap)
 
     async def subscribed(self) -> None:
         """Wait until the next running process's filters are stored. Raises StoreError."""

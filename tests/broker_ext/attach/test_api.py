@@ -214,8 +214,11 @@ async def test_a_program_follows_a_broker_that_restarts_with_another_directory(s
                 await pinned.publish("s/1", "lost")
 
 
+@pytest.mark.parametrize("early", [[b"early"], []], ids=["devices first", "program first"])
 @pytest.mark.parametrize("is_replaced", [True, False])
-async def test_a_new_store_under_a_running_program_is_reported(tmp_path, monkeypatch, is_replaced):
+async def test_a_new_store_under_a_running_program_is_reported(
+    tmp_path, monkeypatch, is_replaced, early
+):
     data, got, may_attach = tmp_path / "data", [], asyncio.Event()
     server = DurableBroker(data, bind="127.0.0.1:0", retain_for="1h", history_filters=["s/#"])
     program = DurableBroker(data, attach=True)
@@ -240,13 +243,15 @@ async def test_a_new_store_under_a_running_program_is_reported(tmp_path, monkeyp
             data.rename(tmp_path / "old")
             monkeypatch.setattr(attachments, "RETURN_S", 3600)
         async with server:
-            await server.publish("s/1", "early")
+            for payload in early:
+                await server.publish("s/1", payload)
             may_attach.set()
             if is_replaced:
                 (problem,) = await until(problems)
                 since_ms = utc_moment(re.search(r"replay app --since (\S+)", problem["text"])[1])
                 await asyncio.to_thread(call, data, "replay", handler="app", since_ms=since_ms)
-            assert await until(lambda: got) == [b"early"]
+            await server.publish("s/1", "late")
+            await until(lambda: sorted(got) == [*early, b"late"])
             await until(has_no_problem)
 
 

@@ -345,6 +345,16 @@ async def start_after_a_loss(broker, program, **options):
     await program.start(broker, **options)
 
 
+@pytest.mark.parametrize("retain_for_s", [0, 3600])
+async def test_a_deleted_session_gets_the_advice_to_replay_kept_messages(program, retain_for_s):
+    async with running(retain_for_s=retain_for_s) as broker:
+        await start_after_a_loss(broker, program)
+        await idle(broker)
+        report = problems(broker)["handler_gap"]
+        assert "an operator has deleted the session" in report
+        assert ("`amqtt-durable docs replay`" in report) == bool(retain_for_s)
+
+
 @pytest.mark.main_path
 async def test_messages_wait_while_on_loss_meets_an_outage(broker, program):
     program.error = ConnectionError
