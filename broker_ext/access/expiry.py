@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
@@ -17,11 +17,19 @@ warning begins when only this share of the lifetime is left."""
 
 
 class Validity(NamedTuple):
-    """The period in which a server certificate or a CRL is valid. The dates are in UTC."""
+    """The period in which a server certificate or a CRL is valid. The dates are in UTC.
+
+    hosts: the host names and IP addresses for which a certificate is valid.
+    """
 
     kind: Literal["certificate", "CRL"]
     begins: datetime
     ends: datetime
+    hosts: frozenset[str] = frozenset()
+
+    def covers(self, host: str) -> bool:
+        """Whether the certificate has a host name, or a wildcard for that name."""
+        return host in self.hosts or f"*.{host.partition('.')[2]}" in self.hosts
 
     def has_expired(self, wall_ms: int) -> bool:
         return wall_ms > self.ends.timestamp() * 1000
@@ -53,7 +61,19 @@ def of_certificate(file: Path) -> Iterator[Validity]:
         certificate = x509.load_pem_x509_certificate(file.read_bytes())
     except (OSError, ValueError, x509.InvalidVersion):
         return  # OpenSSL accepts more forms, and such a listener must still start
-    yield Validity("certificate", certificate.not_valid_before_utc, certificate.not_valid_after_utc)
+    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    yield Validity("certificate", begins, ends, _hosts(certificate))
+
+
+def _hosts(certificate: x509.Certificate) -> frozenset[str]:
+    from cryptography import x509  # noqa: PLC0415 - slow, and needed only for TLS
+
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except Exception:  # noqa: BLE001 - no missing or unusual extension may stop a listener
+        return frozenset()
+    hosts = [*names.get_values_for_type(x509.DNSName), *names.get_values_for_type(x509.IPAddress)]
+    return frozenset(str(host).lower() for host in hosts)
 
 
 def of_crls(crls: Iterable[x509.CertificateRevocationList]) -> Iterator[Validity]:
@@ -66,6 +86,23 @@ def of_crls(crls: Iterable[x509.CertificateRevocationList]) -> Iterator[Validity
     ]
     if periods:
         yield min(periods, key=lambda period: period.ends)
+
+
+def lockouts(
+    listener: str, in_use: Sequence[Validity], edited: Sequence[Validity], wall_ms: int
+) -> Iterator[str]:
+    """Describe why a listener's new certificate or CRL would lock clients out."""
+    for new in edited:
+        if new in in_use:
+            continue
+        subject = f"the {new.kind} of listener {listener!r}"
+        if new.has_expired(wall_ms):
+            yield new.describe(listener, wall_ms)
+        elif wall_ms < new.begins.timestamp() * 1000:
+            yield f"{subject} is not valid before {new.begins:%Y-%m-%d %H:%M:%S} UTC"
+        hosts = (host for old in in_use if old.kind == new.kind for host in old.hosts)
+        if lost := sorted(host for host in hosts if not new.covers(host)):
+            yield f"{subject} is no longer valid for {', '.join(lost)}"
 
 
 def renewals(validities: Validities, wall_ms: int) -> list[str]:

@@ -16,7 +16,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
@@ -180,6 +180,10 @@ class PasswordFile:
             refuse = _Refuse.MALFORMED
         return _read(self.path, self._hashes, refuse)
 
+    def missing_from(self, users: Collection[str]) -> set[str]:
+        """Return the users who have logged in, and are not among some users."""
+        return self._admitted.difference(users)
+
     async def _reload(self) -> None:
         stamp = self._stamp()
         try:
@@ -195,7 +199,7 @@ class PasswordFile:
     def _use(self, users: dict[str, str], problems: list[str]) -> None:
         self.users = users
         self.problems = problems
-        self.deleted = self._admitted - users.keys()
+        self.deleted = self.missing_from(users)
         self._verified = {user: known for user, known in self._verified.items() if user in users}
 
     def _stamp(self) -> tuple[int, ...] | None:

@@ -7,6 +7,7 @@ authenticates or finds users, the plugin is called on the event loop like any ot
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from collections.abc import Callable, Collection
@@ -66,8 +67,25 @@ class Users:
 
     def has_deleted(self, view: SessionView) -> bool:
         """Whether a client logged in as a user that the file no longer has."""
+        return self._is_among(view, self.file.deleted)
+
+    async def lockouts(self, online: Collection[SessionView]) -> list[str]:
+        """Describe the clients that a reload of the file would disconnect. Raises ValueError."""
+        users, _ = await asyncio.to_thread(self.file.read)
+        deleted = self.file.missing_from(users)
+        names = [view.user.decode() for view in online if self._is_among(view, deleted)]
+        if not names:
+            return []
+        text = (
+            f"{len(names):,} client(s) would be disconnected, because {self.file.path} no longer "
+            f"has their users, such as {min(names)!r}"
+        )
+        return [text]
+
+    def _is_among(self, view: SessionView, names: Collection[str]) -> bool:
+        """Whether a client logged in with a password, as one of some users."""
         used_password = view.listener in self.listeners and not (view.identity or view.token)
-        return used_password and view.user.decode() in self.file.deleted
+        return used_password and view.user.decode() in names
 
 
 class _PluginHashes(Hashes):
