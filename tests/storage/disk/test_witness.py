@@ -180,3 +180,22 @@ async def test_a_snapshot_that_includes_the_running_broker_keeps_its_evidence(db
     await until(lambda: witness.NOTICED_LATE in db.store.witness.trouble)
     await db.append(message(), message())
     assert [await is_noticed(db), await is_noticed(db)] == [True, False]
+
+
+async def test_a_share_that_appears_during_an_update_keeps_its_evidence(db, files, file):
+    await lose_a_message(db, files)
+    unmounted = file.parent.rename(file.parent.with_suffix(".unmounted"))
+    write_file = witness.write_file
+
+    def mount():
+        if unmounted.exists():
+            unmounted.rename(file.parent)
+
+    def mount_and_write(*arguments):
+        mount()
+        write_file(*arguments)
+
+    with mock.patch.object(witness, "write_file", mount_and_write):
+        assert not await is_noticed(db)
+    mount()
+    assert await is_noticed(db)
