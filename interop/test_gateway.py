@@ -14,7 +14,8 @@ pytestmark = pytest.mark.thorough
 @pytest.mark.campaign
 @pytest.mark.promise("P1", "P5", "P6", "P17")
 @pytest.mark.parametrize(
-    ("remote", "version"), [("durable", 5), pytest.param("mosquitto", 4, marks=needs_mosquitto)]
+    ("remote", "version"),
+    [("durable", 5), pytest.param("mosquitto", 4, marks=[needs_mosquitto, pytest.mark.nightly])],
 )
 async def test_no_message_is_lost_duplicated_or_reordered_by_faults_or_refused_messages(
     remote, version, tmp_path

@@ -132,10 +132,8 @@ def _upgrade_until_killed(data, calls):
     upgrade(data, keyring=None, step=partial(guarded, silent))
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize(
-    "name", nightly_except(["3-lmdb-plain"], ["13-sqlite-plain", "3-lmdb-plain"])
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["13-sqlite-plain", "3-lmdb-plain"])
 async def test_a_kill_at_any_step_keeps_content_and_generation(tmp_path, name):
     for calls in count():
         deployment = RecordedDeployment(tmp_path / "site", name)

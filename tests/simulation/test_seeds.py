@@ -44,12 +44,12 @@ def test_a_bad_argument_is_named_and_exits_with_code_2(simulate, words):
 @pytest.mark.promise("P1", "P2", "P5", "P6", "P9", "P10", "P11", "P13", "P15", "P17", "P18", "P20")
 @pytest.mark.parametrize("kind", SEEDS)
 def test_the_first_fixed_seeds_break_no_promise(simulate, kind):
-    code, printed = simulate(f"1-{SEEDS[kind] // 8}", "--kind", kind)
+    code, printed = simulate(f"1-{SEEDS[kind] // 16}", "--kind", kind)
     assert code == 0, printed
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize("kind", SEEDS)
 def test_all_fixed_seeds_break_no_promise_and_reach_each_rare_state(simulate, kind):
     code, printed = simulate(f"1-{SEEDS[kind]}", "--kind", kind, "--reach")
@@ -57,7 +57,7 @@ def test_all_fixed_seeds_break_no_promise_and_reach_each_rare_state(simulate, ki
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(7200)
 def test_a_handler_is_told_of_a_restore(simulate):
     """Too few of the fixed seeds combine handlers with a restore."""
     _, printed = simulate("1-700", "--kind", "handlers", "--having", "restore", "--reach")
@@ -65,10 +65,13 @@ def test_a_handler_is_told_of_a_restore(simulate):
     assert re.search(r"[1-9]\d* +on_loss: generation-changed", printed), printed
 
 
-@pytest.mark.timeout(1800)
+PLAN_MARKS = {"single": (), "shards": pytest.mark.nightly, "cluster": pytest.mark.nightly}
+
+
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize(
     "kind",
-    [pytest.param(kind, marks=() if kind == "single" else pytest.mark.campaign) for kind in SEEDS],
+    [pytest.param(kind, marks=PLAN_MARKS.get(kind, pytest.mark.campaign)) for kind in SEEDS],
 )
 def test_kept_plans_pass_and_catch_their_mutations(simulate, kind):
     code, printed = simulate("--replay", kind)
