@@ -16,10 +16,8 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `deployed` is for 0.9.0 alone: it does the same with deployed.py.
 `replayed` is for 0.10.0 alone: it does the same with replayed.py.
 
-Format 3 was recorded from commit 5b06100, format 12 from e2a4495, format 13 from ea253c7,
-format 14 from fc2c9a22, format 15 from 9a024b9a, format 16 from 80af9657, and format 17 from
-4cad9deb. Releases 0.7.0 to 0.10.0, which also have format 17, are commits d4eeb524, b3205d50,
-1138b5b3 and bcb1bf9c.
+Format 3 was recorded from commit 5b06100. Each later format was recorded from its first release in
+``RELEASES`` of tests/broker_ext/cluster/releases.py.
 """
 
 import asyncio

@@ -31,11 +31,16 @@ COMMANDS = (
 
 
 def keys(prefix, value):
-    """List the paths of all keys in a JSON value."""
+    """List the paths of all keys in a JSON value.
+
+    The keys within ``problems`` are left out, because a session has a problem only if the machine
+    is slow. ``declarations.py`` lists those keys from the schema.
+    """
     if isinstance(value, dict):
         for key, below in value.items():
             yield f"{prefix}.{key}"
-            yield from keys(f"{prefix}.{key}", below)
+            if key != "problems":
+                yield from keys(f"{prefix}.{key}", below)
     elif isinstance(value, list):
         for below in value:
             yield from keys(f"{prefix}[]", below)
