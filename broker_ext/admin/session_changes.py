@@ -18,7 +18,7 @@ from broker_ext.metrics.events import text_of
 from broker_ext.sessions.client_id_lock import LockTimeoutError
 from broker_ext.sessions.session import Session
 from broker_ext.wire.home import INLINE
-from storage.api import UNCLAIMED, Consumer, Store, is_client
+from storage.api import UNCLAIMED, Consumer, Store, is_client_or_handler
 from storage.system.clock import Clock
 
 CHANGED_MAX: Final = 100
@@ -167,7 +167,7 @@ async def _select(source: SessionSource, choice: _Choice) -> tuple[list[Consumer
     if choice.offline_ms is not None:
         before_ms = source.clock.now_ms() - choice.offline_ms
         records = [one for one in records if 0 < one.detached_ms <= before_ms]
-    return [one for one in records if is_client(one.client_id)], more
+    return [one for one in records if is_client_or_handler(one.client_id)], more
 
 
 async def _uncounted(source: SessionSource, client_id: bytes) -> int:

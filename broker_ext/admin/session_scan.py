@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from broker_ext.admin import responses
 from broker_ext.broker import Broker
 from broker_ext.history.resume import is_blank
-from storage.api import UNCLAIMED, Consumer, is_client
+from storage.api import UNCLAIMED, Consumer, is_client_or_handler
 from storage.api.errors import RecordDamaged
 
 RECORDS_MAX: Final = 5000
@@ -76,7 +76,7 @@ async def is_session(broker: Broker, record: Consumer) -> bool:
 
     Groups and sinks also have records, and a deleted session leaves an empty record with a notice.
     """
-    if not is_client(record.client_id):
+    if not is_client_or_handler(record.client_id):
         return False
     if not record.notice.is_reset or record.client_id in broker.registry.owners:
         return True

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from broker_ext.config.settings import Settings
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
-from storage.api import BacklogOrder, CountedBacklog, is_client
+from storage.api import BacklogOrder, CountedBacklog, is_client_or_handler
 from storage.api.errors import RecordDamaged, StoreError
 
 URGENT_MAX: Final = 100
@@ -93,7 +93,7 @@ class UrgentSessions:
         found = {
             one.client_id: BacklogSize(*one.owed[:2], await self._loses_ms(one, soon_ms))
             for one in await self._consumers.count(candidates)
-            if is_client(one.client_id)
+            if is_client_or_handler(one.client_id)
         }
         if settings.retain_for_s:
             self.uncounted = await self._estimate_others(set(candidates))
@@ -110,7 +110,7 @@ class UrgentSessions:
         others = sorted(set(await self._committer.store.candidates_above(0, 0)) - counted)
         step = len(others) // URGENT_MAX + 1
         sample = await self._consumers.count(others[::step])
-        owed = [one.owed for one in sample if is_client(one.client_id)]
+        owed = [one.owed for one in sample if is_client_or_handler(one.client_id)]
         return BacklogSize(
             step * sum(one.messages for one in owed), step * sum(one.bytes for one in owed)
         )

@@ -19,7 +19,7 @@ from broker_ext.metrics.problems import ClientProblems
 from broker_ext.routing.router import Router
 from broker_ext.sessions.fingerprints import Fingerprints
 from broker_ext.sessions.peer import FENCED, CloseReason, ConnectRequest, reset_by
-from storage.api import is_client
+from storage.api import is_client_or_handler
 from storage.api.epochs import MessageIds
 from storage.api.errors import ResumeHistoryUnavailable
 
@@ -103,9 +103,14 @@ class Client:
         self.state = SessionState.CONNECTING
         self.record = Record(self.committer, self.metrics, request.incarnation) if durable else None
 
+    @property
+    def is_bridge(self) -> bool:
+        """Whether the peer is the remote broker of a two-way bridge."""
+        return not is_client_or_handler(self.id)
+
     def note_full_queue(self) -> None:
         """Tell ``problems`` that a message was dropped, because the client's queue is full."""
-        if is_client(self.id):
+        if not self.is_bridge:
             self.parts.problems.queue_full(self.id, self.committer.clock.now_ms())
 
     def close(self, close_reason: CloseReason) -> None:

@@ -34,7 +34,7 @@ from broker_ext.shards.messages.polls import Polls
 from broker_ext.shards.messages.publisher import ShardPublisher
 from broker_ext.wire import Connect
 from broker_ext.wire.home import FOLLOWER, home_of
-from storage.api import RETAINED, Entry, Snapshot, Will, is_client
+from storage.api import RETAINED, Entry, Snapshot, Will, is_client_or_handler
 from storage.api.errors import StoreUnavailable, StoreUnusable
 from storage.encryption.keys import Keyring
 
@@ -145,7 +145,7 @@ class Shard:
     # ---------------------------------------------------------------------------- sessions
 
     def is_home(self, client_id: bytes) -> bool:
-        is_bridge = not is_client(client_id)
+        is_bridge = not is_client_or_handler(client_id)
         return is_bridge or home_of(client_id, self.count) == self.index
 
     def has_history_for(self, client_id: bytes) -> bool:

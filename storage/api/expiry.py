@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from storage.api.outcome import Operation
-from storage.api.records import Consumer, is_client
+from storage.api.records import Consumer, is_client_or_handler
 from storage.api.states import StateKind
 
 NEVER_S: Final = 0xFFFF_FFFF
@@ -47,7 +47,7 @@ def changed_expiry(
 ) -> tuple[int | None, int] | None:
     """Return the new ``expiry_s`` and ``expiry_from_ms`` of a consumer, or None if both stay."""
     is_notice = consumer.notice.is_reset and not has_subscriptions
-    if is_notice or not consumer.detached_ms or not is_client(consumer.client_id):
+    if is_notice or not consumer.detached_ms or not is_client_or_handler(consumer.client_id):
         return None
     if consumer.version == 5 and not consumer.asked_expiry_s:
         return None

@@ -39,7 +39,7 @@ class ConsumerKind(Enum):
     """
 
     SESSION = b""
-    """The session of a client, under its client id."""
+    """The session of a client, a handler or an inline subscription, under its client id."""
     GROUP = b"\x00share/"
     """A shared subscription. The rest of the name is random. The shared filter is stored as a QoS 0
     subscription."""
@@ -66,8 +66,11 @@ class ConsumerKind(Enum):
         return self in {ConsumerKind.GROUP, ConsumerKind.SINK, ConsumerKind.BRIDGE}
 
 
-def is_client(client_id: bytes) -> bool:
-    """Return whether a consumer is the session of a client."""
+def is_client_or_handler(client_id: bytes) -> bool:
+    """Return whether a consumer is the session of a client, a handler or an inline subscription.
+
+    The other consumers are bridges, groups, sinks and the broker's own records.
+    """
     return ConsumerKind.of(client_id) is ConsumerKind.SESSION
 
 

@@ -34,7 +34,7 @@ from storage.api import (
     StoreWill,
     Subscribe,
     Unsubscribe,
-    is_client,
+    is_client_or_handler,
 )
 from storage.api.reports import (
     AWAITED,
@@ -72,7 +72,7 @@ def translated(ops: Iterable[Op]) -> Iterator[Op]:
         if isinstance(op, Detach) and op.incarnation == DROPPED_INCARNATION:
             yield CloseBacklog(op.consumer_id, op.qos0_after or 0)
             continue
-        if isinstance(op, StoreWill) and not is_client(op.will.client_id):
+        if isinstance(op, StoreWill) and not is_client_or_handler(op.will.client_id):
             yield PutState(op.will.incarnation, op.will.message.payload)
             continue
         yield op

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from storage.api import GROUP, is_client
+from storage.api import GROUP, is_client_or_handler
 from storage.api.errors import RecordDamaged
 from storage.encryption.keys import Keyring
 from storage.engine.consumers.journal import Journal
@@ -93,7 +93,7 @@ def _consumers(txn: ReadTxn, counters: StoreCounters) -> dict[str, int]:
             record = ConsumerRow.unpack(int.from_bytes(key), raw)
             if record.client_id.startswith(GROUP):
                 counts["groups"] += 1
-            elif is_client(record.client_id):
+            elif is_client_or_handler(record.client_id):
                 counts["sessions"] += 1
                 counts["sessions_attached"] += record.detached_ms == 0
                 counts["sessions_expiring"] += record.deadline_ms is not None

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from storage.api import PutState, is_client
+from storage.api import PutState, is_client_or_handler
 from storage.api.errors import StoreCorrupt, StoreFull, StoreOfOtherVersion
 from storage.api.outbox import Failure, State
 from storage.encryption.database import unlock, with_encryption
@@ -166,7 +166,7 @@ def _copy_sessions(old: OldStore, builder: Builder) -> None:
     for message in old.retained():
         builder.retained(message)
     for will in old.wills():
-        if is_client(will.client_id):
+        if is_client_or_handler(will.client_id):
             builder.will(will)
         else:  # up to format 14, a state was stored as a will
             builder.state(PutState(will.incarnation, will.message.payload))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from broker_ext.history.followers import records_of
 from broker_ext.sessions.groups.member import Member, MemberIdentity
-from storage.api import is_client
+from storage.api import is_client_or_handler
 from storage.api.errors import RecordDamaged, StoreError
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class OfflineMembers:
             self._durable = {
                 MemberIdentity(one.client_id, one.user, one.login)
                 async for one in records_of(group.committer.store, b"")
-                if is_client(one.client_id) and await self._is_member(one.client_id)
+                if is_client_or_handler(one.client_id) and await self._is_member(one.client_id)
             }
         except StoreError as error:
             group.failed(error)

@@ -36,7 +36,7 @@ from broker_ext.shards.log.records import HEADER_BYTES
 from broker_ext.shards.log.states import LogPosition
 from broker_ext.shards.log.stream import RESTORE_IT
 from broker_ext.shards.messages.group_assignment import Memberships
-from storage.api import is_client
+from storage.api import is_client_or_handler
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable
 
 T = TypeVar("T")
@@ -177,7 +177,7 @@ class LogJoining:
         after = None
         while page := await broker.store.consumers(after):
             after = page[-1].client_id
-            clients = (one.client_id for one in page if is_client(one.client_id))
+            clients = (one.client_id for one in page if is_client_or_handler(one.client_id))
             await asyncio.gather(*(broker.registry.reset(one, finding) for one in clients))
 
     async def _fetch_state(self) -> tuple[LogPosition, Memberships]:

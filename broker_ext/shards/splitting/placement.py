@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from broker_ext.wire.home import home_of
-from storage.api import is_client
+from storage.api import is_client_or_handler
 from storage.rows.records import ConsumerRow
 
 
@@ -36,11 +36,11 @@ class Placement:
 
     def is_foreign(self, client_id: bytes) -> bool:
         """Return whether a client id belongs to a different source shard."""
-        return is_client(client_id) and home_of(client_id, self.before) != self.first
+        return is_client_or_handler(client_id) and home_of(client_id, self.before) != self.first
 
     def of_name(self, name: bytes) -> int:
         """Return the new shard for a client id. Any other name belongs to shard ``first``."""
-        if not is_client(name) or self.is_foreign(name):
+        if not is_client_or_handler(name) or self.is_foreign(name):
             return self.first
         return home_of(name, self.count)
 

@@ -31,7 +31,7 @@ from broker_ext.sessions.plugin_subscriptions import SESSION_DB_IMPORTED
 from broker_ext.shards.log.states import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
-from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client
+from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client_or_handler
 from storage.api.epochs import EPOCHS
 from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.generations import is_later_generation
@@ -148,7 +148,7 @@ class ShardBuilder:
                 progress = progress_of(source, self._journal, record)
                 self._add(record, progress, subscriptions_of(source, record.id))
                 self._retained_copies(record.id)
-                self.sessions += is_client(name)
+                self.sessions += is_client_or_handler(name)
 
     def _group(self, group: DividedGroup) -> None:
         record, subs = group.record_on(self._index, self._counters.head)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from storage.api import GROUP, Subscription, is_client
+from storage.api import GROUP, Subscription, is_client_or_handler
 from storage.api.reports import (
     BRIDGE,
     REPORTING,
@@ -63,7 +63,7 @@ def name_of(record: ConsumerRow, subs: Iterable[Subscription]) -> bytes:
         return next((sub.filter for sub in subs if is_shared(sub.filter)), b"")
     if record.dropped is not None:
         return record.dropped.subscriber
-    is_session = is_client(record.client_id) or record.client_id.startswith(BRIDGE)
+    is_session = is_client_or_handler(record.client_id) or record.client_id.startswith(BRIDGE)
     return record.client_id if is_session else b""
 
 

@@ -23,7 +23,7 @@ from storage.api import (
     Entry,
     Snapshot,
     Subscription,
-    is_client,
+    is_client_or_handler,
 )
 from storage.api.reports import (
     DROPPED_INCARNATION,
@@ -78,7 +78,7 @@ def consumer_deleted(
     if not name or is_notice or record.dropped:
         return
     why = why or Cause("expired", 0, "session-expired", writer.counters.seen_ms)
-    if is_client(record.client_id):
+    if is_client_or_handler(record.client_id):
         store_report(txn, writer, SessionDeleted(name, record.user, why, messages))
     filters = receipt_filters(txn)
     pending = PendingMessages(
