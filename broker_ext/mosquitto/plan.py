@@ -46,9 +46,9 @@ from broker_ext.mosquitto.database import (
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED
 from storage.api import (
     NO_LOCAL,
+    OWN_COPY,
     RECEIVED,
     RETAINED,
-    RETAINED_COPY,
     SENT,
     UNCLAIMED,
     Delivery,
@@ -393,7 +393,7 @@ class Plan:
                 entry = self._entry(place)
                 flags = RETAINED if retain else 0
                 copy = entry._replace(flags=flags, properties=identifiers + entry.properties)
-                yield Delivery(number, packet_id, qos, state | RETAINED_COPY), copy
+                yield Delivery(number, packet_id, qos, state | OWN_COPY), copy
             else:
                 offsets.add(offset)
                 yield Delivery(offset, packet_id, qos, state), None

@@ -118,25 +118,26 @@ SENT: Final = 0
 """Delivery.state: the client may have received the PUBLISH."""
 RECEIVED: Final = 1
 """Delivery.state, QoS 2: the client has sent PUBREC, so the PUBLISH is not sent again."""
-RETAINED_COPY: Final = 0x80
-"""Bit in Delivery.state: the delivery is a retained message. The store keeps a copy for the
-consumer, and ``offset`` is its number."""
+OWN_COPY: Final = 0x80
+"""Bit in Delivery.state: the consumer has its own copy of the message, outside the history, and
+``offset`` is the copy's number. Copies are made of retained messages, reissued dead letters,
+messages that a plugin sends to one session, and a group's unstored messages (GROUP_COPY)."""
 UNSENT: Final = 0x20
-"""Bit in Delivery.state, with RETAINED_COPY: the message was never sent."""
+"""Bit in Delivery.state, with OWN_COPY: the message was never sent."""
 AT_MOST_ONCE: Final = 0x10
 """Bit in Delivery.state: the subscription has QoS 0. Sending the message settles the delivery."""
 GROUP_COPY: Final = 0x08
-"""Bit in Delivery.state, with RETAINED_COPY: a group had the message in memory only."""
+"""Bit in Delivery.state, with OWN_COPY: a group had the message in memory only."""
 
 
 class Delivery(NamedTuple):
     """A message in flight to a consumer.
 
-    offset: the offset of the entry; with RETAINED_COPY, the number of the copy.
+    offset: the offset of the entry; with OWN_COPY, the number of the copy.
     packet_id: 1 to 65535, unique among the deliveries of a consumer; in a group, among those of one
         member. 0 means that the member has no record.
     qos: 1 or 2.
-    state: SENT or RECEIVED, and the bits RETAINED_COPY, GROUP_COPY, UNSENT and AT_MOST_ONCE.
+    state: SENT or RECEIVED, and the bits OWN_COPY, GROUP_COPY, UNSENT and AT_MOST_ONCE.
     attempts: how many connections ended while this was their first unacknowledged delivery. In a
         group, how many members left without acknowledging it. At most 255.
     """
@@ -165,7 +166,7 @@ class Claim(NamedTuple):
         return [
             offset
             for offset, _, _, state, _ in self.deliveries
-            if not state & (RETAINED_COPY | RECEIVED)
+            if not state & (OWN_COPY | RECEIVED)
         ]
 
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, TypeAlias
 
-from storage.api import GROUP, RETAINED_COPY, UNRECORDED, Claim, Subscription
+from storage.api import GROUP, OWN_COPY, UNRECORDED, Claim, Subscription
 from storage.api.errors import RecordDamaged
 from storage.encryption.cipher import OVERHEAD_BYTES, is_encrypted
 from storage.encryption.database import key_rows
@@ -304,7 +304,7 @@ def _deliveries(txn: ReadTxn, record: ConsumerRow, claims: list[Claim]) -> Itera
         yield "the number of a claim would be used again"
     yield from _packet_ids(record, claims)
     for delivery in (delivery for claim in claims for delivery in claim.deliveries):
-        if delivery.state & RETAINED_COPY:
+        if delivery.state & OWN_COPY:
             if delivery.offset not in copies:
                 yield f"the held message {delivery.offset} of a delivery is not there"
         elif delivery.offset == 0:

@@ -29,8 +29,8 @@ from broker_ext.wire import (
 from broker_ext.wire.properties import Property
 from storage.api import (
     GROUP,
+    OWN_COPY,
     RECEIVED,
-    RETAINED_COPY,
     UNRECORDED,
     Acquire,
     Acquired,
@@ -347,7 +347,7 @@ class Ledger:
             self.broken(f"P3: cursor {cursor} is ahead of the head {memory.head}")
         record.claimed = {o for o in record.claimed if o <= cursor}
         record.claimed |= {
-            d.offset for c in after.claims for d in c.deliveries if not d.state & RETAINED_COPY
+            d.offset for c in after.claims for d in c.deliveries if not d.state & OWN_COPY
         }
         if _is_group(after) and not self._has_member(after):
             return  # the group ends, and its messages are owed to nobody
@@ -538,7 +538,7 @@ class Ledger:
             self.broken(f"P2: {link}: {payload!r} was sent before its claim was saved")
             return
         delivery = found[0]
-        if delivery.state & RETAINED_COPY:
+        if delivery.state & OWN_COPY:
             stored = record.copies.get(delivery.offset)
             right = stored is not None and stored.payload == payload
         else:  # use the recorded offsets, because the message may have been pruned

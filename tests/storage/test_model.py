@@ -30,8 +30,8 @@ from hypothesis.stateful import (
 
 from storage.api import (
     GROUP,
+    OWN_COPY,
     RECEIVED,
-    RETAINED_COPY,
     SENT,
     UNCHANGED,
     UNCLAIMED,
@@ -327,7 +327,7 @@ class Machine(RuleBasedStateMachine):
             for claim in snapshot.claims
             if claim.number in settled
             for delivery in claim.deliveries
-            if delivery.state & RETAINED_COPY
+            if delivery.state & OWN_COPY
         ]
         self.add(
             Advance(
@@ -350,7 +350,7 @@ class Machine(RuleBasedStateMachine):
         snapshot, incarnation = self.someone(data)
         consumer = snapshot.consumer
         number = consumer.next_copy
-        made = self.claimed(data, consumer, [(number, RETAINED_COPY)])
+        made = self.claimed(data, consumer, [(number, OWN_COPY)])
         self.add(Advance(consumer.id, incarnation, claims=[made], held=[(number, entry)]))
 
     @precondition(lambda self: self.known)

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from storage.api import RETAINED_COPY, Claim
+from storage.api import OWN_COPY, Claim
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import MetaDamaged, StoreCounters
@@ -96,7 +96,7 @@ class ConsumerProgress:
             offset
             for claim in self.claims.values()
             for offset, _, _, state, _ in claim.deliveries
-            if not state & RETAINED_COPY
+            if not state & OWN_COPY
         ]
 
     def unacknowledged(self) -> list[int]:

@@ -14,9 +14,9 @@ from typing import Final
 from storage.api import (
     GROUP_COPY,
     NO_LOCAL,
+    OWN_COPY,
     OWN_ONLY,
     RECEIVED,
-    RETAINED_COPY,
     Cause,
     Claim,
     DroppedBacklog,
@@ -110,7 +110,7 @@ def _copies_of_groups(txn: WriteTxn, progress: ConsumerProgress) -> list[Entry]:
 
 def _unacknowledged(progress: ConsumerProgress) -> list[Claim]:
     claims = (
-        Claim(number, tuple(d for d in deliveries if not d.state & (RECEIVED | RETAINED_COPY)))
+        Claim(number, tuple(d for d in deliveries if not d.state & (RECEIVED | OWN_COPY)))
         for number, deliveries, _ in progress.claims.values()
     )
     return sorted(claim for claim in claims if claim.deliveries)

@@ -24,8 +24,8 @@ from broker_ext.delivery.window import AHEAD_BYTES_MAX, PACKET_IDS, PubrelDue, W
 from broker_ext.wire import MalformedPacket
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
+    OWN_COPY,
     RECEIVED,
-    RETAINED_COPY,
     SENT,
     UNSENT,
     Claim,
@@ -411,7 +411,7 @@ def test_a_retained_copy_is_restored_with_its_message() -> None:
     window.add_copy(message, 1)
     changes = commit(window)
     assert changes.copies == [(1, message)]
-    assert changes.claims == [Claim(1, (Delivery(1, 1, 1, SENT | RETAINED_COPY),))]
+    assert changes.claims == [Claim(1, (Delivery(1, 1, 1, SENT | OWN_COPY),))]
     again = Outbound(10, 10)
     again.restore(snapshot(*changes.claims, copies={1: message}))
     (inflight,) = send_all(again)
@@ -488,13 +488,13 @@ def test_restored_deliveries_and_retained_copies_are_not_released() -> None:
     assert window.release_unsent() is None
     changes = window.collect()
     states = {c.number: [d.state for d in c.deliveries] for c in changes.claims}
-    assert states == {3: [RETAINED_COPY | UNSENT], 2: [RETAINED_COPY | UNSENT]}
+    assert states == {3: [OWN_COPY | UNSENT], 2: [OWN_COPY | UNSENT]}
     assert len(changes.copies) == 1
     assert len(window.inflights) == 4
 
 
 def test_an_unsent_retained_copy_is_claimed_again_and_has_no_dup_flag() -> None:
-    left = Claim(1, (Delivery(1, 1, 1), Delivery(1, 2, 2, RETAINED_COPY | UNSENT)))
+    left = Claim(1, (Delivery(1, 1, 1), Delivery(1, 2, 2, OWN_COPY | UNSENT)))
     message = Entry(0, b"t", b"retained", 2)
     window = Outbound(10, 10)
     window.restore(snapshot(left, copies={1: message}))
@@ -502,13 +502,13 @@ def test_an_unsent_retained_copy_is_claimed_again_and_has_no_dup_flag() -> None:
     assert window.release_unsent() is None
     changes = window.collect()
     assert changes.claims == [
-        Claim(2, (Delivery(1, 2, 2, RETAINED_COPY | UNSENT),)),
+        Claim(2, (Delivery(1, 2, 2, OWN_COPY | UNSENT),)),
         Claim(1, (Delivery(1, 1, 1),)),
     ]
     again = Outbound(10, 10)
     again.restore(snapshot(*changes.claims[::-1], copies={1: message}))
     changes = again.collect()
-    assert [claim.deliveries for claim in changes.claims] == [(Delivery(1, 2, 2, RETAINED_COPY),)]
+    assert [claim.deliveries for claim in changes.claims] == [(Delivery(1, 2, 2, OWN_COPY),)]
     assert (changes.settled, changes.copies) == ([2], ())
     assert [(inflight.dup, inflight.entry) for inflight in newly_claimed(changes)] == [
         (False, message)
@@ -624,7 +624,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             assert any(
                 (d.packet_id, d.offset) == (inflight.packet_id, inflight.offset) for d in stored
             ), "sent before its claim was committed (P2)"
-            if not inflight.state & RETAINED_COPY:
+            if not inflight.state & OWN_COPY:
                 assert inflight.offset > self.last_sent, "out of order"
                 self.last_sent = inflight.offset
             assert not inflight.dup or inflight.packet_id in self.restored
@@ -652,7 +652,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(which=st.integers(0, 20))
     def client_takes(self, which: int) -> None:
         inflight = self.wire[which % len(self.wire)]
-        if inflight.state & RETAINED_COPY:
+        if inflight.state & OWN_COPY:
             self.window.puback(inflight.packet_id)
         elif inflight.qos == 1:
             if self.window.puback(inflight.packet_id):
@@ -695,10 +695,10 @@ class DeliveryMachine(RuleBasedStateMachine):
     def packet_ids_are_unique_and_nothing_is_lost(self) -> None:
         stored = [d for c in self.claims.values() for d in c.deliveries]
         assert len({d.packet_id for d in stored}) == len(stored)
-        unsettled = {d.offset for d in stored if not d.state & RETAINED_COPY}
+        unsettled = {d.offset for d in stored if not d.state & OWN_COPY}
         for offset in range(1, self.cursor + 1):
             assert offset in unsettled or offset in self.taken, "neither stored nor taken"
-        assert {d.offset for d in stored if d.state & RETAINED_COPY} == set(self.copies)
+        assert {d.offset for d in stored if d.state & OWN_COPY} == set(self.copies)
 
     @invariant()
     def the_window_holds(self) -> None:

@@ -16,8 +16,8 @@ import pytest
 from broker_ext.history import resume
 from broker_ext.history.resume import Finding, Verdict, verdict
 from storage.api import (
+    OWN_COPY,
     RECEIVED,
-    RETAINED_COPY,
     SENT,
     Claim,
     Consumer,
@@ -46,7 +46,7 @@ def snapshot(
 ) -> Snapshot:
     consumer = Consumer(1, b"dev", b"", b"A" * 16, generation, cursor, next_claim=2, next_copy=9)
     claims = (Claim(1, deliveries),) if deliveries else ()
-    copies = {d.offset: Entry(0, b"t", b"", 1) for d in deliveries if d.state & RETAINED_COPY}
+    copies = {d.offset: Entry(0, b"t", b"", 1) for d in deliveries if d.state & OWN_COPY}
     subscriptions = tuple(Subscription(topic_filter, 1, 0) for topic_filter in filters)
     return Snapshot(consumer, subscriptions, claims, copies, frozenset(), loss)
 
@@ -65,10 +65,10 @@ def sent(offset: int, state: int = SENT) -> Delivery:
         (snapshot(50, sent(40)), 39),
         (snapshot(50, sent(45, RECEIVED), sent(48)), 44),
         (
-            snapshot(50, sent(1, SENT | RETAINED_COPY)),
+            snapshot(50, sent(1, SENT | OWN_COPY)),
             50,
         ),  # a retained copy has no offset in the history
-        (snapshot(50, sent(1, RECEIVED | RETAINED_COPY), sent(30)), 29),
+        (snapshot(50, sent(1, RECEIVED | OWN_COPY), sent(30)), 29),
         (snapshot(10, sent(40)), 10),  # the cursor was moved back behind the delivery
         (snapshot(0), 0),
     ],
@@ -101,7 +101,7 @@ TABLE: list[tuple[Snapshot, str, Verdict, str, int]] = [
     (snapshot(101, generation=BEFORE), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(101)), "resume", Verdict.RESET, "position-ahead", 409),
     (snapshot(50, sent(101, RECEIVED)), "resume", Verdict.RESET, "position-ahead", 409),
-    (snapshot(50, sent(900, SENT | RETAINED_COPY)), "resume", Verdict.RESUME, "ok", 0),
+    (snapshot(50, sent(900, SENT | OWN_COPY)), "resume", Verdict.RESUME, "ok", 0),
     # A pruned message resets the session even if the generation has changed too.
     (snapshot(50, generation=BEFORE, loss=LOST), "resume", Verdict.RESET, "history-pruned", 410),
 ]

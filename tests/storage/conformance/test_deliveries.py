@@ -14,9 +14,9 @@ import pytest
 
 from storage.api import (
     CLAIM_DELIVERIES_MAX,
+    OWN_COPY,
     RECEIVED,
     RETAINED,
-    RETAINED_COPY,
     SENT,
     Advance,
     Claim,
@@ -59,8 +59,8 @@ async def test_a_stored_delivery_keeps_every_field(db: Database, consumer_id: in
         (
             Delivery(5, 65_535, 2, RECEIVED, 255),
             Delivery(4, 1, 1, SENT, 1),
-            Delivery(1, 2, 2, RETAINED_COPY | SENT, 0),
-            Delivery(2, 300, 2, RETAINED_COPY | RECEIVED, 7),
+            Delivery(1, 2, 2, OWN_COPY | SENT, 0),
+            Delivery(2, 300, 2, OWN_COPY | RECEIVED, 7),
             Delivery((1 << 62) + 1, 256, 1),
         ),
     )

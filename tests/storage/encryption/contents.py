@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from storage.api import RETAINED_COPY, Advance, Claim, Delivery, Prune, Retain, StoreWill, Will
+from storage.api import OWN_COPY, Advance, Claim, Delivery, Prune, Retain, StoreWill, Will
 from tests.storage.harness import A, Dump, message
 from tests.storage.maintenance.stores import Files, content
 
@@ -30,7 +30,7 @@ async def everything_once(files: Files) -> None:
                 dev.id,
                 A,
                 cursor=(await store.store.log()).head,
-                claims=[Claim(1, (Delivery(1, 10, 1, RETAINED_COPY),))] if size == 1 else (),
+                claims=[Claim(1, (Delivery(1, 10, 1, OWN_COPY),))] if size == 1 else (),
                 held=[(1, secret)],
                 checkpoint=True,
             )

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from storage.api import (
-    RETAINED_COPY,
+    OWN_COPY,
     Acquire,
     Acquired,
     Advance,
@@ -230,7 +230,7 @@ async def test_a_retained_copy_decrypts_only_for_its_consumer(files: Files) -> N
     for client_id in (b"one", b"two"):
         consumer = (await store.acquire(client_id)).consumer
         held = [(1, message(b"kept", client_id))]
-        claims = [Claim(1, (Delivery(1, 10, 1, RETAINED_COPY),))]
+        claims = [Claim(1, (Delivery(1, 10, 1, OWN_COPY),))]
         assert await store.do(Advance(consumer.id, A, claims=claims, held=held)) is None
     await store.stop()
     held_rows = rows(files, Space.HELD)

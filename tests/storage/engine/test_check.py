@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from storage.api import (
-    RETAINED_COPY,
+    OWN_COPY,
     Acquire,
     Advance,
     Claim,
@@ -44,9 +44,7 @@ async def sound(files: Files) -> None:
     for _ in range(3):
         await db.append(message(b"a/1"), message(b"b"))
     await db.prune(through=2)
-    claim = Claim(
-        1, (Delivery(3, 1, 1), Delivery(1, 2, 1, RETAINED_COPY), Delivery(2, 3, 1, RETAINED_COPY))
-    )
+    claim = Claim(1, (Delivery(3, 1, 1), Delivery(1, 2, 1, OWN_COPY), Delivery(2, 3, 1, OWN_COPY)))
     retained = message(b"r", bytes(2000))._replace(offset=5)
     await db.write(
         Retain(retained),

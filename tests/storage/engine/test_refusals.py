@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from storage.api import (
-    RETAINED_COPY,
+    OWN_COPY,
     Acquire,
     Advance,
     Bind,
@@ -81,7 +81,7 @@ async def populated(db: Database) -> int:
     await db.append(message(b"a"), message(b"b"), message(b"a"))
     claims = (
         Claim(1, (Delivery(1, 1, 1), Delivery(2, 2, 2))),
-        Claim(2, (Delivery(1, 3, 1, RETAINED_COPY),)),
+        Claim(2, (Delivery(1, 3, 1, OWN_COPY),)),
     )
     held = ((1, message(b"r")),)
     number = numbers[1]

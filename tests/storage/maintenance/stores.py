@@ -9,8 +9,8 @@ from typing import Final
 
 from storage.api import (
     GROUP,
+    OWN_COPY,
     RECEIVED,
-    RETAINED_COPY,
     Advance,
     Claim,
     Delivery,
@@ -141,7 +141,7 @@ async def populate(files: Files) -> Dump:
             cursor=ENTRIES,
             claims=[
                 Claim(1, (Delivery(86, 7, 2, RECEIVED), Delivery(91, 8, 2))),
-                Claim(2, (Delivery(96, 9, 2), Delivery(1, 10, 1, RETAINED_COPY))),
+                Claim(2, (Delivery(96, 9, 2), Delivery(1, 10, 1, OWN_COPY))),
             ],
             held=[(1, message(b"kept", b"held", flags=4))],
             received=[1, 65_535],

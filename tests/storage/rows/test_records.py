@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from storage.api import (
+    OWN_COPY,
     RETAINED,
-    RETAINED_COPY,
     Claim,
     Delivery,
     Entry,
@@ -29,7 +29,7 @@ from storage.rows.records import (
 
 INCARNATION = b"i" * 16
 RECORD = ConsumerRow(33, b"dev", b"user", "0f" * 16, None, INCARNATION, 7, 2, 3, 0, version=5)
-CLAIM = Claim(9, (Delivery(7, 1, 2), Delivery(1, 2, 1, RETAINED_COPY, 255)), 4)
+CLAIM = Claim(9, (Delivery(7, 1, 2), Delivery(1, 2, 1, OWN_COPY, 255)), 4)
 SUBSCRIPTION = Subscription(b"a/#", 2, 7, 0x08, 5)
 DUE = SUBSCRIPTION._replace(retained=RetainedDue(0, 3, b"a/b"))
 WILL = Will(b"dev", INCARNATION, b"user", Entry(0, b"w", b"gone", 1, RETAINED), 30, 5, 7)
