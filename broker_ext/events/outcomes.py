@@ -19,7 +19,7 @@ from broker_ext.events.publisher import PREFIX
 from broker_ext.events.receipts import NO_SUBSCRIBER, Receipts
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.wire import Puback, Pubrec, Reason
-from storage.api import GROUP_COPY, OWN_COPY, Entry
+from storage.api import GROUP_COPY, Entry
 
 DROPS_MAX: Final = 10_000
 """How many recent drops are remembered for ``trace``."""
@@ -52,8 +52,8 @@ class DeliveryOutcomes:
 
         Returns that data, or None if the delivery gets no receipt.
         """
-        entry, state = inflight.entry, inflight.state
-        is_retained = state & (OWN_COPY | GROUP_COPY) == OWN_COPY
+        entry = inflight.entry
+        is_retained = inflight.is_copy and not inflight.state & GROUP_COPY
         if inflight.command is None and entry and not is_retained and self.has_receipt(entry):
             inflight.command = Command.of(entry)
         return inflight.command
@@ -96,7 +96,7 @@ class DeliveryOutcomes:
         more: further fields of the receipt.
         """
         if isinstance(what, InFlightMessage):
-            offset = 0 if what.state & OWN_COPY else what.offset
+            offset = 0 if what.is_copy else what.offset
             self.passed_over(what.group_name or name, offset, reason)
             command, in_flight = self.prepare(what) if what.qos else None, self._may_be_sent(what)
         else:

@@ -34,7 +34,7 @@ from broker_ext.sessions.backoff import Backoff
 from broker_ext.sessions.client import ENDED, ONLINE
 from broker_ext.sessions.peer import Peer
 from broker_ext.sessions.subscriber import Subscriber
-from storage.api import OWN_COPY, Entry, Subscribe, Subscription
+from storage.api import Entry, Subscribe, Subscription
 from storage.engine.owed import began
 from storage.system.tasks import spawn
 from storage.topics.filters import is_shared, overlap
@@ -321,7 +321,7 @@ class Denials:
             member is not None and inflight.group_name and not (inflight.dup and inflight.qos == 2)
         ):
             member.hand_back(inflight)
-        elif inflight.dup or inflight.state & OWN_COPY:
+        elif inflight.dup or inflight.is_copy:
             window.park(inflight)
         else:
             window.discard(inflight)  # the subscription reads the message again when it resumes

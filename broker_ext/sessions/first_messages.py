@@ -19,7 +19,6 @@ from typing import Final
 from broker_ext.delivery.ledger import PAST
 from broker_ext.sessions.client import ONLINE
 from broker_ext.sessions.subscriber import Subscriber
-from storage.api import OWN_COPY
 
 WAIT_MAX_S: Final = 2.0
 """The limit of each wait, in case the store or a topic plugin stalls."""
@@ -54,7 +53,7 @@ async def acknowledge_with_retained(subscriber: Subscriber, send: Callable[[], N
 
     Without such messages, ``send`` is called at once.
     """
-    copies = (one for one in reversed(subscriber.window.ready) if one.state & OWN_COPY)
+    copies = (one for one in reversed(subscriber.window.ready) if one.is_copy)
     last = next(copies, None) if subscriber.durable else None
     is_sent = False
 

@@ -216,5 +216,5 @@ class Unassigned:
             self.put(self.withheld.popitem()[0])
 
     def _count(self, inflight: GroupDelivery, change: int) -> None:
-        if inflight.offset < 0 and inflight.entry is not None:
+        if inflight.is_in_memory_only and inflight.entry is not None:
             self.memory_bytes += change * len(inflight.entry.payload)

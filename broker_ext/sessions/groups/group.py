@@ -227,7 +227,7 @@ class Group:
 
     def stop(self) -> None:
         """Save the position and drop the unstored messages, because the broker stops."""
-        for inflight in [f for f in self.unassigned.inflights if f.offset < 0]:
+        for inflight in [f for f in self.unassigned.inflights if f.is_in_memory_only]:
             self._drop(inflight, DropReason.SESSION_ENDED)
         if self.record.consumer_id:
             self.record.leave(self.committer.clock.now_ms())
@@ -241,7 +241,7 @@ class Group:
         for inflight in [*self.unassigned.inflights, *self.unassigned.withheld]:
             if inflight.has_expired(now_ms):
                 self._drop(inflight, DropReason.EXPIRED)
-            elif 0 < inflight.offset <= deleted_through:
+            elif inflight.is_in_history_through(deleted_through):
                 self._drop(inflight, DropReason.RETENTION)
         if self.durable:
             self.record.checkpoint()
@@ -327,7 +327,7 @@ class Group:
         self.unassigned.put(inflight)
         if begun and consumer_id and inflight.row is not None:
             self.groups.keep_for(consumer_id, inflight)
-        elif inflight.offset > 0 and (inflight.row is None or not begun):
+        elif inflight.is_from_history and (inflight.row is None or not begun):
             self.record.claim(inflight)  # without a member
 
     def give_back(self, inflight: GroupDelivery, member: Member) -> None:
@@ -377,7 +377,7 @@ class Group:
                 self._drop(inflight, DropReason.EXPIRED)
                 continue
             member, fits, denied = self._choose(
-                entry, inflight.forbidden, is_stored=inflight.offset > 0
+                entry, inflight.forbidden, is_stored=inflight.is_from_history
             )
             if member is not None:
                 self.unassigned.remove(inflight)
@@ -386,7 +386,7 @@ class Group:
                 return
             elif fits:
                 self._drop(inflight, DropReason.SLOW_CLIENT)
-            elif inflight.offset > 0 and self._is_for_offline_member(entry):
+            elif inflight.is_from_history and self._is_for_offline_member(entry):
                 if not self._withhold(inflight, entry, denied):
                     self._warn_of_waiting()
                     return
@@ -555,14 +555,14 @@ class Group:
         qos = min(entry.qos, granted)
         if inflight.kept_for:
             self.groups.reassigned(inflight)
-        if inflight.offset < 0 and qos and member.session.durable:
+        if inflight.is_in_memory_only and qos and member.session.durable:
             member.add_copy(inflight, entry, qos, options)
-        elif qos or inflight.offset > 0 or self.outcomes.has_receipt(entry):
+        elif qos or inflight.is_from_history or self.outcomes.has_receipt(entry):
             inflight.qos, inflight.state = qos or 1, SENT if qos else AT_MOST_ONCE
             member.add(inflight, options)
             if self.balancer.by_topic:
                 self.balancer.keep_topic(inflight, member, entry.topic)
-            if inflight.offset > 0:
+            if inflight.is_from_history:
                 self.record.claim(inflight)
             else:
                 member.sender.send()
@@ -687,7 +687,7 @@ class Group:
             self.groups.reassigned(inflight)
         inflight.entry = None
         self.record.settle(inflight)
-        if inflight.offset > 0 and not self.durable:
+        if inflight.is_from_history and not self.durable:
             self.discard_if_settled()
             if not (self.record.consumer_id or self.members or self.is_needed):
                 self.groups.forget(self)
@@ -704,7 +704,8 @@ class Group:
 
         The member may have the packet id, so it still gets the PUBREL.
         """
-        if not inflight.state & PAST and 0 < inflight.offset <= self.committer.deletions.through:
+        is_deleted = inflight.is_in_history_through(self.committer.deletions.through)
+        if is_deleted and not inflight.state & PAST:
             self.outcomes.dropped(self.name, inflight, DropReason.RETENTION)
             inflight.state |= RECEIVED
             self.record.change(inflight)

@@ -61,9 +61,8 @@ class TopicAssignee:
 
 
 class GroupDelivery(InFlightMessage):
-    """A delivery of a group.
+    """A delivery of a group. Its message is from the history or only in memory, and never a copy.
 
-    offset: negative for a message that is not in the history.
     member: the online member that the delivery is assigned to.
     forbidden: the members that the ACL denies the message.
     assignee: see ``TopicAssignee``. Only with ``shared_order: topic``.

@@ -271,7 +271,7 @@ class ShardGroups:
         self._announce(group.name, self._membership(group))
         unwritten = self._writer.newest(len(group.name) + len(message[0]) + len(message[1]))
         unwritten.contents.handed_back.append((group.name, message))
-        if inflight.offset < 0:
+        if inflight.is_in_memory_only:
             group.settle(inflight)
             return unwritten
         group.unassigned.remove(inflight)
@@ -292,7 +292,7 @@ class ShardGroups:
         unwanted = []
         for group in groups:
             for inflight in group.unassigned.inflights[:]:
-                if inflight.offset < 0 and inflight.entry is not None:
+                if inflight.is_in_memory_only and inflight.entry is not None:
                     unwanted.append((group.name, logged(inflight.entry, self._committer)))
                     group.settle(inflight)
         if unwanted:
