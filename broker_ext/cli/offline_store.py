@@ -16,7 +16,7 @@ from broker_ext.cli.maintenance import as_one_line
 from broker_ext.cli.options import Keys, StoreOptions
 from broker_ext.sessions.connect import assign_offline, delete_offline
 from storage import open_store
-from storage.api import OVERDUE, DelayWill, Opened
+from storage.api import DUE_AT_START, DelayWill, Opened
 from storage.api.errors import StoreUnusable
 from storage.commit.committer import Committer
 from storage.commit.timekeeper import continue_time
@@ -90,7 +90,7 @@ class OfflineStore:
         gone = await delete_offline(self.committer, client_id)
         for will in self._wills if gone is not None else ():
             if will.client_id == client_id:
-                await self.committer.apply(DelayWill(will.incarnation, OVERDUE))
+                await self.committer.apply(DelayWill(will.incarnation, DUE_AT_START))
         return gone is not None
 
     async def assign(self, client_id: bytes, user: bytes) -> bool:

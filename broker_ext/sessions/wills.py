@@ -42,7 +42,6 @@ from broker_ext.sessions.home_shard import HomeShard
 from broker_ext.sessions.peer import NODE_LOST, CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from storage.api import (
-    OVERDUE,
     RETAINED,
     DelayWill,
     DropWill,
@@ -476,7 +475,7 @@ class Wills:
         found: list[PendingWill] = []
         latest_ms: dict[bytes, int] = {}  # by client id
         for will in sorted(wills, key=attrgetter("number"), reverse=True):
-            due_ms = now_ms if will.due_ms == OVERDUE else max(will.due_ms, recovered_ms)
+            due_ms = now_ms if will.is_due_at_start else max(will.due_ms, recovered_ms)
             is_delayed = not will.due_ms and will.delay_s and settings.publish_wills_after_crash
             if is_delayed:
                 due_ms = max(due_ms, now_ms + will.delay_s * 1000)

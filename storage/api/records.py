@@ -89,8 +89,8 @@ HISTORY_CLIENT_ID: Final = b"\x00history"
 UNRECORDED: Final = 0xFFFF_FFFF_FFFF_FFFF
 """The ``Claim.member`` of a group member that has no stored session, and so cannot resume."""
 
-OVERDUE: Final = 1
-"""The ``Will.due_ms`` of a will that must be published now, because its session was deleted."""
+DUE_AT_START: Final = 1
+"""A ``Will.due_ms`` that is a marker and not a time. See ``WillHeader.is_due_at_start``."""
 
 
 # ---------------------------------------------------------------------------------- values
@@ -323,6 +323,14 @@ class WillHeader(NamedTuple):
     number: int
     message_bytes: int
 
+    @property
+    def is_due_at_start(self) -> bool:
+        """Whether the session was deleted while the broker was stopped.
+
+        The next start publishes such a will without waiting for the client to return.
+        """
+        return self.due_ms == DUE_AT_START
+
 
 @dataclass(frozen=True, slots=True)
 class Will:
@@ -331,7 +339,7 @@ class Will:
     user: the user whose permission the topic needs.
     message: the message. Its offset is 0, and its ``expires_ms`` counts from its publication.
     delay_s: the MQTT 5 Will Delay Interval.
-    due_ms: when to publish the will. 0 means that its connection has not ended, OVERDUE means now.
+    due_ms: when to publish the will, or DUE_AT_START, or 0 if its connection has not ended.
     number: a later will of the same client has a higher number.
     """
 
