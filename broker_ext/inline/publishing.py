@@ -161,7 +161,7 @@ class LocalPublisher:
                 await asyncio.sleep(LOOK_AGAIN_S)
             elif committer.must_wait(owes_acks=True):
                 await self._next_capacity(owes_acks=True)
-            elif committer.is_nearly_full and not committer.allow_answers(
+            elif committer.is_nearly_full and not committer.allowance.allow_answers(
                 one for one, _ in outputs if self._needs_space(one)
             ):
                 await asyncio.sleep(LOOK_AGAIN_S)
@@ -175,7 +175,7 @@ class LocalPublisher:
         with suppress(StoreError):  # the answers go on waiting
             history = await committer.store.log()
             if history.head == committer.last:  # else the size lacks the newest answers
-                committer.renew_answers(history.bytes + self._router.retained.bytes)
+                committer.allowance.renew_answers(history.bytes + self._router.retained.bytes)
 
     def _needs_space(self, message: Entry) -> bool:
         audience = self._router.audience(message.topic)

@@ -154,7 +154,7 @@ async def test_answers_on_a_nearly_full_disk_have_an_allowance_and_use_freed_spa
     async def relay(message):
         message.publish(topic, bytes(3000))
 
-    monkeypatch.setattr("storage.commit.committer.ANSWERS_BYTES_MAX", 10_000)
+    monkeypatch.setattr("storage.commit.allowance.ANSWERS_BYTES_MAX", 10_000)
     monkeypatch.setattr("broker_ext.inline.publishing.LOOK_AGAIN_S", 0.002)
     await publish(broker, *range(20))
     broker.core.committer.note_space(is_nearly_full=True)
@@ -175,7 +175,7 @@ async def test_answers_on_a_nearly_full_disk_have_an_allowance_and_use_freed_spa
 
 
 async def test_answers_that_wait_for_disk_space_are_not_blamed_on_the_function(broker, monkeypatch):
-    monkeypatch.setattr("storage.commit.committer.ANSWERS_BYTES_MAX", 0)
+    monkeypatch.setattr("storage.commit.allowance.ANSWERS_BYTES_MAX", 0)
 
     async def relay(message):
         message.publish("out", "on")
