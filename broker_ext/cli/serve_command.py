@@ -105,12 +105,12 @@ def serve(  # noqa: PLR0913 - each is an option
 
     Without --config, the broker accepts every client, and therefore listens only on loopback.
     """
-    from broker_ext.cli import configuration, running  # noqa: PLC0415 - not for `--help`
+    from broker_ext.cli import configuration, log_output, running  # noqa: PLC0415 - not for `--help`
     from broker_ext.config.validation import parse_bind  # noqa: PLC0415
 
     gc.freeze()
     gc.enable()  # ``main`` has disabled the collector for the imports
-    running.set_up_logging(log_level, as_json=log_format == "json")
+    log_output.set_up_logging(log_level, as_json=log_format == "json")
     try:
         where = parse_bind(bind) if bind is not None else None
     except ValueError as exc:

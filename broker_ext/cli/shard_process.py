@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from amqtt.errors import BrokerError
 
-from broker_ext.cli import running
+from broker_ext.cli import log_output
 from broker_ext.hosting.runner import serving
 from broker_ext.hosting.start import open_broker
 from broker_ext.plugin.process import Supervision, calm_collector, claim_process
@@ -103,7 +103,7 @@ def main() -> None:
         os.dup2(nothing.fileno(), 0)
     with channel.makefile("rb") as received:
         setup: ShardSetup = pickle.load(received)  # noqa: S301 - from the parent process
-    running.set_up_logging(setup.log_level, as_json=setup.logs_json, shard=setup.index)
+    log_output.set_up_logging(setup.log_level, as_json=setup.logs_json, shard=setup.index)
     ShardSockets.inherited = setup.ports.of_shard(setup.index)
     tell = partial(_tell, channel)
     claim_process(Supervision(RESTART, partial(tell, SERVES)))

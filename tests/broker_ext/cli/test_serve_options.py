@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from broker_ext.cli.configuration import CannotServe, read_yaml, reserved_ports, serving_config
-from broker_ext.cli.running import LogWriter, set_up_logging
+from broker_ext.cli.log_output import LogWriter, set_up_logging
 from broker_ext.config.validation import BindAddress, parse_bind
 from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN, bound
 from broker_ext.hosting.start import root_cause

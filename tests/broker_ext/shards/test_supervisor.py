@@ -18,7 +18,7 @@ import pytest
 
 from broker_ext.cli import supervisor
 from broker_ext.cli.configuration import CannotServe, serving_config
-from broker_ext.cli.running import _atomic_writes
+from broker_ext.cli.log_output import _atomic_writes
 from broker_ext.cli.shard_configuration import shard_config
 from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import BindAddress
