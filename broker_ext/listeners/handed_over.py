@@ -2,11 +2,14 @@
 
 The accepting shard has already handled the PROXY header, TLS and WebSocket. The receiving shard
 gets plain MQTT, so it needs this description to authenticate the client.
+
+A relayed client arrives through a socket pair. When the client disconnects, the relaying process
+closes only its own direction, and waits for the other end. So a fully closed pair means that the
+relaying process has died, not the client.
 """
 
 from __future__ import annotations
 
-import select
 import socket
 import ssl
 from collections.abc import Callable, Coroutine
@@ -92,14 +95,3 @@ PassedHandler: TypeAlias = Callable[
 
 If the handler raises OSError, the socket is closed.
 """
-
-
-def is_closed_whole(descriptor: int) -> bool:
-    """Whether the other end of a socket pair is closed in both directions.
-
-    When a client disconnects, the relaying process closes only its own direction, and waits for
-    this end. So a fully closed pair means that the relaying process has died, not the client.
-    """
-    poll = select.poll()
-    poll.register(descriptor, select.POLLHUP)
-    return bool(poll.poll(0))

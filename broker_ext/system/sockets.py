@@ -47,6 +47,30 @@ def reserve_port(host: str) -> socket.socket:
     return reservation
 
 
+def watch_connection(sock: socket.socket, read: Callable[[], bool]) -> None:
+    """Like ``add_reader``, for a connection that its peer can reset. Not for Windows.
+
+    After a reset, uvloop calls a reader only once more, however many bytes are unread. If that
+    reader stays registered, the next ``add_reader`` or ``add_writer`` raises RuntimeError. So a
+    connection that has ended is read to its end at once. The socket's buffer bounds that work.
+
+    read: reads once. Returns False if it has found nothing, or has called ``remove_reader``.
+    """
+    asyncio.get_running_loop().add_reader(sock, _read_connection, sock, read)
+
+
+def _read_connection(sock: socket.socket, read: Callable[[], bool]) -> None:
+    while read() and is_closed_whole(sock.fileno()):
+        pass
+
+
+def is_closed_whole(descriptor: int) -> bool:
+    """Return whether a connection is reset, or closed in both directions."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLHUP)
+    return bool(poll.poll(0))
+
+
 def watch_listener(listening: socket.socket, call: Callable[[], None]) -> Callable[[], object]:
     """Have the running loop call a function whenever a client waits at a listening socket.
 

@@ -1,6 +1,17 @@
+import asyncio
+
 import pytest
+import uvloop
 
 from tests.broker_ext.cluster.hosts import generated, loopback_names
+
+
+def pytest_asyncio_loop_factories(config, item):  # noqa: ARG001
+    """Test resets on both event loops, because uvloop reports a reset differently."""
+    loops = {"asyncio": asyncio.new_event_loop}
+    if item.path.stem == "test_resets":
+        loops["uvloop"] = uvloop.new_event_loop
+    return loops
 
 
 @pytest.fixture
