@@ -140,8 +140,9 @@ class RepairAdvice:
         topics = quoted_topic(bad.last.topic) if has_one_topic else "all topics"
         return (
             f"{show_command(bad.last.id)} prints a dead letter and its reason. "
-            f"{self._repair(incidents)} If the payloads are bad instead, correct the devices. Then "
-            f"{drop} deletes the handler's dead letters of {topics} with that type of error, "
+            f"{self._repair(incidents)} If that dead letter has a bad payload instead, "
+            "correct the devices. Then "
+            f"{drop} deletes the handler's dead letters of {topics} with that reason, "
             f"from that time to {until}."
         )
 

@@ -292,6 +292,15 @@ async def test_one_drop_ends_a_burst_of_many_topics_and_spares_other_queues(brok
     assert "stored dead letters: 6;" in await operator.report()
 
 
+async def test_the_drop_keeps_other_reasons_and_says_what_it_has_selected(broker, operator):
+    await programs.add(broker, lambda message: message.reject(message.payload.decode()))
+    await operator.send(["unknown device" if n % 10 == 3 else f"too hot: {n}" for n in range(30)])
+    output = await operator.follow("outbox drop")
+    assert [one.message.payload for one in await dead_letters(broker)] == [b"unknown device"] * 3
+    assert output.startswith("Since 20")
+    assert "Cause: rejected, reject(): too hot: *\nKeeping 3 dead letter(s)" in output
+
+
 @pytest.mark.parametrize("words", ["1 2 --since 1h", "1 --all-topics"])
 async def test_an_ambiguous_drop_is_refused(operator, words):
     await operator.run("outbox", "drop", *words.split(), *operator.location, code=2)
