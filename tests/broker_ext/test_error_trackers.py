@@ -111,3 +111,37 @@ def test_sentry_gets_each_failure_and_the_variables_of_a_handler_but_no_secret(t
         assert part in messages
     assert '"function": "authenticate"' in done.stdout
     assert '''"reading": "'eighteen'"''' in done.stdout
+
+
+MAILS_ERRORS = """
+import logging, sys
+import django
+from django.conf import settings
+from django.core import mail
+from django.utils.log import AdminEmailHandler
+from broker_ext.system import log_frames
+
+settings.configure(ADMINS=[("Admin", "admin@example.com")], SECRET_KEY="unused")
+django.setup()
+log = logging.getLogger("amqtt_durable.access")
+log.addHandler(AdminEmailHandler(True, "django.core.mail.backends.locmem.EmailBackend"))
+log_frames.HANDLE_S = 60
+log_frames.protect_logs()
+
+def check_login(password):
+    raise ConnectionError("no database")
+
+try:
+    check_login(sys.argv[1])
+except ConnectionError:
+    log.exception("failed")
+print(mail.outbox[0].body, mail.outbox[0].alternatives)
+"""
+
+
+@pytest.mark.campaign
+def test_django_mails_a_logged_exception_without_its_variables():
+    command = [sys.executable, "-c", MAILS_ERRORS, SECRET]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "in check_login" in done.stdout, done.stderr
+    assert SECRET not in done.stdout

@@ -1,10 +1,13 @@
 """``multiprocessing`` in a program that runs the broker."""
 
+import multiprocessing
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
+from broker_ext import DurableBroker
 from broker_ext.testing import BackgroundBroker
 from storage.api.errors import StoreLocked
 from storage.disk.lock import DirectoryLock
@@ -95,3 +98,26 @@ def test_ctrl_c_ends_the_program_and_its_daemon_without_a_traceback(tmp_path):
         os.killpg(process.pid, signal.SIGINT)
         assert process.wait(TIMEOUT_S) == 0
     assert "Traceback" not in output()
+
+
+def touch(message):
+    Path(message.payload.decode()).touch()
+
+
+async def publish_once(broker, path):
+    await broker.publish("a", str(path))
+    await broker.handlers_idle()
+
+
+def run_once(broker, path):
+    broker.run(publish_once(broker, path))
+
+
+def test_a_spawned_process_runs_a_pickled_broker_with_its_handlers(tmp_path):
+    broker = DurableBroker(tmp_path / "data", bind="127.0.0.1:0")
+    broker.handler("touch", "a")(touch)
+    spawn = multiprocessing.get_context("spawn")
+    child = spawn.Process(target=run_once, args=[broker, tmp_path / "handled"], daemon=True)
+    child.start()
+    child.join(TIMEOUT_S)
+    assert (child.exitcode, (tmp_path / "handled").exists()) == (0, True)
