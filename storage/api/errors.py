@@ -15,6 +15,7 @@ StoreError
 +-- EntryGone               410 an entry was deleted
 +-- StoreUnavailable        503 the disk or the database does not work; try again
 |   +-- StoreFull           507 no space (disk, LMDB map)
+|   +-- PageDamaged         503 a page of the database file cannot be read
 |   +-- LeadershipLost      503 another node writes to the log now
 +-- KeysUnusable            the keys in a file or a variable cannot be read
 +-- StoreUnusable           the store cannot be opened, and trying again does not help
@@ -36,6 +37,7 @@ from typing import ClassVar, Final
 
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """Errors of the system when a file cannot grow."""
+REPAIR_ADVICE: Final = "to repair the store, stop the broker and run `amqtt-durable check --repair`"
 
 
 class StoreError(Exception):
@@ -235,6 +237,12 @@ class StoreFull(StoreUnavailable):
     """The disk is full, or the LMDB database has reached its maximum size."""
 
     code = 507
+
+
+class PageDamaged(StoreUnavailable):
+    """A page of the database file is damaged. Transactions that do not need the page still work."""
+
+    text = "{reason}; " + REPAIR_ADVICE
 
 
 class LeadershipLost(StoreUnavailable):

@@ -6,9 +6,10 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Protocol, TypeAlias
 
-from storage.api import Entry, Op, Outcome, Retain, settle
+from storage.api import DropQos0, Entry, Op, Outcome, Prune, Retain, settle
 from storage.api.errors import StoreError
 from storage.commit.steps import SharedSteps
 
@@ -112,13 +113,19 @@ class PendingBatch:
         """Remove the operations that are not tried again, and fail them and the barriers."""
         while self.barriers:
             settle(self.barriers.pop(), error)
-        gone = [done for done, retry in zip(self.done, self.retry, strict=True) if not retry]
-        if not gone:
-            return
-        keep = [i for i, retry in enumerate(self.retry) if retry]
-        self.ops = [self.ops[i] for i in keep]
-        self.done = [self.done[i] for i in keep]
-        self.retry = [True] * len(keep)
+        self._fail_except(self.retry, error)
+
+    def fail_compaction(self, error: StoreError) -> bool:
+        """Remove the operations of compaction, and fail them. Return whether there were any."""
+        stays = [not isinstance(op, (Prune, DropQos0)) for op in self.ops]
+        self._fail_except(stays, error)
+        return not all(stays)
+
+    def _fail_except(self, stays: Sequence[bool], error: StoreError) -> None:
+        gone = [done for done, is_kept in zip(self.done, stays, strict=True) if not is_kept]
+        self.ops = list(compress(self.ops, stays))
+        self.done = list(compress(self.done, stays))
+        self.retry = list(compress(self.retry, stays))
         for done in gone:
             call_done(done, error)
 

@@ -31,7 +31,7 @@ from typing import Any, Final, TypeVar
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from storage.api.errors import NO_SPACE, StoreFull, StoreUnavailable
+from storage.api.errors import NO_SPACE, PageDamaged, StoreFull, StoreUnavailable
 from storage.disk.ownership import own
 from storage.disk.space import DiskSpace, reserve_bytes
 from storage.disk.store import Durability, DurableStore
@@ -433,6 +433,8 @@ def _mapped(error: lmdb.Error) -> Exception:
     text = f"lmdb: {error}"
     if error.code in NO_SPACE or isinstance(error, (lmdb.DiskError, lmdb.MapFullError)):
         return StoreFull(text)
+    if isinstance(error, (lmdb.CorruptedError, lmdb.PageNotFoundError)):
+        return PageDamaged(text)
     if error.code > 0 or isinstance(error, (*_DAMAGE, lmdb.PanicError, lmdb.ReadersFullError)):
         return StoreUnavailable(text)
     return error

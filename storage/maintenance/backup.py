@@ -23,7 +23,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnavailable, StoreUnusable
+from storage.api.errors import (
+    REPAIR_ADVICE,
+    StoreCorrupt,
+    StoreOfOtherVersion,
+    StoreUnavailable,
+    StoreUnusable,
+)
 from storage.disk.identity import SIDECAR, as_record, read_json, with_new_generation
 from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
@@ -253,7 +259,7 @@ def _copy_sqlite(source: Path, copy: Path) -> None:
             reading.backup(writing, pages=SYNC_PAGES, progress=lambda *_: sync_file(copy))
     except sqlite3.Error as error:
         if error.sqlite_errorcode in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-            raise StoreCorrupt(str(source), str(error)) from error
+            raise StoreCorrupt(str(source), f"{error}; {REPAIR_ADVICE}") from error
         raise _copy_failed(source, copy, error) from error
 
 
