@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 from hatchling.metadata.core import ProjectMetadata
 from hatchling.plugin.manager import PluginManager
 from typer.testing import CliRunner
@@ -78,3 +79,27 @@ def test_the_description_for_pypi_has_no_relative_link(tmp_path, monkeypatch, re
     (tmp_path / "README.md").write_text(kept + relative)
     assert description_of(tmp_path) == kept + expected
     assert re.findall(r"\]\((?!https?://).*", description_of(ROOT)) == []
+
+
+@pytest.mark.parametrize("repository", ["", "https://example.org/a/b"])
+def test_only_the_description_for_pypi_installs_by_name(monkeypatch, repository):
+    monkeypatch.setenv("REPOSITORY_URL", repository)
+    description = description_of(ROOT)
+    assert ("pip install amqtt-durable" in description) == bool(repository)
+    assert ("In a clone" in description) != bool(repository)
+
+
+def test_the_package_for_pypi_has_the_urls_of_the_project(monkeypatch):
+    monkeypatch.setenv("REPOSITORY_URL", "https://example.org/a/b/")
+    monkeypatch.setenv("REPOSITORY_COMMIT", "1f")
+    assert ProjectMetadata(str(ROOT), PluginManager()).core.urls == {
+        "Source": "https://example.org/a/b",
+        "Documentation": "https://example.org/a/b/blob/1f/README.md#the-manual",
+        "Changelog": "https://example.org/a/b/blob/1f/CHANGELOG.md",
+        "Issues": "https://example.org/a/b/issues",
+    }
+
+
+def test_only_the_nightly_workflow_searches_new_seeds():
+    nightly = yaml.safe_load((ROOT / ".github" / "workflows" / "nightly.yml").read_text("utf-8"))
+    assert nightly["jobs"]["seeds"]["if"] == f"github.workflow == '{nightly['name']}'"
