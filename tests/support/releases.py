@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,15 +19,35 @@ def source_of(commit: str, folders: pytest.TempPathFactory) -> Path:
 
     All tests of a run share the folder, because compiling a release takes seconds.
     """
-    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
-        pytest.skip(f"it needs commit {commit} of the git history")
     own = folders.getbasetemp()
     source = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / f"release-{commit}"
     if not source.exists():
         unpacked = folders.mktemp("release")
-        archive = subprocess.check_output([*git, "archive", commit, "broker_ext", "storage"])
-        subprocess.run(["tar", "x"], cwd=unpacked, input=archive, check=True)
+        _extract(commit, unpacked, "broker_ext", "storage")
         with suppress(OSError):  # another worker was faster
             unpacked.rename(source)
     return source
+
+
+def unpacked_wheel(commit: str | None, folders: pytest.TempPathFactory) -> Path:
+    """Build the wheel of a commit, or with None of the working tree, and unpack it for PYTHONPATH.
+
+    Unlike the folder of ``source_of``, this folder has the metadata with the release's version.
+    """
+    project, folder = ROOT, folders.mktemp("wheel")
+    if commit is not None:
+        project = folders.mktemp("project")
+        _extract(commit, project, ":!tests")
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder]
+    subprocess.run(build, cwd=project, check=True)
+    (wheel,) = folder.glob("*.whl")
+    shutil.unpack_archive(wheel, folder, "zip")
+    return folder
+
+
+def _extract(commit: str, folder: Path, *paths: str) -> None:
+    git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
+    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
+        pytest.skip(f"it needs commit {commit} of the git history")
+    archive = subprocess.check_output([*git, "archive", commit, *paths])
+    subprocess.run(["tar", "x"], cwd=folder, input=archive, check=True)
