@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from typing import Final
 
@@ -44,7 +45,8 @@ class _StreamTransport:
     def __init__(
         self, reader: ReaderAdapter, writer: WriterAdapter, make: Callable[[Transport], Connection]
     ) -> None:
-        self._queue: list[bytes | memoryview] = []
+        self._queue: deque[list[bytes | memoryview]] = deque()
+        """The parts of each write to the adapter, which a WebSocket sends as one message."""
         self._unsent_bytes = 0
         self._may_be_websocket = not isinstance(writer, StreamWriterAdapter)
         self._message_bytes_left = 0
@@ -69,8 +71,8 @@ class _StreamTransport:
             while self._queue or not self._is_closing:
                 await self._has_work.wait()
                 self._has_work.clear()
-                if data := b"".join(self._queue):
-                    self._queue.clear()
+                while self._queue:
+                    data = b"".join(self._queue.popleft())
                     writer.write(data)
                     await writer.drain()
                     self._sent(len(data))
@@ -90,13 +92,21 @@ class _StreamTransport:
 
         On a WebSocket, each write is one message, so this keeps an MQTT packet in one message.
         """
-        if self._may_be_websocket and size <= MESSAGE_BYTES_MAX:
+        if self._may_be_websocket and size <= MESSAGE_BYTES_MAX and not self._is_closing:
             self._message_bytes_left = size
+            self._queue.append([])
+
+    def write_pieces(self, pieces: list[bytes]) -> None:
+        for piece in pieces:
+            self.write(piece)
 
     def write(self, data: bytes | memoryview) -> None:
         if self._is_closing:
             return
-        self._queue.append(data)
+        if self._queue and (self._message_bytes_left or not self._may_be_websocket):
+            self._queue[-1].append(data)
+        else:
+            self._queue.append([data])
         self._unsent_bytes += len(data)
         self._message_bytes_left = max(self._message_bytes_left - len(data), 0)
         if self._message_bytes_left:
