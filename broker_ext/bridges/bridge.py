@@ -129,7 +129,7 @@ class Bridge:
         except BridgeError as error:  # each connection attempt repeats the preparation
             self._note_failure(str(error))
         self._publish_state(DISCONNECTED)
-        self._tasks.spawn(self._keep_connected())
+        self._tasks.keep(self._keep_connected)
 
     def retry_now(self) -> None:
         """End the pause between two rounds: the credentials may have changed."""
@@ -427,12 +427,14 @@ class Bridge:
         ack_timeouts = self.metrics.ack_timeouts
         self._reported.clear()
         self._publish_state(CONNECTED)
-        syncing = self._tasks.spawn(link.synchronizer.run())
+        # The synchronizer cannot resume halfway, so after a bug the next connection repeats it.
+        syncing = Tasks(lambda: link.connection.abort("unexpected error while synchronizing"))
+        syncing.spawn(link.synchronizer.run())
         try:
             await link.connection.closed()
         finally:
             self.link = None
-            syncing.cancel()
+            syncing.cancel_nowait()
         if link.subscriptions.is_complete:
             self._subscribed_at = self.address
             self.session.has_new_filters = False

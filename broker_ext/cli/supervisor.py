@@ -182,7 +182,7 @@ class Supervisor:
         tasks = Tasks()
         tasks.spawn(systemd.stay_alive())
         if self._server is not None and self._nats is not None:
-            tasks.spawn(self._server.watch(self._nats))
+            tasks.keep(self._server.watch, self._nats)
         try:
             await self._serve(stop, view.url)
         except ChildFailed as error:

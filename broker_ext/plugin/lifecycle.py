@@ -11,10 +11,13 @@ An owner becomes a standby only by restarting, so that no outdated state survive
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any
 
 from broker_ext.plugin.process import owns_process, report_standby, restart_process
 from storage.system.tasks import abandon, spawn
+
+log = logging.getLogger("amqtt_durable.cluster")
 
 
 class Lifecycle:
@@ -94,7 +97,12 @@ class Lifecycle:
             self._restarting = spawn(self._restart())
 
     async def _restart(self) -> None:
-        await self._stop()
+        try:
+            await self._stop()
+        except Exception:
+            log.critical("the node has failed to shut down for its restart", exc_info=True)
+            if not owns_process():
+                return  # the old state may survive, so a second start in this process is unsafe
         if not self._is_wanted:
             return
         if owns_process():

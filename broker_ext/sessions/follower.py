@@ -255,6 +255,9 @@ class FollowerSubscription:
         except StoreError as error:
             log.warning("%r: cannot read the history (%s); closing the connection", self, error)
             self._disconnect(Reason.UNSPECIFIED_ERROR, ReasonString(b"the store does not answer"))
+        except Exception:  # the follower resumes from its position when it reconnects
+            self._disconnect(Reason.UNSPECIFIED_ERROR, ReasonString(b"unexpected error"))
+            raise
 
     def _disconnect(self, reason: Reason, reason_string: ReasonString) -> None:
         self.session.client.close(

@@ -218,7 +218,7 @@ class ReplicatedStore:
         await self.follower.open()
         try:
             await self._log.listen(self._hear)
-            self._tasks.spawn(self._send_heartbeats())
+            self._tasks.keep(self._send_heartbeats)
             opened = await self._follow_until_takeover()
         except BaseException as error:
             self._trouble = str(error)

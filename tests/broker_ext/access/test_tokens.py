@@ -33,6 +33,7 @@ from tests.broker_ext.access.tokens import (
     serving_keys,
     token,
 )
+from tests.support.bugs import FailingOnce
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -213,6 +214,20 @@ async def test_an_outage_of_the_key_server_is_never_a_bad_password(outage):
         while (reason := await answer(broker, token("EdDSA"))) != 0:
             assert reason == 0x88
         assert await health_of_tokens() == ("ok", "the keys for tokens are loaded")
+
+
+async def test_keys_are_reloaded_again_after_a_bug(monkeypatch):
+    async with serving_keys("ES256") as server, deployed(access={"jwt": server.options}) as broker:
+        assert await answer(broker, token()) == 0
+        server.may_answer.clear()
+        FailingOnce(monkeypatch, signing_keys.SigningKeys, "_fetch")
+        assert await answer(broker, token("EdDSA")) == 0x88
+        assert await health_of_tokens() == ("warning", "the keys cannot be reloaded")
+        server.body = jwks("ES256", "EdDSA")
+        server.may_answer.set()
+        while (reason := await answer(broker, token("EdDSA"))) != 0:
+            assert reason == 0x88
+        assert await answer(broker, token("RS256")) not in (0, 0x88), "a final refusal"
 
 
 async def health_of_tokens():

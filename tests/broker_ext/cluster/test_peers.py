@@ -13,6 +13,7 @@ from broker_ext.cluster import tunnel
 from broker_ext.cluster.forwarder import Forwarder
 from broker_ext.cluster.peers import PeerListener, Purpose, dial
 from storage.log.heartbeats import VERSION, Heartbeat, Profile
+from tests.support.bugs import FailingOnce
 from tests.support.ports import HOST, free_port
 from tests.support.waiting import until
 
@@ -142,3 +143,26 @@ async def test_a_silent_tunnel_ends(pair, monkeypatch):
     monkeypatch.setattr(pair.front._tunnel, "send", lambda *_: None)
     monkeypatch.setattr(tunnel, "PING_S", 0.01)
     await until(lambda: pair.lost, timeout_s=10)
+
+
+async def test_a_bug_while_following_the_owner_disconnects_nobody(pair, monkeypatch):
+    (reader, _), (_, broker) = await pair.client()
+    bug = FailingOnce(monkeypatch, pair.front, "_owner")
+    await until(lambda: bug.calls > 2)
+    broker.write(b"x")
+    assert await reader.read(1) == b"x"
+
+
+@pytest.mark.parametrize("task", ["_keep_tunnel", "_ping", "owner"])
+async def test_clients_are_forwarded_again_after_a_bug_in_the_tunnel(pair, monkeypatch, task):
+    await pair.client()
+    old = pair.front._tunnel
+    if task == "owner":
+        FailingOnce(monkeypatch, pair.tunnel, "_receive")
+    else:
+        FailingOnce(monkeypatch, old, "send" if task == "_ping" else "_receive", task)
+    await until(lambda: pair.lost and pair.front._tunnel not in (None, old))
+    assert not pair.front.trouble
+    (reader, _), (_, broker) = await pair.client()
+    broker.write(b"x")
+    assert await reader.read(1) == b"x"

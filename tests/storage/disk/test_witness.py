@@ -12,6 +12,7 @@ from storage.api import PutState
 from storage.disk import witness
 from storage.disk.witness import WitnessFile
 from storage.maintenance.generation import start_new_generation
+from storage.system import tasks
 from tests.storage.harness import NOW_MS, message
 from tests.support.snapshots import Snapshot
 from tests.support.waiting import until
@@ -199,3 +200,11 @@ async def test_a_share_that_appears_during_an_update_keeps_its_evidence(db, file
         assert not await is_noticed(db)
     mount()
     assert await is_noticed(db)
+
+
+async def test_a_bug_in_an_update_is_reported_until_an_update_works(db, file, monkeypatch):
+    monkeypatch.setattr(tasks, "RESTART_S", 0.01)
+    with mock.patch.object(db.store.witness, "_write", side_effect=KeyError):
+        await until(lambda: "not updated" in db.store.witness.trouble)
+        await db.append(message())
+    await until(lambda: not db.store.witness.trouble and json.loads(file.read_text())["head"] == 2)

@@ -41,3 +41,36 @@ async def test_task_that_swallows_a_cancellation_is_cancelled_again(monkeypatch)
     await asyncio.sleep(0)
     await tasks.cancel()
     assert task.cancelled()
+
+
+async def test_kept_task_restarts_with_growing_pauses_until_it_returns(monkeypatch, caplog):
+    async def broken(failures):
+        if failures:
+            raise failures.pop()
+
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    tasks = Tasks()
+    tasks.keep(broken, [KeyError] * 7)
+    await tasks.wait()
+    assert pauses == [1, 2, 4, 8, 16, 30, 30]
+    assert caplog.text.count("broken has failed, and restarts") == 7
+
+
+async def test_kept_task_that_fails_while_it_is_cancelled_does_not_restart():
+    async def broken():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise KeyError
+
+    tasks = Tasks()
+    tasks.keep(broken)
+    await asyncio.sleep(0)
+    tasks.cancel_nowait()
+    await tasks.wait(5)
+    assert len(tasks) == 0
