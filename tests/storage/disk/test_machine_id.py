@@ -18,7 +18,7 @@ def machine(tmp_path, monkeypatch):
     etc = tmp_path.resolve() / "etc"
     etc.mkdir()
     monkeypatch.setattr(module, "_ID_FILE", etc / "machine-id")
-    monkeypatch.setattr(module, "_MOUNT_TABLE", tmp_path / "mounts")
+    monkeypatch.setattr("storage.disk.mounts._MOUNT_TABLE", tmp_path / "mounts")
 
     def boot(text, mounts=""):
         (etc / "machine-id").write_text(f"{text}\n")
