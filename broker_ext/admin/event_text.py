@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.admin import responses
+from broker_ext.metrics.durations import duration_text
 from broker_ext.metrics.events import Event
 
 VERSIONS: Final = {3: "3.1", 4: "3.1.1", 5: "5"}
@@ -109,13 +110,6 @@ def _disconnected(event: Event) -> str:
     end = CLOSE_REASONS.get(about["reason"], f"was disconnected ({about['reason']})")
     why = f" ({about['why']})" if "why" in about else ""
     return (
-        f"{event.client_id} {end} after {_duration(about['seconds'])}{why}. "
+        f"{event.client_id} {end} after {duration_text(about['seconds'])}{why}. "
         f"Messages: {about['published']:,} published, {about['delivered']:,} delivered."
     )
-
-
-def _duration(seconds: float) -> str:
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.1f} s"
