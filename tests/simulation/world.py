@@ -175,23 +175,23 @@ class World:
             self.deployment.deny([])  # a group keeps its backlog for members that are denied
         self.loop.run(LIMITS_S)
         if WATCHER in self.clients:
-            self._serve([self.clients[WATCHER]], 0)
+            self.serve([self.clients[WATCHER]], 0)
         self.loop.run(OVERDUE_S)
         self.deployment.ask("sessions")
         self.deployment.audit()
         self.loop.run(0.5)
         self.facts.add(Noted, "all clients return")
-        if self._serve(self.clients.values(), QUIET_S + 0.5):
+        if self.serve(self.clients.values(), QUIET_S + 0.5):
             self._read_retained()
             self.deployment.drain(DRAIN_S)
-        if self._serve(self.clients.values(), QUIET_S + 0.5):
+        if self.serve(self.clients.values(), QUIET_S + 0.5):
             self.deployment.ask("history")
             self.deployment.audit()
             self.loop.run(0.5)
             self.facts.add(Ended)
             self.deployment.inspect()
 
-    def _serve(self, clients, quiet_s):
+    def serve(self, clients, quiet_s):
         """Keep clients online until they are idle for ``quiet_s``. Return False on timeout."""
         end_s, fewest = self.loop.time() + TIMEOUT_S, inf
         busy_s = 0.0

@@ -10,6 +10,11 @@ KEPT_FIRST = cite(
     "broker_ext/inline/keeping.py",
     "from which they come first after the next start",
 )
+CALLS_OVERLAP = cite("calls overlap", "attach", "A slow call and its repetition can overlap")
+RUNS_TWICE = cite("call after its answer", "handlers", "The function itself can run twice.")
+IN_FLIGHT_STAYS = cite(
+    "in flight beyond a limit", "retention", "all their remaining messages are in flight"
+)
 SWEEP_ENDS = cite(
     "sweep ends at a crash",
     "broker_ext/inline/retries.py",

@@ -9,6 +9,7 @@ from math import inf
 
 from tests.simulation.facts import Copied, LossTold
 from tests.simulation.handlers import crashes, exemptions
+from tests.simulation.oracle.limits import ENFORCED_S, backlog_of
 
 LIMITS = {
     "max_held_messages": "max_held_messages",
@@ -66,6 +67,24 @@ def exemption(evidence, handler, message):
     if option == "max_held_messages" and _kept_beside(evidence, handler, message) < limit // 2:
         return None
     return exemptions.OLDEST_SKIPPED
+
+
+def of_surplus(evidence, handler, at):
+    """Return the sentence that allows `sessions` to show a backlog beyond ``max_held_messages``.
+
+    A running handler cannot skip what has left its stored queue: the messages of its calls, the
+    redeliveries after a restart, QoS 0 in memory, and what ``batch`` and ``by_topic`` take ahead.
+    """
+    answer = next(one for one in handler.answers("sessions") if one.at == at)
+    row = next(one for one in answer.result["sessions"] if one["client_id"] == handler.client_id)
+    unfinished = [one.got for one in handler.calls if one.ended > answer.since - ENFORCED_S]
+    if not any(got.at < at for got in unfinished):
+        return None
+    traits = handler.traits
+    takes_ahead = traits["batch"] or (traits["by_topic"] and traits["concurrency"] > 1)
+    taken = {got.id for got in unfinished if got.at < at or got.dup or not got.qos or takes_ahead}
+    queued = backlog_of(row)["max_held_messages"] - len(taken)
+    return exemptions.IN_FLIGHT_STAYS if queued <= limit_of(evidence)[1] else None
 
 
 def _of_dead_letter(evidence, handler, calls):

@@ -14,6 +14,8 @@ from tests.simulation.oracle.timeline import matches
 
 TRANSIT_S = 0.01
 """A call begins within this time after the broker has checked the expiry of its message."""
+COMMIT_RETRY_S = 1.0
+"""A failed commit is retried within this time. Until then, the broker takes its disk for faulty."""
 STATES = (
     *(f"call after one that {what}" for what in ("failed", "waits", "killed", "handled")),
     *(f"call after one that {what}" for what in ("halved", "kept")),
@@ -27,7 +29,7 @@ STATES = (
 
 def findings(evidence, handler):
     yield from _attributes(evidence, handler)
-    yield from _concurrent(handler)
+    yield from _concurrent(evidence, handler)
     for calls in handler.by_id.values():
         yield from _repetitions(evidence, handler, calls)
         yield from _attempts(evidence, handler, calls)
@@ -155,11 +157,21 @@ def _repetitions(evidence, handler, calls):
     for call, following in pairwise(calls):
         got = following.got
         evidence.reached[f"call after one that {call.meaning}"] += 1
-        if call.meaning not in ("waits", "halved") and not got.dup:
+        lacks_dup = call.meaning not in ("waits", "halved") and not got.dup
+        if lacks_dup and not _are_rolled_back(evidence, calls, got.at):
             yield handler.finding("no-dup", f"{got.key} comes again without dup", got.at)
         is_dead = call.meaning == "rejected" and not handler.may_be_reissued(call.ended, got.at)
         if (call.meaning == "handled" or is_dead) and not handler.may_be_forgotten(call):
             yield handler.finding("twice", f"{got.key} was {call.meaning} before", got.at)
+
+
+def _are_rolled_back(evidence, calls, until):
+    """Whether each call before a time came after a backup that has been restored since."""
+    are_unknown = all(
+        any(restore.made < at for restore in evidence.time.restores_in(at, until))
+        for at in (one.got.at for one in calls if one.got.at < until)
+    )
+    return evidence.grants(manual.AGAIN_AFTER_RESTORE if are_unknown else None)
 
 
 def _attempts(evidence, handler, calls):
@@ -176,7 +188,7 @@ def _attempts(evidence, handler, calls):
 # ------------------------------------------------------------------------------------------- order
 
 
-def _concurrent(handler):
+def _concurrent(evidence, handler):
     running = []
     for call in handler.calls:
         got = call.got
@@ -185,11 +197,19 @@ def _concurrent(handler):
         if len(got.together) > (handler.traits["batch"] or 1):
             yield handler.finding("beyond-window", f"a list has {len(got.together)} items", got.at)
         running = [one for one in running if one.ended > got.at]
+        running = [one for one in running if not _outlasts_broker(evidence, one, got.at)]
         if len(running) >= handler.traits["concurrency"]:
             yield handler.finding("beyond-window", f"{len(running) + 1} calls run", got.at)
         if handler.traits["by_topic"] and any(one.got.topic == got.topic for one in running):
             yield handler.finding("out-of-order", f"two calls for {got.topic} run", got.at)
         running.append(call)
+
+
+def _outlasts_broker(evidence, call, at):
+    """Whether a call that still runs at a time was made by a broker that has been killed since."""
+    kills = (one.at for one in evidence.time.downs if one.how == "killed")
+    is_killed = any(call.got.at - TRANSIT_S < killed < at for killed in kills)
+    return evidence.grants(exemptions.CALLS_OVERLAP if is_killed else None)
 
 
 def _arrived_before(earlier, later):
@@ -206,11 +226,11 @@ def _may_swap(evidence, handler, earlier, later):
     """
     time, called = evidence.time, handler.by_key[earlier.key][0].got.at
     if earlier.qos:
-        may_swap = not later.qos and time.has_fault(earlier.sent, called)
+        may_swap = not later.qos and time.has_fault(earlier.sent - COMMIT_RETRY_S, called)
     else:
         is_behind = later.topic != earlier.topic and called > earlier.sent + 1
-        meets_fault = not later.qos and time.has_fault(later.sent, min(later.routed, called))
-        may_swap = is_behind or meets_fault
+        meets_fault = time.has_fault(later.sent - COMMIT_RETRY_S, min(later.routed, called))
+        may_swap = is_behind or (meets_fault and not later.qos)
     return evidence.grants(exemptions.CHANGED_PLACES if may_swap else None)
 
 
@@ -243,6 +263,9 @@ def _order(evidence, handler, earlier, later):
     if any(one.meaning in ("failed", "rejected") for one in old) or crashes.may_be_postponed(old):
         return
     if evidence.time.restores or handler.may_be_reissued(earlier.sent, old[-1].got.at):
+        return
+    is_kept = not earlier.qos and any(one.has_crashed for one in old[:-1])  # only if attached
+    if evidence.grants(exemptions.CHANGED_PLACES if is_kept else None):
         return
     evidence.reached["order by topic"] += not is_serial
     evidence.reached["order after a wait"] += old[0].meaning == "waits"

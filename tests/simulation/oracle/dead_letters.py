@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+from tests.simulation.facts import CallEnded
 from tests.simulation.oracle import manual
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import matches
@@ -26,7 +27,9 @@ def findings(evidence, _outcomes):
 def _beyond_limits(evidence, answer, letters):
     time, since = evidence.time, answer.since - TRIMMED_S
     links = (link for links in evidence.links.values() for link in links)
-    is_quiet = not any(since < one.at < answer.at for link in links for one in link.packets)
+    causes = [one for link in links for one in link.packets]
+    causes += (one for one in evidence.of(CallEnded) if one.result != "handled")
+    is_quiet = not any(since < one.at < answer.at for one in causes)
     if not is_quiet or time.has_trouble(since, answer.at):
         return
     size = sum(one.get("payload_bytes", 0) for one in letters)

@@ -124,6 +124,12 @@ def retained_may_be_full(evidence, until):
     return has_too_many or sum(sizes.values()) > time.lowest("max_retained_bytes")
 
 
+def backlog_of(row):
+    """Return what each limit counts of a row of `sessions`. Retries have a limit of their own."""
+    messages = row.get("waits", 0) - row.get("retrying", 0)
+    return {"max_held_messages": messages, "max_held_bytes": row.get("holds", 0)}
+
+
 def _beyond_held(evidence, answer):
     time, since = evidence.time, answer.since - ENFORCED_S
     is_quiet = all(one.routed < since or one.sent > answer.at for one in evidence.messages.values())
@@ -135,7 +141,7 @@ def _beyond_held(evidence, answer):
         client = row["client_id"]
         if client in readers or evidence.links_in(client, since, answer.at):
             continue
-        for option, key in (("max_held_messages", "waits"), ("max_held_bytes", "holds")):
-            if row.get(key, 0) > options.get(option, inf):
-                text = f"the backlog of {client} stays at {row[key]}, beyond {option}"
+        for option, amount in backlog_of(row).items():
+            if amount > options.get(option, inf):
+                text = f"the backlog of {client} stays at {amount}, beyond {option}"
                 yield Finding("beyond-limit", text, answer.at, client)
