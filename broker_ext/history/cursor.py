@@ -15,6 +15,7 @@ entry that the stored cursor has passed counts as sent, so each entry arrives at
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 from typing import Protocol
 from weakref import ref
 
@@ -24,6 +25,7 @@ from broker_ext.routing.options import Options
 from storage.api import Entry
 from storage.api.errors import ResumeHistoryUnavailable
 from storage.commit.committer import Committer
+from storage.commit.deletions import Deletions
 from storage.rows.kv import MAX_OFFSET
 from storage.system.tasks import spawn
 
@@ -57,6 +59,35 @@ class HistoryConsumer(Protocol):
         ...
 
 
+@dataclass(slots=True)
+class _BufferedRead:
+    """The result of one read, kept because the consumer may accept only a few entries at a time.
+
+    Limits can delete the entries from the store meanwhile. The last two fields reveal that.
+
+    entries: the entries that are still to be offered, with the next entry last.
+    through: the last offset that the read has examined, whether that entry matched or not.
+    deleted_through: the offset up to which limits had deleted all messages before the read.
+    qos0_drops: how often limits had dropped queued QoS 0 messages before the read.
+    """
+
+    entries: list[Entry]
+    through: int
+    deleted_through: int
+    qos0_drops: int
+
+    def __bool__(self) -> bool:
+        return bool(self.entries)
+
+    def is_outdated(self, deletions: Deletions, qos0_after: int) -> bool:
+        """Return whether a limit may have deleted an entry that the consumer would be offered."""
+        if self.deleted_through < self.entries[-1].offset <= deletions.through:
+            return True
+        return self.qos0_drops != deletions.qos0_drops and any(
+            not entry.qos and entry.offset > qos0_after for entry in self.entries
+        )
+
+
 class Cursor:
     """The position of one consumer.
 
@@ -73,12 +104,9 @@ class Cursor:
         "_has_read",
         "_lost_through",
         "_pauses",
-        "_qos0_drops",
-        "_read_under",
         "_reader",
         "_ref",
         "_unoffered",
-        "_unoffered_through",
         "catches_up",
         "live",
         "qos0_after",
@@ -103,13 +131,7 @@ class Cursor:
         self._changes = 0
         """Counts pauses and rewinds, which make the result of a running read obsolete."""
         self._lost_through = 0
-        self._unoffered: list[Entry] = []
-        """Entries that were read but not yet accepted, in reverse order."""
-        self._unoffered_through = 0
-        self._read_under = 0
-        """``Deletions.through`` when those entries were read."""
-        self._qos0_drops = 0
-        """``Deletions.qos0_drops`` when those entries were read."""
+        self._unoffered: _BufferedRead | None = None
         self.live = False
         self._has_read = False
         self.retained = retained
@@ -150,7 +172,7 @@ class Cursor:
         """Offer the entries after this offset again."""
         self._at = min(offset, self.at)
         self.live = False
-        self._unoffered = []
+        self._unoffered = None
         self._changes += 1
 
     def skip_through(self, offset: int) -> None:
@@ -165,7 +187,7 @@ class Cursor:
         """Offer nothing while the subscriptions are being changed."""
         self._at = self.at
         self.live = False
-        self._unoffered = []
+        self._unoffered = None
         self._pauses += 1
         self._changes += 1
 
@@ -185,39 +207,40 @@ class Cursor:
                 if not retained.claim():
                     return
             elif self._unoffered:
-                if not self._offer():
+                if not self._offer(self._unoffered):
                     return
             elif self._at >= self._committer.last:  # no reader is needed
                 self._reached()
             else:
-                self._qos0_drops = self._committer.deletions.qos0_drops
-                if (near := self.reader.near(self._at)) is None:
-                    self.reading = spawn(self._read(consumer, self._changes))
+                deletions = self._committer.deletions
+                if (cached := self.reader.near(self._at)) is None:
+                    self.reading = spawn(self._read(consumer, self._changes, deletions.qos0_drops))
                 else:
-                    self._keep(near, self._committer.deletions.through)
+                    self._buffer(cached, deletions.through, deletions.qos0_drops)
 
-    def _keep(self, matched: MatchedRange, read_under: int) -> None:
-        """Buffer a range of entries, because the consumer may accept only a few at a time."""
-        self._read_under = read_under
-        self._unoffered, self._unoffered_through = matched.entries[::-1], matched.through
+    def _buffer(self, matched: MatchedRange, deleted_through: int, qos0_drops: int) -> None:
+        """Keep the result of a read for ``_offer``, or pass a range in which no entry matches."""
+        entries = matched.entries[::-1]
+        self._unoffered = _BufferedRead(entries, matched.through, deleted_through, qos0_drops)
         if matched.entries:
             self._has_read = True
         else:
             self._at = matched.through
 
-    async def _read(self, consumer: HistoryConsumer, changes: int) -> None:
+    async def _read(self, consumer: HistoryConsumer, changes: int, qos0_drops: int) -> None:
         """Read the next range from the store, offer its entries, and continue.
 
         changes: ``_changes`` when the read was requested. A pause may begin before the task runs.
+        qos0_drops: see ``_BufferedRead``.
         """
-        read_under = self._committer.deletions.through
+        deleted_through = self._committer.deletions.through
         try:
             is_first = self.catches_up and not self._has_read
             matched = await self.reader.next(self._at, is_first=is_first)
             if changes == self._changes and consumer.has_quota:
                 if matched.lost is not None and not self.pass_gap(matched.lost):
                     return
-                self._keep(matched, read_under)
+                self._buffer(matched, deleted_through, qos0_drops)
         except Exception as error:  # noqa: BLE001 - the consumer decides
             consumer.failed(error)
             return
@@ -232,29 +255,20 @@ class Cursor:
         self._lost_through = lost.floor
         return self._consumer.lost(lost)
 
-    def _offer(self) -> bool:
+    def _offer(self, buffered: _BufferedRead) -> bool:
         """Offer the buffered entries in order. Return False if some entries have to wait."""
-        consumer, reader, matched = self._consumer, self.reader, self._unoffered
+        consumer, reader, matched = self._consumer, self.reader, buffered.entries
         deletions = self._committer.deletions
         if deletions.is_pending:
             self._pauses += 1
             deletions.after(self._go_on)
             return False
-        if self._read_under < matched[-1].offset <= deletions.through:
-            self._unoffered = []  # deleted since the read; the next read reports the loss
+        if buffered.is_outdated(deletions, self.qos0_after):
+            self._unoffered = None  # read again, which also reports any loss
             return True
-        if self._qos0_drops != deletions.qos0_drops and any(
-            not entry.qos and entry.offset > self.qos0_after for entry in matched
-        ):
-            self._unoffered = []  # QoS 0 entries were dropped since the read, so read again
-            return True
-        granted, options, newest, stale = (
-            reader.granted,
-            reader.options,
-            reader.newest,
-            reader.stale,
-        )
-        through = self._unoffered_through
+        granted, options = reader.granted, reader.options
+        newest, stale = reader.newest, reader.stale
+        through = buffered.through
         if self.retained:
             through = min(through, self.retained.behind)
         while matched and matched[-1].offset <= through:
@@ -286,4 +300,5 @@ class Cursor:
         if self.catches_up:  # most devices read only once, when they resume
             self.catches_up, self._reader = False, None
         self.live = True
+        self._unoffered = None
         self._consumer.reached()
