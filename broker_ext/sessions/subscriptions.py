@@ -1,14 +1,37 @@
-"""Handles the SUBSCRIBE and UNSUBSCRIBE packets of one session.
+"""Changes the subscriptions of one online session, and decides the order of the steps.
 
-The store and the router must agree on a session's subscriptions. So changes are applied one at a
-time, in order, and are saved before they are acknowledged (P8). A SUBSCRIBE that changes nothing
-needs no write, which matters because most devices subscribe at every connect.
+A durable session's subscription is known in three places, which must agree:
 
-Subscribing again with QoS 0 must not lose the backlog [MQTT-3.8.4-3]. The subscription is
+    the record        in the store, so that the subscription survives the connection
+    the subscriber    the session's part that accepts messages, and owns the cursor
+    the router        which *stores* the messages of a QoS 1 or 2 filter in the history, even while
+                      the session is offline, and passes messages to an *attached* subscriber
+
+So the cursor is paused during a change, and the steps have this order:
+
+    SUBSCRIBE      start storing, save the record, update and attach the subscriber
+    UNSUBSCRIBE    save the record, update and detach the subscriber, stop storing
+
+A transient session has no record, so its subscriber is only updated, and attached or detached.
+
+What always holds:
+
+- Changes are applied one at a time, in order, and are saved before they are acknowledged (P8). A
+  change that cannot be saved is undone and gets the reason code 0x80. A large packet is several
+  changes, of FILTERS_AT_ONCE filters each.
+- A new QoS 1 or 2 subscription is owed the messages that are published while it is being saved.
+- Subscribing again keeps the backlog [MQTT-3.8.4-3], and unsubscribing drops the backlog.
+- A SUBSCRIBE that changes nothing and has no retained messages to send needs no write. That matters
+  because most devices subscribe at every connect.
+- After a change of No Local, the client receives none of the messages that it published earlier.
+
+A QoS 0 subscription has no backlog. So if a client subscribes again with QoS 0, the subscription is
 *downgraded*: it keeps its old QoS in the store and the router, and only later messages are sent
-with QoS 0 (AT_MOST_ONCE). When the backlog is sent, an ordinary QoS 0 subscription replaces it.
+with QoS 0. When the backlog is sent, an ordinary QoS 0 subscription replaces it.
 
-After a change of No Local, the client receives none of the messages that it published earlier.
+The connection checks the ACL, calls ``subscribe`` or ``unsubscribe``, and writes the returned codes
+to the client. After a SUBACK, the connection calls ``suback_sent``. Bridges, handlers and plugins
+use the same methods. The session calls ``finish_downgrades`` periodically, and ``end`` at its end.
 """
 
 from __future__ import annotations
@@ -65,25 +88,32 @@ def _only_first_has_no_local(first: Subscription, second: Subscription) -> bool:
     return bool(first.options & ~second.options & NO_LOCAL)
 
 
-def downgraded(wanted: Subscription, had: Subscription, last: int) -> Subscription:
-    """Return a downgraded subscription, which keeps the backlog of the subscription ``had``.
+def downgraded(wanted: Subscription, old: Subscription, last: int) -> Subscription:
+    """Return a downgraded subscription, which keeps the backlog of the subscription ``old``.
 
     last: the newest offset of the history.
     """
-    at = last if had.downgraded_at is None else had.downgraded_at
-    return wanted._replace(qos=had.qos, downgraded_at=at)
+    at = last if old.downgraded_at is None else old.downgraded_at
+    return wanted._replace(qos=old.qos, downgraded_at=at)
 
 
 class Subscriptions:
     """Changes the subscriptions of one session, in the store and in the router.
 
-    has_answered: this connection has been sent a SUBACK.
+    A ``Grant`` is one filter of a SUBSCRIBE, as the caller has checked it. Its ``code`` is 0 if the
+    filter is allowed, and otherwise the reason code of the refusal. Its ``gives`` says whether
+    retained messages are sent.
+
+    has_answered: this connection has been sent a SUBACK. Only the first SUBACK of a connection
+        waits for the beginning of the session's backlog.
+    denials: pauses the existing subscriptions that the ACL denies, until they are allowed again.
+        Such a subscription has ``denied_ms``, and keeps its backlog while the cursor moves on.
     """
 
     __slots__ = (
         "_changing",
         "_client",
-        "_counted",
+        "_durable_filters",
         "_followers",
         "_subscriber",
         "denials",
@@ -92,11 +122,16 @@ class Subscriptions:
 
     def __init__(self, subscriber: Subscriber) -> None:
         self._subscriber = subscriber
+        """Has the current subscriptions by filter, which this class changes."""
         self._client = subscriber.client
+        """Has the session's state, its record (None if transient), and the broker's services."""
         self._followers: list[FollowerSubscription] = []
-        self._counted = {s.filter for s in subscriber.subscriptions.values() if s.qos}
-        """The filters that the router counts as durable for this session."""
+        """The followers that ``read_history`` has made. The subscriber shares this list."""
+        self._durable_filters = {s.filter for s in subscriber.subscriptions.values() if s.qos}
+        """The filters whose messages the router stores for this session: those with QoS 1 or 2 in
+        the record, and those that are being saved. Always empty for a transient session."""
         self._changing = asyncio.Lock()
+        """Held during each change that has to wait, including the changes of ``denials``."""
         self.has_answered = False
         self.denials = Denials(subscriber, self._changing)
         subscriber.followers = self._followers
@@ -143,14 +178,14 @@ class Subscriptions:
         return all(map(self._changes_nothing, grants))
 
     def _changes_nothing(self, grant: Grant) -> bool:
-        name, qos, code, options, identifier, gives = grant
+        name, qos, code, options, identifier, sends_retained = grant
         if code:
             return True
-        had = self._subscriber.subscriptions.get(name)
+        old = self._subscriber.subscriptions.get(name)
         asked = qos, options, identifier
-        if had is None or (had.granted_qos, had.options, had.identifier) != asked:
+        if old is None or (old.granted_qos, old.options, old.identifier) != asked:
             return False
-        return not (gives and self._client.router.retained.may_have(name))
+        return not (sends_retained and self._client.router.retained.may_have(name))
 
     def subscribe_now(
         self, grants: list[Grant], follower: FollowerSubscription | None = None
@@ -161,62 +196,74 @@ class Subscriptions:
         """
         if self._client.state is ENDED:
             return refused(grants)
-        if self._client.record is not None:
+        if self._client.record is not None:  # ``can_subscribe_now`` has found nothing to change
             return [grant.code or grant.qos for grant in grants]
         if follower is not None or self._followers:
             self._forget([grant.filter for grant in grants if not grant.code])
-        due = self._retained_now
-        return self._grant(self._asked(grants, due), grants, due, follower)
+        cutoff = self._cutoff_now
+        return self._apply(self._build(grants, cutoff), grants, cutoff, follower)
 
     @property
-    def _retained_now(self) -> RetainedDue:
-        """The cut-off for the retained messages of a subscription that is made now."""
+    def _cutoff_now(self) -> RetainedDue:
+        """Where a subscription that is made now begins.
+
+        The subscription gets the retained messages that exist now, and then the entries after the
+        offset ``behind``, which is the newest offset of the history.
+        """
         return RetainedDue(self._client.committer.last, self._client.router.retained.newest)
 
-    def _asked(self, grants: list[Grant], due: RetainedDue) -> dict[bytes, Subscription]:
-        """Build the subscriptions to store, keeping the progress of those that they replace."""
+    def _build(self, grants: list[Grant], cutoff: RetainedDue) -> dict[bytes, Subscription]:
+        """Return the subscriptions for the allowed grants, by filter. Changes nothing."""
         asked: dict[bytes, Subscription] = {}
-        for name, qos, code, options, identifier, gives in grants:
-            if not code:
-                left = self._subscriber.retained.due(name)  # left from an earlier SUBSCRIBE
-                if gives:
-                    left = due if self._client.router.retained.may_have(name) else None
-                subscription = Subscription(name, qos, due.behind, options, identifier, left)
-                had = self._subscriber.subscriptions.get(name)
-                if had is not None and had.qos:  # keep the existing backlog
-                    subscription = subscription._replace(
-                        from_offset=had.from_offset,
-                        subscribed_at=had.subscribed_at,
-                        own_after=due.behind
-                        if _only_first_has_no_local(had, subscription)
-                        else had.own_after,
-                    )
-                    if not (qos or is_shared(name)) and self._client.record is not None:
-                        subscription = downgraded(subscription, had, due.behind)
-                elif had is not None and not qos and self._client.record is not None:
-                    # a paused subscription must not repeat what this subscription has received
-                    subscription = subscription._replace(
-                        from_offset=had.from_offset, subscribed_at=had.subscribed_at
-                    )
-                asked[name] = subscription
+        for name, qos, code, options, identifier, sends_retained in grants:
+            if code:
+                continue
+            retained = self._subscriber.retained.due(name)  # left from an earlier SUBSCRIBE
+            if sends_retained:
+                retained = cutoff if self._client.router.retained.may_have(name) else None
+            new = Subscription(name, qos, cutoff.behind, options, identifier, retained)
+            old = self._subscriber.subscriptions.get(name)
+            asked[name] = new if old is None else self._replacement(new, old, cutoff.behind)
         return asked
+
+    def _replacement(self, new: Subscription, old: Subscription, last: int) -> Subscription:
+        """Return the subscription ``new``, with the progress of the subscription that it replaces.
+
+        A subscription is owed the entries after its ``from_offset``, except for the client's own
+        messages up to ``own_after``.
+
+        last: the newest offset of the history.
+        """
+        is_durable_qos0 = not new.qos and self._client.record is not None
+        continued = new._replace(from_offset=old.from_offset, subscribed_at=old.subscribed_at)
+        if not old.qos:
+            # There is no backlog to keep. But the old offsets show what this subscription has
+            # received, which an overlapping denied subscription must not repeat later.
+            return continued if is_durable_qos0 else new
+        ends_no_local = _only_first_has_no_local(old, new)
+        continued = continued._replace(own_after=last if ends_no_local else old.own_after)
+        if is_durable_qos0 and not is_shared(new.filter):
+            return downgraded(continued, old, last)
+        return continued
 
     async def _subscribe(self, grants: list[Grant], record: Record) -> list[int]:
         """Store the groups that the session joins, then the subscriptions. Return the reason
         codes."""
-        joined = self._count(grant.filter for grant in grants if _joins_group(grant))
+        joined = self._start_storing(grant.filter for grant in grants if _joins_group(grant))
         try:
             await self._client.parts.groups.prepare(joined)
         except StoreError as error:
             self._not_saved("SUBSCRIBE", error)
         else:
-            if await self._put_in_force(grants, record, joined):
+            if await self._save_and_apply(grants, record, joined):
                 return [grant.code or grant.qos for grant in grants]
-        self._uncount(joined)
+        self._stop_storing(joined)
         return refused(grants)
 
-    async def _put_in_force(self, grants: list[Grant], record: Record, joined: list[bytes]) -> bool:
-        """Save subscriptions, and grant them. Returns whether that succeeded.
+    async def _save_and_apply(
+        self, grants: list[Grant], record: Record, joined: list[bytes]
+    ) -> bool:
+        """Save subscriptions, and put them into force. Returns whether that succeeded.
 
         The router starts storing a filter's messages in the same iteration of the event loop that
         submits the write. So each of these messages is owed to the session, even if the connection
@@ -225,8 +272,8 @@ class Subscriptions:
         joined: the shared subscriptions that newly have QoS >= 1.
         """
         subscriber = self._subscriber
-        due = self._retained_now
-        asked = self._asked(grants, due)
+        cutoff = self._cutoff_now
+        asked = self._build(grants, cutoff)
         if not asked:
             return False
         if (
@@ -237,20 +284,24 @@ class Subscriptions:
                 for name, one in asked.items()
             )
         ):
-            subscriber.give_back()  # so that No Local also applies to the unsent deliveries
-        has_qos0 = len(self._counted) - len(joined) < len(subscriber.subscriptions)
-        own = self._count(name for name, one in asked.items() if one.qos)
+            # Return the unsent deliveries to the backlog, so that No Local also applies to them.
+            subscriber.give_back()
+        # Each existing subscription that is not among the durable filters has QoS 0.
+        has_qos0 = len(self._durable_filters) - len(joined) < len(subscriber.subscriptions)
+        own = self._start_storing(name for name, one in asked.items() if one.qos)
         with subscriber.paused([*own, *joined]):
             record.collect()  # save the progress of retained messages before it is replaced
+            # The cursor will read the new filters' messages, so a QoS 0 subscription that overlaps
+            # must not deliver those messages meanwhile.
             subscriber.saving = _filters(own) if has_qos0 else None
             try:
                 op = Subscribe(record.consumer_id, record.incarnation, tuple(asked.values()))
                 if not await self._save(op):
-                    self._uncount(own)
-                    self._report_unsaved_filters(own, due.behind)
+                    self._stop_storing(own)
+                    self._report_unsaved_filters(own, cutoff.behind)
                     return False
-                self._uncount([f for f, s in asked.items() if not s.qos])
-                self._grant(asked, grants, due)
+                self._stop_storing([f for f, s in asked.items() if not s.qos])
+                self._apply(asked, grants, cutoff)
                 self._note_downgrades(asked)
                 return True
             finally:
@@ -273,7 +324,10 @@ class Subscriptions:
         subscriber.downgraded = tuple(s.filter for s in found if s and s.downgraded_at is not None)
 
     def finish_downgrades(self) -> None:
-        """Store QoS 0 for the downgraded subscriptions whose queued messages are all sent."""
+        """Store QoS 0 for the downgraded subscriptions whose queued messages are all sent.
+
+        No client waits for this change, so the change takes effect before its commit.
+        """
         subscriber, record = self._subscriber, self._client.record
         is_busy = self._client.state is not ONLINE or self._changing.locked()
         if not subscriber.downgraded or record is None or is_busy:
@@ -295,7 +349,7 @@ class Subscriptions:
             for name, subscription in finished.items():
                 subscriber.subscriptions[name] = subscription
                 subscriber.attach(subscription)
-            self._uncount(finished)
+            self._stop_storing(finished)
             self._note_downgrades(())
 
     async def _save(self, op: Subscribe | Unsubscribe) -> bool:
@@ -317,25 +371,25 @@ class Subscriptions:
         client = self._client
         log.log(client.committer.log_level, "session %r: %s not saved: %s", client.id, what, error)
 
-    def _grant(
+    def _apply(
         self,
         asked: dict[bytes, Subscription],
         grants: list[Grant],
-        due: RetainedDue,
+        cutoff: RetainedDue,
         follower: FollowerSubscription | None = None,
     ) -> list[int]:
         """Put subscriptions into force, with their retained messages. Returns the reason codes."""
         router = self._client.router
         keeps_qos0 = self._subscriber.durable and router.queues_qos0
-        gives = {grant.filter for grant in grants if grant.gives}
+        with_retained = {grant.filter for grant in grants if grant.gives}
         for name, subscription in asked.items():
-            if name not in gives:
+            if name not in with_retained:
                 self._subscriber.retained.change(subscription)
             elif subscription.retained or self._client.router.retained.may_have(name):
                 is_new = name not in self._subscriber.subscriptions
-                reads_qos0 = keeps_qos0 and router.last_logged([name]) > due.behind
+                reads_qos0 = keeps_qos0 and router.last_logged([name]) > cutoff.behind
                 self._subscriber.retained.add(
-                    subscription, due, is_new=is_new, reads_qos0=reads_qos0
+                    subscription, cutoff, is_new=is_new, reads_qos0=reads_qos0
                 )
             self._subscriber.subscriptions[name] = subscription
             if self._client.state is ENDED:
@@ -346,28 +400,31 @@ class Subscriptions:
                 self._client.router.attach(follower, subscription)
         return [grant.code or grant.qos for grant in grants]
 
-    def _count(self, filters: Iterable[bytes]) -> list[bytes]:
-        """Have the router store messages for these filters. Return the filters that are new."""
-        new = [name for name in dict.fromkeys(filters) if name not in self._counted]
+    def _start_storing(self, filters: Iterable[bytes]) -> list[bytes]:
+        """Have the router store messages for these filters. Return the filters that are new.
+
+        The router counts the durable consumers of each filter, and stores while there are any.
+        """
+        new = [name for name in dict.fromkeys(filters) if name not in self._durable_filters]
         for topic_filter in new:
-            self._counted.add(topic_filter)
+            self._durable_filters.add(topic_filter)
             self._client.router.count(topic_filter, 1)
         return new
 
-    def _uncount(self, filters: Iterable[bytes]) -> None:
-        """Undo ``_count`` for filters that the record no longer has with QoS 1 or 2."""
+    def _stop_storing(self, filters: Iterable[bytes]) -> None:
+        """Undo ``_start_storing`` for filters that the record no longer has with QoS 1 or 2."""
         for topic_filter in filters:
-            if topic_filter in self._counted:
-                self._counted.discard(topic_filter)
+            if topic_filter in self._durable_filters:
+                self._durable_filters.discard(topic_filter)
                 self._client.router.count(topic_filter, -1)
 
     def suback_sent(self) -> None:
         """Start the retained messages [MQTT-3.3.1-6] and followers that waited for SUBACK."""
         self.has_answered = True
         if self._subscriber.retained:
-            self._subscriber.cursor.live = False
+            self._subscriber.cursor.live = False  # only a lagging cursor claims retained messages
             self._subscriber.cursor.pump()
-            if self._subscriber.retained.gates:
+            if self._subscriber.retained.gates:  # they have places in a transient send queue
                 self._subscriber.sender.send()
         for follower in self._followers:
             follower.start()
@@ -400,10 +457,11 @@ class Subscriptions:
         if record is None:
             self._forget(filters)
             return codes
-        counted = self._counted.intersection(filters)
-        unread = [name for name in sorted(counted) if await self._has_unread_message(name)]
-        if counted and self._client.state is not ENDED and self._subscriber.window.has_unsent:
-            self._subscriber.give_back()  # so that the store also drops the unsent deliveries
+        durable = self._durable_filters.intersection(filters)
+        unread = [name for name in sorted(durable) if await self._has_unread_message(name)]
+        if durable and self._client.state is not ENDED and self._subscriber.window.has_unsent:
+            # Return the unsent deliveries to the backlog, so that the store also drops them.
+            self._subscriber.give_back()
         backlogs = sum(map(self._has_backlog, unread))
         with self._subscriber.paused():
             record.collect()  # what was sent is not part of the backlog that is dropped
@@ -411,10 +469,10 @@ class Subscriptions:
             if not await self._save(op):
                 return [REFUSED] * len(filters)
             self._forget(filters)
-            self._uncount(filters)
+            self._stop_storing(filters)
         # Count one drop per backlog. An exact count would make UNSUBACK wait for a scan.
         self._client.metrics.drop(DropReason.SESSION_ENDED, backlogs)
-        if counted and self._client.outcomes.receipts is not None:
+        if durable and self._client.outcomes.receipts is not None:
             await asyncio.sleep(0)  # let the dropped backlog be closed before the next PUBLISH
         return codes
 
@@ -423,6 +481,7 @@ class Subscriptions:
         return self._client.router.last_logged([topic_filter]) > self._sent_through(topic_filter)
 
     def _sent_through(self, topic_filter: bytes) -> int:
+        """Return the offset up to which a subscription has no unsent messages."""
         subscription = self._subscriber.subscriptions[topic_filter]
         at = 0 if subscription.denied_ms else self._subscriber.cursor.at
         if (unsent_after := self._subscriber.window.unsent_after) is not None:
@@ -466,7 +525,8 @@ class Subscriptions:
     ) -> tuple[list[int], ReasonString]:
         """Make subscriptions that read from the client's own position (``sessions.follower``).
 
-        Returns the SUBACK's reason codes and reason string.
+        Only a transient session can be a follower. Returns the SUBACK's reason codes and reason
+        string.
         """
         if self._client.record is not None:
             return refused(grants, Reason.IMPLEMENTATION_SPECIFIC_ERROR), STORED_SESSION
@@ -487,7 +547,7 @@ class Subscriptions:
     # -------------------------------------------------------------------------------- end
 
     def end(self) -> None:
-        """Stop routing to the session."""
+        """Detach the subscriber. The router continues to store a durable session's messages."""
         self.denials.end()
         for topic_filter in self._subscriber.subscriptions:
             self._subscriber.detach(topic_filter)
@@ -496,4 +556,4 @@ class Subscriptions:
 
     def deleted(self) -> None:
         """Stop storing messages for the session, after the deletion of its record is committed."""
-        self._uncount(list(self._counted))
+        self._stop_storing(list(self._durable_filters))
