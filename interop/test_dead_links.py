@@ -58,7 +58,7 @@ def install(folder, port):
     for printed, ours in {
         "/etc/amqtt-durable": folder,
         "/var/lib/amqtt-durable": folder / "data",
-        "0.0.0.0:8883": f"{HOST}:{port}",
+        '":8883"': f"{HOST}:{port}",
     }.items():
         assert printed in text
         text = text.replace(printed, str(ours))

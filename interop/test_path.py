@@ -51,6 +51,7 @@ class Reader:
             "chown amqtt": f"chown {os.getuid()}",
             "mqtt.example.com": "localhost",
             "0.0.0.0:": "127.0.0.1:",
+            'bind: ":': 'bind: "127.0.0.1:',
             "1883": str(terminals.port),
             "8883": str(free_port()),
             "8000": str(free_port()),

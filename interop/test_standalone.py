@@ -42,7 +42,7 @@ class Server:
             "-g amqtt": f"-g {os.getgid()}",
             "chown amqtt": f"chown {os.getuid()}",
             "mqtt.example.com": "localhost",
-            "0.0.0.0:": "127.0.0.1:",
+            'bind: ":': 'bind: "127.0.0.1:',
             "1883": str(self.port),
             "8883": str(self.tls_port),
             "8080": "0",

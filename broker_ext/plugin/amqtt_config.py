@@ -191,7 +191,9 @@ def check_old_sections(auth: object, topic_check: object) -> None:
 def _overlap(host: str | None, other: str | None) -> bool:
     """Whether two hosts cannot bind the same port. Raises OSError for an unknown name."""
     first, second = (
-        socket.getaddrinfo(one or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        socket.getaddrinfo(
+            one.strip("[]") if one else None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
         for one in (host, other)
     )
     return any(

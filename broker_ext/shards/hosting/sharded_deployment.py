@@ -74,7 +74,7 @@ class ShardedDeployment(Deployment):
         listeners, options = super()._broker(host)
         listeners["haproxy"] = {
             "type": "tcp",
-            "bind": listening(host, PROXIED_PORT).for_amqtt(),
+            "bind": str(listening(host, PROXIED_PORT)),
             "ssl": True,
             "certfile": self._file("proxied.pem"),
             "keyfile": self._file("proxied.key"),

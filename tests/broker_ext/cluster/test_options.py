@@ -13,6 +13,8 @@ from broker_ext.cluster import address
 from broker_ext.cluster.node import check
 from broker_ext.config.settings import read_settings
 from storage.log.jetstream import Subjects
+from tests.broker_ext.cluster.fleet import KEEP_ALIVE_S
+from tests.broker_ext.cluster.hosts import generated
 from tests.broker_ext.cluster.steps import take_over
 from tests.support.waiting import until
 
@@ -107,3 +109,13 @@ def test_the_manual_lists_every_nats_subject_that_a_node_uses():
     subjects = Subjects("NAME")
     wanted = {*subjects.published, *subjects.subscribed}
     assert wanted <= set(re.findall(r"`([^`\n]+)`", page))
+
+
+@pytest.mark.parametrize("flags", [[], ["--shards", "2"]])
+def test_generated_files_bind_both_families_and_let_devices_notice_a_vanished_host(tmp_path, flags):
+    binds = {"a.test": ":8883", "192.0.2.1": "192.0.2.1:8883", "2001:db8::1": "[2001:db8::1]:8883"}
+    with generated(tmp_path, list(binds), *flags) as hosts:
+        for host in hosts:
+            with host.config() as (config, options):
+                assert config["listeners"]["default"]["bind"] == binds[host.name]
+                assert read_settings(options).will_recovery_delay_s > 2 * KEEP_ALIVE_S
