@@ -142,8 +142,9 @@ class FailingLogins(Site):
 
     async def cause(self):
         (self.folder / "database").rename(self.folder / "moved")
-        with pytest.raises(AssertionError, match="Connack"):
-            await self.log_in(b"returning")
+        for _ in range(2):
+            with pytest.raises(AssertionError, match="Connack"):
+                await self.log_in(b"returning")
 
     async def repair(self):
         (self.folder / "moved").rename(self.folder / "database")
