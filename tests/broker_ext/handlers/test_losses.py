@@ -8,6 +8,7 @@ import pytest
 
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.handlers import on_loss, policy, runner
+from broker_ext.history.program_gaps import ProgramGaps
 from broker_ext.testing import BackgroundBroker
 from tests.broker_ext.inline.programs import (
     CLIENT_ID,
@@ -414,3 +415,11 @@ async def test_a_loss_during_on_loss_gets_its_own_call(program):
         program.may_return.set()
         await idle(broker)
         assert program.told == ["deleted", "max_held_messages"]
+
+
+async def test_the_report_of_a_restore_says_how_it_ends(broker):
+    gaps = ProgramGaps(broker.core.committer, broker.core.events.problems, can_replay=True)
+    gaps.add_other(b"$inline/app", 409, "generation-changed")
+    assert "for a day, or until the broker restarts" in problems(broker)["handler_gap"]
+    broker.clock.advance(ms=86_400_000)
+    assert "handler_gap" not in problems(broker)
