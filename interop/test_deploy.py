@@ -24,7 +24,7 @@ import pytest
 import yaml
 
 from broker_ext.admin.metrics import _nodes
-from interop.support.prometheus import check_alerts, promtool
+from interop.support.prometheus import check_alerts, promtool, shipped_rules
 from tests.broker_ext.shards.served import served
 from tests.support.processes import Process, background, run, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -140,8 +140,7 @@ def test_every_metric_of_the_dashboard_and_the_alerts_is_measured(tmp_path: Path
     ):
         measured = set(NAME.findall(answer.read().decode()))
     measured |= {family.name for family in _nodes(SimpleNamespace(name="a", nodes=list), [])}
-    (group,) = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"]
-    asked = [*queries(), *(rule["expr"] for rule in group["rules"])]
+    asked = [*queries(), *(rule["expr"] for rule in shipped_rules().values())]
     assert {name for query in asked for name in NAME.findall(query)} <= measured
 
 

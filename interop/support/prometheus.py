@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import urllib.request
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,48 @@ def check_alerts(folder, cases, *, minutes=80, query=FIRING):
     ]
     file = folder / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "tests": tests}))
+    promtool("test", "rules", str(file))
+
+
+@cache
+def shipped_rules():
+    (group,) = yaml.safe_load(RULES.read_text())["groups"]
+    return {rule["alert"]: rule for rule in group["rules"]}
+
+
+def check_firing(folder, alert, cases, *, minutes, step=1):
+    """Check when one rule fires.
+
+    cases: pairs of some series and a period. Each series is a list with a sample for each minute,
+        or with None where the series is absent. The period has the first and the last minute in
+        which the alert fires, or is empty if the alert never fires.
+    step: the minutes between two evaluations.
+
+    The minutes may be off by one, because the ranges of Prometheus 3 exclude their first moment.
+    """
+
+    def text(samples):
+        return " ".join("stale" if one is None else f"{one:f}" for one in samples)
+
+    def bound(function, expected):
+        """Return a query that has a result only if the first or last minute is wrong."""
+        query = f"{function}_over_time(max(timestamp({FIRING}))[{minutes}m:{step}m]) / 60"
+        if expected:
+            query = f"{query} unless abs({query} - {expected[0]}) <= 1 or -absent({query})"
+        return {"expr": query, "eval_time": f"{minutes}m", "exp_samples": []}
+
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": text(one)} for name, one in series.items()],
+            "promql_expr_test": [bound("min", period[:1]), bound("max", period[1:])],
+        }
+        for series, period in cases
+    ]
+    rules, file = folder / "rules.yml", folder / "tests.yml"
+    rules.write_text(json.dumps({"groups": [{"name": alert, "rules": [shipped_rules()[alert]]}]}))
+    settings = {"rule_files": [str(rules)], "evaluation_interval": f"{step}m", "tests": tests}
+    file.write_text(json.dumps(settings))
     promtool("test", "rules", str(file))
 
 
