@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, cast
 
-from broker_ext.system.proactor import adapted
+from broker_ext.connections.reading import FairSocket, Sockets
 
 
 class AwaitingConnection(asyncio.Protocol):
@@ -15,16 +15,16 @@ class AwaitingConnection(asyncio.Protocol):
 
     def __init__(self, on_transport: Callable[[Any], None]) -> None:
         self._on_transport = on_transport
-        self.transport: asyncio.BaseTransport | None = None
+        self.transport: FairSocket | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport
+        self.transport = cast("FairSocket", transport)
         self._on_transport(transport)
 
 
 async def open_transport(
-    sock: socket.socket, on_transport: Callable[[Any], None]
-) -> asyncio.Transport:
+    sockets: Sockets, sock: socket.socket, on_transport: Callable[[Any], None]
+) -> FairSocket:
     """Return the transport of an accepted socket. Raises OSError.
 
     on_transport: is called with the transport before any byte is read, and sets its protocol.
@@ -32,13 +32,12 @@ async def open_transport(
     """
     loop, awaiting = asyncio.get_running_loop(), AwaitingConnection(on_transport)
     try:
-        await loop.connect_accepted_socket(lambda: adapted(awaiting, loop), sock)
+        await loop.connect_accepted_socket(lambda: sockets.wrap(awaiting), sock)
     except asyncio.CancelledError:
         # uvloop has closed the transport without telling the protocol, whose next write would
-        # raise. asyncio tells the protocol later, so a placeholder takes that second call.
-        closed = awaiting.transport
-        if closed is not None and (protocol := closed.get_protocol()) is not None:
-            closed.set_protocol(asyncio.Protocol())
-            protocol.connection_lost(None)
+        # raise. asyncio tells the protocol later, and that second call is ignored.
+        if awaiting.transport is not None:
+            awaiting.transport.connection_lost(None)
         raise
-    return cast("asyncio.Transport", awaiting.transport)
+    assert awaiting.transport is not None
+    return awaiting.transport

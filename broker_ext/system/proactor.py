@@ -1,8 +1,7 @@
 """Makes a socket transport of Windows' Proactor loop behave like those of the other event loops.
 
-The Proactor loop's transport differs in four ways that would break a connection:
+The Proactor loop's transport differs in three ways that would break a connection:
 
-- Python 3.11 passes a ``bytearray`` to ``data_received``, whose slices cannot be dictionary keys.
 - To resume, pause and resume reading in one turn of the loop starts two reads into one buffer.
 - A buffered protocol gets the whole of a read, even if the protocol pauses after the first part.
 - An exception in ``data_received`` leaves the connection open.
@@ -16,11 +15,12 @@ from typing import Any, cast
 from broker_ext.system.sockets import is_proactor
 
 
-def adapted(protocol: asyncio.Protocol, loop: asyncio.AbstractEventLoop) -> asyncio.Protocol:
+def adapted(
+    protocol: asyncio.BufferedProtocol, loop: asyncio.AbstractEventLoop
+) -> asyncio.BaseProtocol:
     """Wrap a protocol in a ProactorStream if the loop is a Proactor loop.
 
-    Use this function for new sockets on which the loop itself does not run TLS. The protocol must
-    use the transport that is passed to its ``connection_made``.
+    The protocol must use the transport that is passed to its ``connection_made``.
     """
     return ProactorStream(protocol) if is_proactor(loop) else protocol
 
@@ -31,8 +31,8 @@ class ProactorStream(asyncio.Protocol):
     The adapter acts as a protocol towards the transport, and as a transport towards our protocol.
     """
 
-    def __init__(self, protocol: asyncio.Protocol) -> None:
-        self._protocol: asyncio.Protocol | asyncio.BufferedProtocol = protocol
+    def __init__(self, protocol: asyncio.BufferedProtocol) -> None:
+        self._protocol = protocol
         self._unread = b""
         """Received bytes that are held back because the protocol has paused reading."""
         self._is_paused = False
@@ -58,14 +58,10 @@ class ProactorStream(asyncio.Protocol):
 
     def _deliver_part(self) -> None:
         protocol, data = self._protocol, self._unread
-        if isinstance(protocol, asyncio.BufferedProtocol):
-            buffer = memoryview(protocol.get_buffer(len(data)))
-            size = min(len(buffer), len(data))
-            buffer[:size], self._unread = data[:size], data[size:]
-            protocol.buffer_updated(size)
-        else:
-            self._unread = b""
-            protocol.data_received(data)
+        buffer = memoryview(protocol.get_buffer(len(data)))
+        size = min(len(buffer), len(data))
+        buffer[:size], self._unread = data[:size], data[size:]
+        protocol.buffer_updated(size)
 
     def eof_received(self) -> bool | None:
         return self._protocol.eof_received()
@@ -81,7 +77,8 @@ class ProactorStream(asyncio.Protocol):
             while self._unread and exc is not None:  # the peer's last packets before its reset
                 self._deliver_part()
         finally:
-            protocol, self._protocol = self._protocol, asyncio.Protocol()  # ends a reference cycle
+            # ends a reference cycle
+            protocol, self._protocol = self._protocol, asyncio.BufferedProtocol()
             protocol.connection_lost(exc)
 
     # ------------------------------------------------------------------------- from the protocol
@@ -89,12 +86,6 @@ class ProactorStream(asyncio.Protocol):
     def __getattr__(self, name: str) -> Any:
         """Leave writing and closing to the loop's transport."""
         return getattr(self._socket, name)
-
-    def get_protocol(self) -> asyncio.BaseProtocol:
-        return self._protocol
-
-    def set_protocol(self, protocol: asyncio.Protocol | asyncio.BufferedProtocol) -> None:
-        self._protocol = protocol
 
     def pause_reading(self) -> None:
         self._is_paused = True

@@ -110,7 +110,7 @@ async def test_a_socket_that_is_lost_during_the_stop_is_not_closed_again(broker)
     lost.transport.abort()
     await broker.turns(lambda: lost not in broker.core.connection_set.connections)
     calls = []
-    lost.transport.write_eof = lambda: calls.append("write_eof")
+    lost.transport._transport.write_eof = lambda: calls.append("write_eof")
     gate.release()
     for client in clients:
         await client.closed()

@@ -293,9 +293,6 @@ class UnroutedClient(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.congested = False
 
-    def stop_writing(self) -> None:
-        """Do nothing, because nothing is written to an unrouted client."""
-
     def eof_received(self) -> bool:
         return False
 

@@ -12,6 +12,7 @@ class Framed:
         self.reader, self.writer = reader, writer
         self.transport, self.get_extra_info = writer.transport, writer.get_extra_info
         self.close, self.drain = writer.close, writer.drain
+        self.messages = []
         self.protocol = ClientProtocol(
             parse_uri("ws://localhost"), subprotocols=["mqtt"], max_size=None
         )
@@ -29,6 +30,8 @@ class Framed:
         while data := await self.reader.read(size):
             self.protocol.receive_data(data)
             frames = self.protocol.events_received()
-            if payload := b"".join(one.data for one in frames if one.opcode is Opcode.BINARY):
+            messages = [one.data for one in frames if one.opcode is Opcode.BINARY]
+            self.messages += messages
+            if payload := b"".join(messages):
                 return payload
         return b""

@@ -5,7 +5,9 @@ import socket
 
 import pytest
 
+from broker_ext.connections.reading import Sockets
 from broker_ext.listeners.accepted import open_transport
+from tests.support.clock import ManualClock
 
 
 async def test_a_cancellation_calls_connection_lost_once():
@@ -22,7 +24,7 @@ async def test_a_cancellation_calls_connection_lost_once():
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.setblocking(False)
-        opening = asyncio.ensure_future(open_transport(ours, on_transport))
+        opening = asyncio.ensure_future(open_transport(Sockets(ManualClock()), ours, on_transport))
         with pytest.raises(asyncio.CancelledError):
             await opening
         assert await asyncio.get_running_loop().sock_recv(theirs, 1) == b""

@@ -69,7 +69,7 @@ async def test_a_closed_connection_is_freed_without_the_garbage_collector(
             (connection,) = broker.core.connection_set.connections
             transport: Any = connection.transport
             below = transport.socket if is_tls else transport
-            left = [weakref.ref(one) for one in (connection, transport, below)]
+            left = [weakref.ref(one) for one in (connection, transport, below, below._transport)]
             del connection, transport, below
             await client.disconnect()
             await broker.left(b"device")

@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker_ext.connections.reading import SizedReads
+from broker_ext.connections.reading import FairSocket, Sockets
 from broker_ext.system.proactor import ProactorStream
 from broker_ext.system.sockets import ListenerThread, wait_in_thread
+from tests.support.clock import ManualClock
 
 
 async def settle():
@@ -53,9 +54,11 @@ class Reader(asyncio.Protocol):
 async def reader():
     reader, call_soon = Reader(), asyncio.get_running_loop().call_soon
     loop = SimpleNamespace(_proactor=reader, call_soon=call_soon, get_debug=bool)
+    reader.clock = ManualClock()
+    fair = FairSocket(Sockets(reader.clock), reader, drains=False)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        transport = _ProactorSocketTransport(loop, ours, ProactorStream(reader))
+        transport = _ProactorSocketTransport(loop, ours, ProactorStream(fair))
         await settle()
         yield reader
         transport.close()
@@ -82,7 +85,7 @@ async def test_resuming_twice_in_one_turn_starts_one_read(reader):
 async def paused(reader):
     """The reader has paused after the first two of six bytes."""
     reader.pauses = True
-    reader.transport.set_protocol(SizedReads(reader.transport, memoryview(bytearray(9)), lambda: 2))
+    reader.transport.read_bytes = lambda: 2
     await reader.arrives(b"abcdef")
     return reader
 
