@@ -167,7 +167,8 @@ class BridgeOptions:
         becomes a dead letter. 0 means no limit.
     ack_timeout: the bridge reconnects if a message is not acknowledged in this time. Large messages
         get more time.
-    connect_timeout: how long the bridge tries one address.
+    connect_timeout: how long the bridge waits for a connection to one address, including the TLS
+        handshake. The bridge then waits the same time again for the CONNACK.
     reconnect_delay: the first pause after all addresses have failed.
     max_reconnect_delay: the pause doubles up to this maximum, with jitter.
     state_topic: a topic on the remote broker that retains `1` while the bridge is connected, and

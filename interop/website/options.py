@@ -63,7 +63,11 @@ AMQTT_LISTENER_OPTIONS = (
     (
         "bind",
         "`127.0.0.1:1883`",
-        "The address and port. With `amqtt -c` or amqtt's `Broker`, the default is `0.0.0.0:1883`.",
+        (
+            'The address and port. `0.0.0.0:1883` accepts only IPv4, `"[::]:1883"` only IPv6, and '
+            '`":1883"` both. '
+            "With `amqtt -c` or amqtt's `Broker`, the default is `0.0.0.0:1883`."
+        ),
     ),
     ("max_connections", "`0`", "Maximum number of connected clients. 0 means no limit."),
     ("ssl", "`false`", "Use [TLS](tls.md). Requires `certfile` and `keyfile`."),
