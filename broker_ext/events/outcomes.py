@@ -159,3 +159,18 @@ class DeliveryOutcomes:
             if len(self.drops) > DROPS_MAX:
                 (_, offset), reason = self.drops.popitem(last=False)
                 self.forgotten[reason] = max(offset, self.forgotten.get(reason, 0))
+
+    def awaits_retry(self, name: bytes, offset: int, expires_ms: int) -> None:
+        """Note for ``trace`` that a message waits in a handler's outbox queue.
+
+        ``trace`` prefers the outbox's record of the message, but a full disk deletes the records
+        of ended messages. The store also expires a waiting message without telling its offset. So
+        a message with a deadline is remembered as expired, until an attempt ends the message.
+        """
+        self.withdraw(name, offset)
+        if expires_ms:
+            self.remember(name, offset, DropReason.EXPIRED.name.lower())
+
+    def withdraw(self, name: bytes, offset: int) -> None:
+        """Undo ``remember``."""
+        self.drops.pop((name, offset), None)

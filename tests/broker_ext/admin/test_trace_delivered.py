@@ -97,4 +97,4 @@ async def test_an_acl_drop_affects_only_the_trace_of_the_denied_client(durable_b
     broker.core.event_service.outcomes.drops.clear()  # as after many further drops
     told = await traced(broker, "a/1")
     assert outcomes(told) == {"ok": "delivered", "barred": "delivered or given up"}
-    assert "counted without a client: forbidden" in told["subscribers"][-1]["why"]
+    assert "cannot name them all: forbidden" in told["subscribers"][-1]["why"]
