@@ -4,15 +4,18 @@ The store has no index by topic, and reading a week of history takes minutes. So
 backwards in steps, and stops before the request times out. Its refusal then names the time from
 which another search continues.
 
-A message that a subscriber still needs is found at any age, because that subscriber's index or
-deliveries list the message. These lists are used only after the recent history, because they can
-lack a newer message of the topic: a QoS 0 message, or a message acknowledged out of order.
+If a subscriber still needs a message of the topic, the search skips ahead, because the index lists
+the messages above the subscriber's cursor. Below the cursor nothing is skipped, because the
+subscriber may have acknowledged a newer message before an older message. The index is used only
+after the recent history, because the index lacks the QoS 0 messages that were not queued.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from broker_ext.admin.errors import CONTINUE_AT, OperationRefused
@@ -71,6 +74,8 @@ class TopicSearch:
         self._timeline = broker.timeline
         self._at_ms = at_ms
         self._ends_s = broker.clock.monotonic() + SEARCH_S
+        self._in_flight: dict[bytes, int] = {}
+        """By topic, the offset of an unacknowledged message that may not be the newest."""
 
     @property
     def _is_late(self) -> bool:
@@ -88,10 +93,10 @@ class TopicSearch:
             distance = max(min(distance, through - log.floor) * STEP_READS // reads, 1)
             if not is_complete:
                 continue
-            if not found and after and through == highest:
-                found = await self._newest_owed(topic, after)
             if found:
                 return found
+            if after and through == highest and (skipped_to := await self._skip(topic, after)):
+                after, distance = min(skipped_to, after), 1  # the message is probably near
             through = after
         then = " from then or before" if self._at_ms else ""
         hint = "a message may have been deleted, or never stored"
@@ -119,24 +124,50 @@ class TopicSearch:
             found, after = max([found, *offsets]), read.through
         return _SearchedRange(found, reads, is_complete=after >= through)
 
-    async def _newest_owed(self, topic: bytes, through: int) -> int:
-        """Return the offset of a topic's newest message that is queued or in flight, or 0."""
-        filters: set[bytes] = set()
-        candidates: set[int] = set()
+    async def _skip(self, topic: bytes, through: int) -> int:
+        """Return an offset above which the topic has no message up to ``through``, or else 0."""
+        slowest: dict[bytes, BacklogOwner] = {}
         async for owner in subscribers_of(self._store, topic):
-            filters.update(name for name, _ in owner.filters)
-            candidates.update(owner.in_flight)
+            for name, _ in owner.filters:
+                slowest[name] = min(owner, slowest.get(name, owner), key=attrgetter("position"))
         # A search reads only so many messages, so a wide filter must not hide a narrow filter.
-        for name in sorted(filters, key=lambda name: (name != topic, -len(name), name)):
-            (offset,) = await self._store.newest([topic], [name], with_qos0=True, through=through)
-            candidates.update((offset, offset - 1))  # the store adds 1 for a stale message
+        for name in sorted(slowest, key=lambda name: (name != topic, -len(name), name)):
+            offset = await self._skip_queue(topic, through, slowest[name], name)
             if offset or self._is_late:
-                break
-        for offset in sorted((one for one in candidates if 0 < one <= through), reverse=True):
+                return offset
+        return 0
+
+    async def _skip_queue(
+        self, topic: bytes, through: int, owner: BacklogOwner, topic_filter: bytes
+    ) -> int:
+        """Like ``_skip``, with the messages that are queued for one subscription."""
+        store = self._store
+        (queued,) = await store.newest([topic], [topic_filter], with_qos0=True, through=through)
+        if (snapshot := await store.snapshot(owner.client_id)) is None:
+            return 0
+        cursor = max(snapshot.consumer.cursor, dict(owner.filters)[topic_filter])
+        if queued > cursor:
+            return queued
+        if not (in_flight := await self._newest_in_flight(topic, through, owner)):
+            return 0
+        self._in_flight[topic] = in_flight
+        # ``newest`` gives up in a long queue, so only a short queue is known to lack the topic.
+        queue = await store.read(
+            cursor,
+            partial(matches, topic_filter),
+            filters=[topic_filter],
+            entries_max=PAGE,
+            bytes_max=1 << 20,
+            subscribed=True,
+        )
+        return cursor if queue.through >= through else 0
+
+    async def _newest_in_flight(self, topic: bytes, through: int, owner: BacklogOwner) -> int:
+        """Return the offset of a topic's newest message that is in flight to a subscriber, or 0."""
+        for offset in sorted((one for one in owner.in_flight if one <= through), reverse=True):
             with suppress(EntryGone, EntryDamaged):
                 if (await self._store.fetch([offset]))[0].topic == topic:
-                    # A newer message may have been deleted.
-                    return (await self._step(topic, offset - 1, offset, offset)).found
+                    return offset
             if self._is_late:
                 break
         return 0
@@ -150,6 +181,8 @@ class TopicSearch:
         date_ms = self._timeline.date_of(stored_ms := await self._store.stored_ms(through))
         if stored_ms and through <= await self._last_at(self._timeline.time_of(date_ms)) < highest:
             reason = f"no message of {text_of(topic)!r} was found so far"
+            if offset := self._in_flight.get(topic):
+                reason += f" that is newer than the unacknowledged message at offset {offset}"
             raise OperationRefused(404, f"{reason}{CONTINUE_AT}{iso_date(date_ms)}")
 
     async def _last_at(self, at_ms: int) -> int:

@@ -8,7 +8,7 @@ from broker_ext.admin import trace_search
 from broker_ext.admin.errors import OperationRefused, continuation_of
 from broker_ext.cli.times import utc_moment
 from broker_ext.history.period import HistoryPeriod
-from broker_ext.wire import Publish
+from broker_ext.wire import Puback, Publish
 from storage.api import Erase
 from storage.engine.reads import reading
 from tests.broker_ext.admin.control_socket import command, controlled
@@ -94,10 +94,52 @@ async def test_trace_finds_a_command_that_was_sent_to_a_dead_connection(broker, 
     for topic in (b"cmd/1", b"cmd/2"):
         await publish(broker, topic, b"on")
         await device.next(Publish)
+    await broker.restart()  # a connected device could still acknowledge newer commands
     await grow(broker)
     found = await traced(broker, "cmd/1")
     assert (found["message"]["offset"], outcomes(found)) == (1, {"device": "under way"})
     assert len(searched) < READINGS / 4
+
+
+async def acknowledge_only_the_second(broker):
+    """Send two messages of one topic to a device, with many other messages between them."""
+    device = await broker.subscriber(b"device", b"s/alarm")
+    await publish(broker, b"s/alarm", b"on")
+    await device.next(Publish)
+    for _ in range(10):
+        await publish(broker, b"s/other", b"1")
+    await publish(broker, b"s/alarm", b"off")
+    device.send(Puback((await device.next(Publish)).packet_id))
+    await device.quiet()
+
+
+@pytest.mark.parametrize("stays_online", [False, True])
+async def test_trace_prefers_a_newer_acknowledged_message(broker, searched, stays_online):
+    await acknowledge_only_the_second(broker)
+    if not stays_online:
+        await broker.restart()
+    await grow(broker)
+    assert (await traced(broker, "s/alarm"))["message"]["offset"] == 12
+    assert stays_online or len(searched) < READINGS / 4
+
+
+async def test_an_unfinished_trace_names_the_message_in_flight(broker, monkeypatch):
+    monkeypatch.setattr(trace_search, "SEARCH_S", -1)
+    await acknowledge_only_the_second(broker)
+    await grow(broker)
+    with pytest.raises(OperationRefused, match="unacknowledged message at offset 1;"):
+        await traced(broker, "s/alarm")
+
+
+async def test_trace_prefers_a_message_deep_in_a_queue_to_a_message_in_flight(broker, monkeypatch):
+    monkeypatch.setattr(trace_search, "PAGE", 4)
+    backend = await broker.subscriber(b"backend", b"s/#")
+    await publish(broker, b"s/alarm", b"on")
+    await backend.next(Publish)
+    await broker.restart()
+    await publish(broker, b"s/alarm", b"off")
+    await grow(broker)
+    assert (await traced(broker, "s/alarm"))["message"]["offset"] == 2
 
 
 async def test_trace_prefers_a_newer_deleted_command_to_a_queued_command(broker):
