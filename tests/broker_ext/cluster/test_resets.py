@@ -6,7 +6,6 @@ uvloop stops watching such a socket after one more call. Each test sends and res
 
 import asyncio
 import socket
-from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -14,12 +13,13 @@ import pytest
 
 from broker_ext.cluster import tunnel
 from broker_ext.shards.clients import relay
+from broker_ext.wire import Publish, encode
 from tests.support.ports import HOST
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.linux("other systems discard unread bytes at a reset")
 
-LAST_BYTES = Random(1).randbytes(10_000)  # noqa: S311
+LAST_BYTES = b"".join(encode(Publish(0, b"t", 0, b"%95d" % number)) for number in range(100))
 
 
 @pytest.fixture(autouse=True)
