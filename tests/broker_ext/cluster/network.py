@@ -98,6 +98,12 @@ def _cable(folder, name, delay_ms):
         subprocess.Popen(["wirefilter", "-v", ends, "-d", str(delay_ms)], **streams)
 
 
+def disable_ipv6(host):
+    switch = Path("/proc/sys/net/ipv6/conf/all/disable_ipv6")
+    if switch.exists():
+        subprocess.run([*host.prefix, "sh", "-c", f"echo 1 > {switch}"], check=True)
+
+
 def sent_bytes():
     """Return the number of bytes that all hosts have sent."""
     rows = (line.split() for line in Path("/proc/net/dev").read_text().splitlines())
