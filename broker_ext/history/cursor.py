@@ -6,7 +6,7 @@ its cursor, which is in one of three states:
     live      The consumer is up to date, and the cursor does nothing. The router offers each new
               entry directly to the consumer, which accepts the entry or calls ``fall_behind``.
     lagging   The consumer ignores the router's offers. ``pump`` reads the entries after ``at`` and
-              offers them, until the cursor is live. A new cursor begins in this state.
+              offers them to ``take``, until the cursor is live. A new cursor begins in this state.
     paused    No entry is offered, for example while the consumer's subscriptions are being changed.
               Afterwards the cursor is lagging.
 
@@ -98,6 +98,7 @@ class _BufferedRead:
 
     def is_outdated(self, deletions: Deletions, qos0_after: int) -> bool:
         """Return whether a limit may have deleted an entry that the consumer would be offered."""
+        # Only deletions since the read count. For earlier deletions, the read's result is final.
         if self.deleted_through < self.entries[-1].offset <= deletions.through:
             return True
         return self.qos0_drops != deletions.qos0_drops and any(
@@ -116,7 +117,8 @@ class Cursor:
         claimed when ``at`` reaches ``retained.behind``, the newest offset at the SUBSCRIBE, and
         before any later entry. False if no such messages are left, and None for groups and sinks.
     catches_up: the consumer is still reading the backlog from its time offline. Becomes False when
-        the cursor becomes live, and stays False if the consumer merely falls behind later.
+        the cursor becomes live, and stays False if the consumer merely falls behind later. A
+        handler that pauses or waits sets the field again, to have its QoS 0 messages stored.
     qos0_after: QoS 0 entries up to this offset are skipped, for example because a limit has dropped
         them for this session. By default, all QoS 0 entries are skipped.
     """
@@ -163,7 +165,7 @@ class Cursor:
         self._unoffered: _BufferedRead | None = None
         """The last read, which is false once it has no entries left."""
         self._has_found_entries = False
-        """A read has returned entries. Until then, a busy store gives the reads priority."""
+        """A read has returned entries. Until then, reads have priority while ``catches_up``."""
         self.live = False
         self.retained = retained
         self.catches_up = True
@@ -249,7 +251,7 @@ class Cursor:
                 deletions = self._committer.deletions
                 if (cached := self.reader.near(self._at)) is None:
                     self.reading = spawn(self._read(consumer, self._version, deletions.qos0_drops))
-                else:
+                else:  # from the cache, which ``near`` uses only beyond all deletions by limits
                     self._buffer(cached, deletions.through, deletions.qos0_drops)
 
     def _buffer(self, matched: MatchedRange, deleted_through: int, qos0_drops: int) -> None:
@@ -285,6 +287,8 @@ class Cursor:
     def pass_gap(self, lost: ResumeHistoryUnavailable) -> bool:
         """Report a loss to the consumer, once. Returns whether to resume after the loss.
 
+        A repeated loss returns True, because a consumer that has answered False has ended.
+
         lost: its ``floor`` is the last lost offset.
         """
         if lost.floor <= self._lost_through:
@@ -305,7 +309,7 @@ class Cursor:
             return True
         granted, options = reader.granted, reader.options
         stale = reader.stale
-        may_be_superseded = reader.newest is not None
+        may_be_superseded = reader.newest is not None  # under ``keep: latest``
         through = buffered.through
         if self.retained:
             through = min(through, self.retained.behind)
@@ -326,7 +330,7 @@ class Cursor:
                 stale.end([entry, *entries], self._end_pause)
             elif consumer.take(entry, qos, options(entry)):
                 continue
-            entries.append(entry)
+            entries.append(entry)  # refused by the consumer, or waiting for the receipt
             self._at = entry.offset - 1
             return False
         self._at = through

@@ -101,11 +101,11 @@ class Subscriptions:
     """Changes the subscriptions of one session, in the store and in the router.
 
     A ``Grant`` is one filter of a SUBSCRIBE, as the caller has checked it. Its ``code`` is 0 if the
-    filter is allowed, and otherwise the reason code of the refusal. Its ``gives`` says whether
-    retained messages are sent.
+    filter is allowed, and otherwise the reason code of the refusal. Its ``gives``, unpacked here as
+    ``sends_retained``, says whether retained messages are sent.
 
-    has_answered: this connection has been sent a SUBACK. Only the first SUBACK of a connection
-        waits for the beginning of the session's backlog.
+    has_answered: this connection has been sent a SUBACK. Until then, the connection delays a
+        SUBSCRIBE while the first part of the session's backlog is about to be sent.
     denials: pauses the existing subscriptions that the ACL denies, until they are allowed again.
         Such a subscription has ``denied_ms``, and keeps its backlog while the cursor moves on.
     """
@@ -131,7 +131,8 @@ class Subscriptions:
         """The filters whose messages the router stores for this session: those with QoS 1 or 2 in
         the record, and those that are being saved. Always empty for a transient session."""
         self._changing = asyncio.Lock()
-        """Held during each change that has to wait, including the changes of ``denials``."""
+        """Held while ``subscribe``, ``unsubscribe`` or ``denials`` waits. ``read_history`` takes no
+        lock, because it saves nothing and makes its change in one step, after its waits."""
         self.has_answered = False
         self.denials = Denials(subscriber, self._changing)
         subscriber.followers = self._followers
@@ -192,7 +193,8 @@ class Subscriptions:
     ) -> list[int]:
         """Subscribe without waiting, if ``can_subscribe_now``. Returns the SUBACK reason codes.
 
-        follower: reads the history for these subscriptions, if they have a position.
+        follower: reads the history for these subscriptions, if they have a position. The session is
+            then transient, and the caller has done the waiting, so the condition does not apply.
         """
         if self._client.state is ENDED:
             return refused(grants)
@@ -230,15 +232,16 @@ class Subscriptions:
         """Return the subscription ``new``, with the progress of the subscription that it replaces.
 
         A subscription is owed the entries after its ``from_offset``, except for the client's own
-        messages up to ``own_after``.
+        messages up to ``own_after``. If ``from_offset`` was raised, ``subscribed_at`` has the
+        original value.
 
         last: the newest offset of the history.
         """
         is_durable_qos0 = not new.qos and self._client.record is not None
         continued = new._replace(from_offset=old.from_offset, subscribed_at=old.subscribed_at)
         if not old.qos:
-            # There is no backlog to keep. But the old offsets show what this subscription has
-            # received, which an overlapping denied subscription must not repeat later.
+            # There is no backlog to keep, but the old offsets show what the client has received.
+            # If the ACL allows an overlapping subscription again, its backlog omits those messages.
             return continued if is_durable_qos0 else new
         ends_no_local = _only_first_has_no_local(old, new)
         continued = continued._replace(own_after=last if ends_no_local else old.own_after)
@@ -290,7 +293,7 @@ class Subscriptions:
         has_qos0 = len(self._durable_filters) - len(joined) < len(subscriber.subscriptions)
         own = self._start_storing(name for name, one in asked.items() if one.qos)
         with subscriber.paused([*own, *joined]):
-            record.collect()  # save the progress of retained messages before it is replaced
+            record.collect()  # submit the progress of retained messages before it is replaced
             # The cursor will read the new filters' messages, so a QoS 0 subscription that overlaps
             # must not deliver those messages meanwhile.
             subscriber.saving = _filters(own) if has_qos0 else None
@@ -308,7 +311,11 @@ class Subscriptions:
                 subscriber.saving = None
 
     def _report_unsaved_filters(self, filters: list[bytes], after: int) -> None:
-        """Publish receipts for messages that were stored only for filters that failed to save."""
+        """Publish receipts for messages that were stored only for filters that failed to save.
+
+        Such a message had no subscriber after all. If some messages after the offset ``after`` have
+        left the committer's cache, no receipt is published.
+        """
         router, receipts = self._client.router, self._client.outcomes.receipts
         if receipts is None:
             return
@@ -326,7 +333,8 @@ class Subscriptions:
     def finish_downgrades(self) -> None:
         """Store QoS 0 for the downgraded subscriptions whose queued messages are all sent.
 
-        No client waits for this change, so the change takes effect before its commit.
+        No client waits for this change, so the change takes effect before its commit. The write is
+        retried while the store is unavailable, and a refusal closes the connection.
         """
         subscriber, record = self._subscriber, self._client.record
         is_busy = self._client.state is not ONLINE or self._changing.locked()
@@ -345,6 +353,7 @@ class Subscriptions:
         with subscriber.paused():
             record.collect()
             owner = record.consumer_id, record.incarnation
+            # ``exact``: the store does not merge the offsets with those of the old subscriptions.
             record.submit(Subscribe(*owner, tuple(finished.values()), exact=True))
             for name, subscription in finished.items():
                 subscriber.subscriptions[name] = subscription
@@ -387,6 +396,7 @@ class Subscriptions:
                 self._subscriber.retained.change(subscription)
             elif subscription.retained or self._client.router.retained.may_have(name):
                 is_new = name not in self._subscriber.subscriptions
+                # A QoS 1 or 2 filter may find newly retained QoS 0 messages in the history.
                 reads_qos0 = keeps_qos0 and router.last_logged([name]) > cutoff.behind
                 self._subscriber.retained.add(
                     subscription, cutoff, is_new=is_new, reads_qos0=reads_qos0
@@ -464,13 +474,14 @@ class Subscriptions:
             self._subscriber.give_back()
         backlogs = sum(map(self._has_backlog, unread))
         with self._subscriber.paused():
-            record.collect()  # what was sent is not part of the backlog that is dropped
+            record.collect()  # submit the position first: what was sent is not dropped
             op = Unsubscribe(record.consumer_id, record.incarnation, tuple(filters))
             if not await self._save(op):
                 return [REFUSED] * len(filters)
             self._forget(filters)
             self._stop_storing(filters)
-        # Count one drop per backlog. An exact count would make UNSUBACK wait for a scan.
+        # Count one drop per backlog, under the same reason as for a deleted session. That has cost
+        # at most one read per filter, whereas an exact count would need a scan of each backlog.
         self._client.metrics.drop(DropReason.SESSION_ENDED, backlogs)
         if durable and self._client.outcomes.receipts is not None:
             await asyncio.sleep(0)  # let the dropped backlog be closed before the next PUBLISH
@@ -503,7 +514,7 @@ class Subscriptions:
             found = reader.near(after) or await reader.next(after, is_first=True)
         except StoreError:
             return True
-        return any(reader.granted(entry) >= 0 for entry in found.entries)
+        return any(reader.granted(entry) >= 0 for entry in found.entries)  # negative: not owed
 
     def _forget(self, filters: Sequence[bytes]) -> None:
         """Remove subscriptions from memory and from the router, after any removal from the
@@ -511,6 +522,7 @@ class Subscriptions:
         for topic_filter in filters:
             self._subscriber.detach(topic_filter)
             self._subscriber.subscriptions.drop(topic_filter)
+            # ``drop`` removes the filter, and returns whether the follower has any filter left.
             self._followers[:] = [
                 follower for follower in self._followers if follower.drop(topic_filter)
             ]
