@@ -9,10 +9,10 @@ Each piece becomes one WebSocket message. TLS cuts a longer piece further (``lis
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
 from typing import Final, Protocol, TypeGuard
 
-from broker_ext.connections.transport import MessageTransport, Transport
+from broker_ext.connections.transport import Transport
 from broker_ext.wire import packet_ends
 
 SMALL_RECORD_BYTES: Final = 1400
@@ -43,20 +43,26 @@ def write_pieces(transport: Transport, pieces: list[bytes]) -> None:
         transport.write(b"".join(pieces))
 
 
-def cut(data: bytes, ends: Iterable[int]) -> list[bytes]:
+def begin_message(transport: Transport, size: int) -> None:
+    """Tell a transport that makes WebSocket messages that the next writes are one large packet.
+
+    MQTT lets a packet span several messages, but some browser clients then cut the payload off.
+    """
+    if hasattr(transport, "begin_message"):
+        transport.begin_message(size)
+
+
+def cut(data: bytes, ends: list[int]) -> list[bytes]:
     """Cut packets into pieces. Bytes after the last end are left out.
 
     ends: the ascending indexes in ``data`` at which a packet ends.
     """
     pieces = []
-    start = previous = 0
-    for end in ends:
-        if end - start > PIECE_BYTES and previous > start:
-            pieces.append(data[start:previous])
-            start = previous
-        previous = end
-    if previous > start:
-        pieces.append(data[start:previous])
+    start = taken = 0
+    while taken < len(ends):
+        taken = bisect_right(ends, start + PIECE_BYTES, taken + 1)  # at least one more packet
+        pieces.append(data[start : ends[taken - 1]])
+        start = ends[taken - 1]
     return pieces
 
 
@@ -78,10 +84,9 @@ class PacketStream:
         data = self._held + data[len(rest) :]
         ends = [0, *packet_ends(data)]
         incomplete_bytes = ends.pop() - ends[-1] if ends[-1] > len(data) else 0
-        write_pieces(transport, cut(data, ends))
+        write_pieces(transport, cut(data, ends[1:]))
         self._held = data[ends[-1] :]
         if incomplete_bytes > HELD_BYTES_MAX:
-            if isinstance(transport, MessageTransport):
-                transport.begin_message(incomplete_bytes)
+            begin_message(transport, incomplete_bytes)
             transport.write(self._held)
             self._held, self._large_bytes_left = b"", incomplete_bytes - len(self._held)
