@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from broker_ext.connections.mqtt5 import not_available, reason_properties
 from broker_ext.routing.options import RETAIN_AS_PUBLISHED, gives_retained
@@ -126,7 +126,8 @@ async def subscribe(connection: Connection, session: Session, packet: Subscribe)
         # Small libraries write a packet in pieces, and Nagle's algorithm holds back the later
         # pieces. No message follows that could acknowledge the first piece. This call comes after
         # the flush of the SUBACK, which would undo it.
-        asyncio.get_running_loop().call_soon(acknowledge_promptly, connection.socket)
+        socket = cast("asyncio.Transport", connection.socket)
+        asyncio.get_running_loop().call_soon(acknowledge_promptly, socket)
 
 
 def _is_pipelined(connection: Connection) -> bool:

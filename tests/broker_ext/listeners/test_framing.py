@@ -2,12 +2,17 @@
 
 import asyncio
 import random
+from functools import partial
 
 import pytest
+from websockets.asyncio.server import serve
 
 from broker_ext.connections.framing import PacketStream
 from broker_ext.wire import Puback, Publish, encode, packet_ends
-from tests.broker_ext.listeners.transports import connection_of
+from tests.broker_ext.listeners.framed import Framed
+from tests.broker_ext.listeners.transports import TCP, connection_of
+from tests.support.amqtt_broker import running
+from tests.support.mqtt import Client, open_connection
 from tests.support.records import SMALL_BYTES, sent_records
 
 pytestmark = pytest.mark.thorough
@@ -67,6 +72,19 @@ async def test_the_acknowledgements_of_a_large_commit_are_cut_too(serving, behin
         for _ in range(1000):
             await device.next(Puback)
         assert_small_or_single(device._writer.messages)
+
+
+async def test_the_websocket_of_another_server_gets_small_messages(tmp_path):
+    async with running(tmp_path, listeners={"default": TCP}) as broker:
+        handler = partial(broker.broker.ws_connected, listener_name="default")
+        async with serve(handler, "127.0.0.1", 0, subprotocols=["mqtt"]) as server:
+            framed = Framed(*await open_connection(server.sockets[0].getsockname()[1]))
+            await framed.open()
+            device = Client(broker, framed, framed)
+            await device.connect(b"device", clean=True)
+            await receive_burst(broker, device, [*[100] * 100, 300_000, *[100] * 100])
+            device.abort()
+    assert_small_or_single(framed.messages)
 
 
 class Messages(list):

@@ -14,6 +14,8 @@ from broker_ext.connections.reading import FairSocket, Sockets
 from broker_ext.system.proactor import ProactorStream
 from broker_ext.system.sockets import ListenerThread, wait_in_thread
 from tests.support.clock import ManualClock
+from tests.support.turns import end_turns_at_once, per_iteration
+from tests.support.waiting import until
 
 
 async def settle():
@@ -127,3 +129,13 @@ async def test_a_wait_in_a_thread_ends_at_data_or_at_its_timeout():
         assert await wait_in_thread(ours.fileno(), 0.01, wants_write=True)
         asyncio.get_running_loop().call_soon(theirs.send, b"x")
         assert await wait_in_thread(ours.fileno(), 10, wants_write=False)
+
+
+async def test_a_long_read_is_delivered_in_turns(reader, monkeypatch):
+    end_turns_at_once(monkeypatch)
+    sizes = per_iteration(monkeypatch, Reader, "data_received")
+    reader.transport.read_bytes = lambda: 5000
+    await reader.arrives(bytes(30_000))
+    await until(lambda: sum(sizes) == 30_000)
+    await settle()
+    assert (max(sizes), len(reader.reads)) == (5000, 1)
