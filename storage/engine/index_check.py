@@ -105,7 +105,7 @@ class IndexCheck:
             if may_move and txn.get(Space.CHORE, CompactionTask.RELEASE.key(number)) is None:
                 yield f"the index rows of filter {number} would never be released"
             try:
-                total = _total(txn, number)
+                total = verified_sums(txn, number)
             except IndexDamaged:
                 has_seen_all = False
                 yield f"the index of filter {number} is damaged"
@@ -131,7 +131,7 @@ def _agree(entry: IndexEntry, indexed: IndexEntry) -> bool:
     return entry[:-1] == indexed[:-1] and entry.expires_ms in {0, indexed.expires_ms}
 
 
-def _total(txn: ReadTxn, filter_id: int) -> IndexSums:
+def verified_sums(txn: ReadTxn, filter_id: int) -> IndexSums:
     """Return the sums of a filter. Raises IndexDamaged if they are not those of its entries."""
     first = messages = size = qos0 = 0
     for row in index.rows(txn, filter_id):

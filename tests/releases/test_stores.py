@@ -344,7 +344,7 @@ def test_a_repair_reports_how_many_messages_it_lost(tmp_path):
     )
     found = json.loads(deployment.command("check", "--repair", "--json"))
     lost = [
-        e for e in deployment.content["history"] if e["offset"] <= found["repaired"]["lost_through"]
+        e for e in deployment.content["history"] if e["offset"] == found["repaired"]["lost_through"]
     ]
     assert (found["repaired"]["lost_entries"], found["repaired"]["done"]) == (len(lost), [])
     assert lost[-1]["payload"] == "exactly once"

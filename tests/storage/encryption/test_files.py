@@ -100,7 +100,9 @@ async def test_a_repair_needs_the_keys_and_omits_undecryptable_blocks(files: Fil
     store = files.store()
     await store.open()
     history = await store.history()
-    assert [entry.payload for entry in history] == [b"m%d" % n for n in range(91, 101)]
+    assert [entry.payload for entry in history] == [
+        b"m%d" % n for n in range(1, 101) if n not in (3, 10, 90)
+    ]
     await store.stop()
     assert b"m95" not in raw_bytes(files)
 
