@@ -449,6 +449,9 @@ class _Pruning:
 
     def sweep(self) -> bool:
         """Clean the blocks that have become old enough, then index the newer ones."""
+        if self._is_postponing and not self._op.before_ms:
+            # No block is old enough, and even reading the oldest block may meet a damaged page.
+            return self._advance_frontier(cleans=False)
         return self._advance_frontier(cleans=True) or (
             not self._waits and self._advance_frontier(cleans=False)
         )

@@ -1,0 +1,144 @@
+"""A damaged page in old history pauses only the deletion, and the log and `health` say so."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker_ext.admin.health import Health
+from broker_ext.retention.compaction import DAMAGE_RETRY_S, DELETION_PAUSED
+from broker_ext.wire import Property
+from storage.api import Acquire, Prune
+from storage.api.errors import PageDamaged
+from storage.maintenance.backup import back_up
+from storage.maintenance.files import database_file
+from storage.maintenance.repair import repair
+from storage.rows.meta import read_counters
+from tests.storage.harness import OnDisk
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
+
+pytestmark = pytest.mark.thorough
+
+HOUR = {"retain_for_s": 3600, "history_filters": ("sensors/#",)}
+READINGS = [b"%0900d" % number for number in range(1, 41)]
+
+
+def zero_the_page_of(payload, data):
+    with database_file(data, "sqlite").open("r+b") as file:
+        file.seek(file.read().rindex(payload) // 4096 * 4096)
+        file.write(bytes(4096))
+
+
+@asynccontextmanager
+async def damaged(path, reading=20, **limits):
+    """Yield a broker whose readings are due, one of them in a zeroed page. Repair it afterwards."""
+    async with running(OnDisk("sqlite", path), **HOUR, **limits) as broker:
+        await broker.offline_session(b"sleeper", b"commands")
+        sensor = await broker.connect(b"sensor", clean=True)
+        for payload in READINGS:
+            await sensor.deliver(b"sensors/1", payload)
+        await sensor.deliver(b"commands", b"open")
+        broker.clock.advance(ms=10_000)
+        await run_retention(broker.core)
+        data = broker.store.inner.directory
+        await broker.stop()
+        zero_the_page_of(READINGS[reading], data)
+        await broker.start()
+        broker.clock.advance(ms=3_600_000)
+        yield broker
+        await broker.stop()
+        _, done, _ = repair(data, keep_in=data / "damaged")
+        assert not done.resets
+        await broker.start()
+        await run_retention(broker.core)
+        assert not await warns(broker)
+        assert (await broker.store.log()).floor >= len(READINGS)
+
+
+async def warns(broker):
+    is_ready, report = await Health(broker.core, broker.store.inner.directory, lambda: True).ready()
+    assert is_ready
+    warnings = (one["reason"] for one in report["checks"] if one["state"] == "warning")
+    return any(DELETION_PAUSED in reason for reason in warnings)
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("reading", [0, 20], ids=["the oldest page", "a later page"])
+async def test_clients_are_served_and_new_messages_are_indexed(tmp_path, caplog, reading):
+    async with damaged(tmp_path, reading) as broker:
+        for _ in range(3):
+            broker.clock.advance(ms=int(DAMAGE_RETRY_S * 1000))
+            await run_retention(broker.core)
+            await (await broker.connect()).deliver(b"commands", b"close")
+        await broker.core.retention.compaction.run(indexes_all=True)
+        counters = await broker.store.inner._read(read_counters)
+        assert counters.indexed == counters.head
+        assert await (await broker.connect(b"sleeper")).payloads(4) == [b"open", *[b"close"] * 3]
+        assert await warns(broker)
+        assert caplog.text.count("check --repair") == 1
+        assert "cannot write" not in caplog.text
+
+
+async def test_a_write_that_shares_its_commit_with_the_deletion_succeeds(tmp_path):
+    async with damaged(tmp_path) as broker:
+        committer, now_ms = broker.core.committer, broker.clock.now_ms()
+        deletion = committer.begin(Prune(0, now_ms, 100))
+        acquired = await committer.apply(Acquire(b"device", bytes(range(16)), b"", now_ms))
+        assert acquired.snapshot.consumer.client_id == b"device"
+        with pytest.raises(PageDamaged):
+            await deletion
+
+
+async def test_a_limit_of_the_history_neither_resets_nor_pauses_in_vain(tmp_path):
+    async with damaged(tmp_path, max_messages=50) as broker:
+        backend = await broker.connect()
+        for _ in range(20):
+            await backend.deliver(b"commands", b"close")
+            await run_retention(broker.core)
+        assert (await broker.store.log()).messages > 50
+        assert await (await broker.connect(b"sleeper")).payloads(21) == [b"open", *[b"close"] * 20]
+
+
+async def test_a_failing_backup_names_the_repair(tmp_path):
+    async with damaged(tmp_path) as broker:
+        with pytest.raises(PageDamaged, match="check --repair"):
+            back_up(broker.store.inner.directory, tmp_path / "backup", now_ms=0)
+
+
+async def test_deletion_continues_after_a_temporary_read_error(tmp_path, monkeypatch):
+    def fail(_):
+        raise PageDamaged("a bad cable")
+
+    async with running(OnDisk("sqlite", tmp_path), **HOUR) as broker:
+        await (await broker.connect()).deliver(b"sensors/1", b"21.5")
+        with monkeypatch.context() as patch:
+            patch.setattr("storage.engine.deletion.compaction._Pruning.sweep", fail)
+            await run_retention(broker.core)
+        assert await warns(broker)
+        broker.clock.advance(ms=3_700_000)
+        await run_retention(broker.core)
+        assert (await broker.history(), await warns(broker)) == ([], False)
+
+
+@pytest.mark.promise("P21")
+@pytest.mark.parametrize("policy", ["reset", "skip"])
+async def test_a_client_that_needed_the_page_gets_a_410_after_the_repair(tmp_path, policy):
+    async with running(
+        OnDisk("sqlite", tmp_path), on_history_pruned=policy, max_messages=99
+    ) as broker:
+        await broker.offline_session(b"backend", b"sensors/#")
+        sensor = await broker.connect(clean=True)
+        for payload in READINGS:
+            await sensor.deliver(b"sensors/1", payload)
+        await broker.core.retention.compaction.run(indexes_all=True)
+        data = broker.store.inner.directory
+        await broker.stop()
+        zero_the_page_of(READINGS[20], data)
+        repair(data, keep_in=data / "damaged")
+        await broker.start()
+        intact = await broker.history()
+        backend = await broker.connect(b"backend", version=5)
+        assert "410" in str(backend.connack.properties.get(Property.REASON_STRING))
+        assert backend.connack.session_present == (policy == "skip")
+        if policy == "skip":
+            assert await backend.payloads(len(intact)) == intact
