@@ -235,8 +235,10 @@ async def test_a_participant_that_fails_does_not_stop_the_others(
 
 
 async def test_a_delayed_participant_joins_the_next_batch(
-    committer: Committer, store: FaultyStore
+    store: FaultyStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("storage.commit.policy.BRIEF_S", 3600)  # the delay is a real timer
+    committer = Committer(store, ManualClock(), head=0, bytes_max=10_000)
     saver = Saver(committer)
     committer.join(saver, Wait.BRIEFLY)
     for _ in range(3):
@@ -244,6 +246,7 @@ async def test_a_delayed_participant_joins_the_next_batch(
     assert store.batches == []
     committer.append(b"t", b"", 1)
     await committed(committer)
+    committer.close()
     assert len(store.batches) == 1
     assert saver.collected == 1
 
