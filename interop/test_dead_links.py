@@ -10,11 +10,10 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from broker_ext.admin.client import call
-from tests.support.certificates import self_signed
+from interop.support.production import install
 from tests.support.device import Device
-from tests.support.manual import blocks
 from tests.support.ports import HOST, free_port
-from tests.support.processes import run, serving
+from tests.support.processes import serving
 
 pytestmark = [pytest.mark.campaign, pytest.mark.unix_socket, pytest.mark.promise("P6")]
 
@@ -52,29 +51,11 @@ class Uplink(socketserver.ThreadingTCPServer):
                         del peers[source]
 
 
-def install(folder, port):
-    """Write the manual's files, with other paths and ports. Returns the passwords by user."""
-    text = blocks("production", "yaml")[0]
-    for printed, ours in {
-        "/etc/amqtt-durable": folder,
-        "/var/lib/amqtt-durable": folder / "data",
-        '":8883"': f"{HOST}:{port}",
-    }.items():
-        assert printed in text
-        text = text.replace(printed, str(ours))
-    (folder / "broker.yaml").write_text(text)
-    (folder / "acl").write_text(blocks("acl", "text")[0])
-    (folder / "data").mkdir()
-    for file, name in zip(self_signed(folder), ("server.crt", "server.key"), strict=True):
-        file.rename(folder / name)
-    lines = run("passwd", str(folder / "data/passwd"), "--generate", *NAMES).out.split()
-    return dict(line.split(":") for line in lines)
-
-
 def test_no_command_is_resent_after_its_expiry_and_every_other_command_arrives(tmp_path):
     """Half of the devices take over their dead connections. The others return after a crash."""
     port, data = free_port(), tmp_path / "data"
-    passwords, config = install(tmp_path, port), str(tmp_path / "broker.yaml")
+    passwords = install(tmp_path, NAMES, f"{HOST}:{port}")
+    config = str(tmp_path / "broker.yaml")
 
     def assert_return(some):
         for device in some:
