@@ -22,7 +22,7 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.forwarding import ForwardedCall, Response, answer_forwarded, forward
 from broker_ext.broker import Broker
 from broker_ext.metrics.nodes import Cluster, OwnerUnreachable, owner_of
-from storage.api.errors import StoreError, StoreUnavailable
+from storage.api.errors import REPAIR_ADVICE, PageDamaged, StoreError, StoreUnavailable
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
 
@@ -170,6 +170,8 @@ class Operations:
             return 200, {"result": with_dates(msgspec.to_builtins(result), self.broker.timeline)}
         except OperationRefused as refusal:
             return error(refusal.code, str(refusal))
+        except PageDamaged:
+            return error(503, f"a page of the store is damaged; {REPAIR_ADVICE}")
         except StoreUnavailable:
             # These responses never quote the exception, which could reveal a payload (P13).
             return error(503, "the store does not answer; try again")

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker_ext.admin.health import Health
+from broker_ext.admin.operations import Caller, Operations
 from broker_ext.retention.compaction import DAMAGE_RETRY_S, DELETION_PAUSED
 from broker_ext.wire import Property
 from storage.api import Acquire, Prune
@@ -142,3 +143,11 @@ async def test_a_client_that_needed_the_page_gets_a_410_after_the_repair(tmp_pat
         assert backend.connack.session_present == (policy == "skip")
         if policy == "skip":
             assert await backend.payloads(len(intact)) == intact
+
+
+async def test_a_command_that_needs_the_page_names_the_repair(tmp_path):
+    async with damaged(tmp_path) as broker:
+        caller = Caller("operator", may_write=True)
+        status, answer = await Operations(broker.core).answer("trace", b'{"offset": 21}', caller)
+        assert status == 503
+        assert "check --repair" in str(answer)
