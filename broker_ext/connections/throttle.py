@@ -54,6 +54,7 @@ class Throttle:
     """The rate limit of one connection.
 
     keep_alive_s: the connection's Keep Alive, or 0 if disabled.
+    prepaid: how many of the next messages in the inbox ``admits`` has already charged.
     """
 
     __slots__ = (
@@ -69,11 +70,13 @@ class Throttle:
         "_pinged_s",
         "_waited_s",
         "_woken",
+        "prepaid",
     )
 
     def __init__(
         self, connection: Connection, client_id: bytes, budget: PublishBudget, keep_alive_s: int
     ) -> None:
+        self.prepaid = 0
         self._connection = connection
         self._client_id = client_id
         self._budget = budget
@@ -128,6 +131,9 @@ class Throttle:
 
     async def admit(self, packet: Publish) -> None:
         """Wait until a message may be handled, and charge it."""
+        if self.prepaid:
+            self.prepaid -= 1
+            return
         waited_s, self._waited_s = self._waited_s, 0.0
         if packet.dup and self._free_copies.get(fingerprint := _fingerprint(packet)):
             self._free_copies[fingerprint] -= 1

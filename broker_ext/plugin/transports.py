@@ -68,8 +68,7 @@ class _StreamTransport:
                     await self._may_read.wait()
                     self.connection.data_received(data)
                     if turn.is_over():
-                        self.connection.turn.has_more = True
-                        await asyncio.sleep(0)
+                        await self.connection.wait_for_turn()
 
     async def _write(self, writer: WriterAdapter) -> None:
         try:

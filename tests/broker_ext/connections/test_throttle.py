@@ -407,3 +407,13 @@ async def test_only_an_exact_copy_of_a_delayed_message_is_exempt_from_the_limit(
     async with after_a_delayed_picture() as (broker, meter):
         meter.send(Publish(8 | 2, b"m", 2, PICTURE, None)._replace(**difference))
         await throttled_after(broker, 2)
+
+
+async def test_the_postponed_rest_of_a_read_is_charged_once(monkeypatch):
+    monkeypatch.setattr("broker_ext.connections.turns.OVERRUN_S", 0)
+    async with limited() as broker:
+        meter = await broker.connect(b"meter")
+        flood(meter, BURST)
+        await broker.turns(lambda: broker.core.metrics.published == BURST)
+        flood(meter, 5)
+        await throttled_after(broker, BURST)
