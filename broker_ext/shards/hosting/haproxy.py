@@ -32,6 +32,7 @@ defaults
     default-server on-marked-down shutdown-sessions
 
 frontend mqtt
+    # This accepts only IPv4. If this host has IPv6, change the address to ":::$port v4v6".
     bind :$port ssl crt $certificate ssl-min-ver TLSv1.2
     tcp-request inspect-delay 5s
     tcp-request content accept if { req.payload(0,0),mqtt_is_valid -m found }
