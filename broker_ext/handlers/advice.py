@@ -143,7 +143,8 @@ class RepairAdvice:
             f"{self._repair(incidents)} If that dead letter has a bad payload instead, "
             "correct the devices. Then "
             f"{drop} deletes the handler's dead letters of {topics} with that reason, "
-            f"from that time to {until}."
+            f"from that time to {until}. If a bad release ran in that period, recover its messages "
+            "first, because good messages can have the same reason."
         )
 
     def _date(self, time_ms: int) -> str:
