@@ -1,4 +1,4 @@
-"""A damaged page in old history pauses only the deletion, and the log and `health` say so."""
+"""The log and `health` report damage, other clients are served, and a repair hides no loss."""
 
 from contextlib import asynccontextmanager
 
@@ -6,14 +6,16 @@ import pytest
 
 from broker_ext.admin.health import Health
 from broker_ext.admin.operations import Caller, Operations
+from broker_ext.admin.trace import trace
 from broker_ext.retention.compaction import DAMAGE_RETRY_S, DELETION_PAUSED
 from broker_ext.wire import Property
 from storage.api import Acquire, Prune
-from storage.api.errors import PageDamaged
+from storage.api.errors import DAMAGE_FOUND, EntryDamaged, PageDamaged
 from storage.maintenance.backup import back_up
 from storage.maintenance.files import database_file
 from storage.maintenance.repair import repair
 from storage.rows.meta import read_counters
+from tests.broker_ext.events.backend import OPTIONS, heard, listen, send
 from tests.storage.harness import OnDisk
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
@@ -56,11 +58,11 @@ async def damaged(path, reading=20, **limits):
         assert (await broker.store.log()).floor >= len(READINGS)
 
 
-async def warns(broker):
+async def warns(broker, text=DELETION_PAUSED):
     is_ready, report = await Health(broker.core, broker.store.inner.directory, lambda: True).ready()
     assert is_ready
     warnings = (one["reason"] for one in report["checks"] if one["state"] == "warning")
-    return any(DELETION_PAUSED in reason for reason in warnings)
+    return any(text in reason for reason in warnings)
 
 
 @pytest.mark.main_path
@@ -151,3 +153,96 @@ async def test_a_command_that_needs_the_page_names_the_repair(tmp_path):
         status, answer = await Operations(broker.core).answer("trace", b'{"offset": 21}', caller)
         assert status == 503
         assert "check --repair" in str(answer)
+
+
+def flip_a_bit_of(payload, data):
+    file = database_file(data, "sqlite")
+    file.write_bytes(file.read_bytes().replace(payload, b"1" + payload[1:]))
+
+
+async def stop_with_damaged_backlog(broker, damage, topic_filter=b"sensors/#"):
+    """Damage message 21, which `backend` needs and `sleeper` does not. Return the directory."""
+    await broker.offline_session(b"backend", topic_filter)
+    await broker.offline_session(b"sleeper", b"commands")
+    sensor = await broker.connect(clean=True)
+    for payload in READINGS:
+        await sensor.deliver(b"sensors/1", payload)
+    await broker.core.retention.compaction.run(indexes_all=True)
+    data = broker.store.inner.directory
+    await broker.stop()
+    damage(READINGS[20], data)
+    return data
+
+
+@pytest.mark.parametrize("damage", [zero_the_page_of, flip_a_bit_of])
+@pytest.mark.parametrize("policy", ["reset", "skip"])
+async def test_the_start_after_a_repair_reports_offline_sessions_once(tmp_path, policy, damage):
+    disk = OnDisk("sqlite", tmp_path)
+    async with running(disk, on_history_pruned=policy, max_age_s=3600) as broker:
+        data = await stop_with_damaged_backlog(broker, damage)
+        _, done, _ = repair(data, keep_in=data / "damaged")
+        assert "messages of the history" in done.left_out[0]
+        for resets in ({"history-pruned": 1} if policy == "reset" else {}, {}):
+            await broker.start()
+            await run_retention(broker.core)
+            assert broker.core.metrics.resets == resets
+            losses = [(one.client_id, one.reason) for one in broker.core.losses.recent]
+            assert losses == [(b"backend", "history-pruned")]
+            for offset, outcome in (21, "lost"), (40, "lost" if policy == "reset" else "waits"):
+                traced = await trace(broker.core, topic="sensors/1", offset=offset)
+                assert traced["counts"] == {outcome: 1}
+            await broker.stop()
+        await broker.start()
+        assert (await broker.connect(b"sleeper")).connack.session_present
+
+
+async def test_a_repair_names_a_group_which_then_continues(tmp_path):
+    async with running(OnDisk("sqlite", tmp_path)) as broker:
+        data = await stop_with_damaged_backlog(broker, flip_a_bit_of, b"$share/g/sensors/#")
+        _, done, _ = repair(data, keep_in=data / "damaged")
+        assert done.resets.keys() == {"$share/g/sensors/#"}
+        await broker.start()
+        await run_retention(broker.core)
+        assert (
+            await (await broker.connect(b"backend")).payloads(39) == READINGS[:20] + READINGS[21:]
+        )
+        assert (await trace(broker.core, topic="sensors/1", offset=21))["counts"] == {"lost": 1}
+
+
+@pytest.mark.parametrize("damage", [zero_the_page_of, flip_a_bit_of])
+async def test_health_and_the_log_name_the_repair_after_a_failed_read(tmp_path, caplog, damage):
+    async with running(OnDisk("sqlite", tmp_path)) as broker:
+        data = await stop_with_damaged_backlog(broker, damage)
+        await broker.start()
+        assert not await warns(broker, DAMAGE_FOUND)
+        for _ in range(2):
+            with pytest.raises((PageDamaged, EntryDamaged)):
+                await broker.store.read(20, lambda _: 1, entries_max=99, bytes_max=1 << 20)
+        assert await warns(broker, DAMAGE_FOUND)
+        assert caplog.text.count(DAMAGE_FOUND) == 1
+        await broker.stop()
+        repair(data, keep_in=data / "damaged")
+        await broker.start()
+        await run_retention(broker.core)
+        assert not await warns(broker, DAMAGE_FOUND)
+
+
+async def test_the_reset_event_and_receipts_do_not_wait_for_the_device(tmp_path):
+    async with running(OnDisk("sqlite", tmp_path), **OPTIONS) as broker:
+        await listen(broker)
+        await broker.offline_session(b"dev", b"cmd/dev")
+        await send(broker, b"cmd/dev", b"before")
+        await (await broker.connect(clean=True)).deliver(b"cmd/dev", READINGS[0])
+        await send(broker, b"cmd/dev", b"after")
+        data = broker.store.inner.directory
+        await broker.stop()
+        flip_a_bit_of(READINGS[0], data)
+        repair(data, keep_in=data / "damaged")
+        await broker.start()
+        await run_retention(broker.core)
+        events = await heard(broker, "reset", "dropped", "delivered")
+        assert [(one["event"], one.get("id")) for one in events] == [
+            ("reset", None),
+            ("dropped", b"before"),
+            ("dropped", b"after"),
+        ]
