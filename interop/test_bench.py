@@ -15,6 +15,7 @@ from interop.bench.databases.programs import APPLICATIONS
 from interop.bench.shards.costs import RECORDS_PER_S
 from interop.bench.stacks import Stack
 from interop.bench.turns import compare_in_turns
+from interop.support.links import can_make_hosts
 
 pytestmark = [pytest.mark.campaign, pytest.mark.nightly]
 
@@ -202,3 +203,13 @@ def test_the_production_benchmark_measures_connected_and_waking_devices():
     rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert [name for name, *_ in rows] == ["stay connected", "wake for each reading"]
     assert all(float(cpu) > 0 for _, cpu, _ in rows)
+
+
+def test_the_slow_links_benchmark_counts_the_commands_that_arrive():
+    if not can_make_hosts():
+        pytest.skip("needs root, network namespaces, /dev/net/tun and `ip`")
+    sizes = ["--seconds", "40", "--devices", "1"]
+    command = [sys.executable, "-m", "interop.bench.slow_links", *sizes]
+    (name, qos_1, _), *_ = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert name == "durable sqlite"
+    assert int(qos_1.split()[0]) > 0

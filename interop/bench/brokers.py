@@ -77,6 +77,7 @@ class Kind:
     checkout: the source that runs, if it is ours.
     embedded: a program runs the plugin on asyncio's own loop, instead of `serve`.
     options: the plugin's options in every scenario.
+    bind: the address on which a single broker listens.
     """
 
     name: str
@@ -93,6 +94,7 @@ class Kind:
     checkout: Path = _ROOT
     embedded: bool = False
     options: dict[str, Any] = field(default_factory=dict, hash=False)
+    bind: str = HOST
 
     @property
     def is_this_source(self) -> bool:
@@ -110,7 +112,7 @@ class Kind:
         if self.program == "amqtt":
             config = directory / "broker.yaml"
             auth = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": False}}
-            listeners = {"default": listener | {"bind": f"{HOST}:{port}"}}
+            listeners = {"default": listener | {"bind": f"{self.bind}:{port}"}}
             config.write_text(json.dumps({"listeners": listeners, "plugins": auth}))
             return (sys.executable, "-m", "amqtt.scripts.broker_script", "-c", str(config))
         if self.name == "nats":
@@ -118,10 +120,10 @@ class Kind:
             tls = (
                 f'tls {{ cert_file: "{pem}", key_file: "{pem}", timeout: 30 }}' if self.tls else ""
             )
-            config.write_text(_NATS.format(host=HOST, port=port, directory=directory, tls=tls))
+            config.write_text(_NATS.format(host=self.bind, port=port, directory=directory, tls=tls))
             return (self.program, "-c", str(config))
         config = directory / "mosquitto.conf"
-        text = _MOSQUITTO.format(port=port, host=HOST, directory=directory) + self.settings
+        text = _MOSQUITTO.format(port=port, host=self.bind, directory=directory) + self.settings
         if "plugin " not in self.settings:  # Mosquitto refuses to have both
             text += "persistence true\n"
         if self.tls:
@@ -143,7 +145,7 @@ class Kind:
         if self.embedded:
             where = {"data": str(directory / "data"), "store": self.store}
             plugins["broker_ext.DurableSessionPlugin"] = options | where
-            sections["listeners"] = {"default": listener | {"bind": f"{HOST}:{port}"}}
+            sections["listeners"] = {"default": listener | {"bind": f"{self.bind}:{port}"}}
             return (sys.executable, "-c", _HOST_PROGRAM, json.dumps(sections))
         if self.tls:
             sections["listeners"] = {"default": listener}
@@ -157,7 +159,7 @@ class Kind:
             if not keys.exists():
                 add_key(keys, "bench")
             data += ["--key-file", str(keys)]
-        return (*_SERVE, *data, "--bind", f"{HOST}:{port}", "--config", str(config))
+        return (*_SERVE, *data, "--bind", f"{self.bind}:{port}", "--config", str(config))
 
 
 def _write_acl(directory: Path) -> Path:
