@@ -32,7 +32,6 @@ class LostRanges:
     ranges: these offsets, in ascending order.
     indexed: the offset up to which the damaged database was indexed, or 0 if that is unknown.
     last: the highest of these offsets, or 0 if there is none.
-    size: the number of these offsets. Some of their messages may have been deleted earlier.
     """
 
     def __init__(self, source: Salvage, ranges: Sequence[range], indexed: int) -> None:
@@ -40,7 +39,6 @@ class LostRanges:
         self._ranges = [one for one in ranges if one]
         self._indexed = indexed
         self.last = self._ranges[-1][-1] if self._ranges else 0
-        self.size = sum(map(len, self._ranges))
 
     def __contains__(self, offset: int) -> bool:
         count = bisect_right(self._ranges, offset, key=attrgetter("start"))

@@ -181,7 +181,7 @@ async def test_the_start_after_a_repair_reports_offline_sessions_once(tmp_path, 
     async with running(disk, on_history_pruned=policy, max_age_s=3600) as broker:
         data = await stop_with_damaged_backlog(broker, damage)
         _, done, _ = repair(data, keep_in=data / "damaged")
-        assert "messages of the history" in done.left_out[0]
+        assert done.lost_entries >= 1
         for resets in ({"history-pruned": 1} if policy == "reset" else {}, {}):
             await broker.start()
             await run_retention(broker.core)
