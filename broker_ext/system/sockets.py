@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import select
 import socket
+import sys
 from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Callable
 from contextlib import suppress
@@ -66,8 +67,17 @@ def _read_connection(sock: socket.socket, read: Callable[[], bool]) -> None:
 
 def is_closed_whole(descriptor: int) -> bool:
     """Return whether a connection is reset, or closed in both directions."""
+    return _has_event(descriptor, select.POLLHUP)
+
+
+def has_peer_closed(descriptor: int) -> bool:
+    """Return whether the peer's FIN or reset has arrived behind unread bytes. Only Linux tells."""
+    return sys.platform == "linux" and descriptor >= 0 and _has_event(descriptor, select.POLLRDHUP)
+
+
+def _has_event(descriptor: int, event: int) -> bool:
     poll = select.poll()
-    poll.register(descriptor, select.POLLHUP)
+    poll.register(descriptor, event)
     return bool(poll.poll(0))
 
 

@@ -43,13 +43,13 @@ async def test_an_older_connection_that_its_client_has_reset_is_taken_over(
 ) -> None:
     """The kernel has seen the TCP reset, but the event loop has not noticed yet."""
 
-    def reset() -> None:
+    def reset(_transport: object) -> None:
         raise OSError(errno.ENOTCONN, "Transport endpoint is not connected")
 
     older = await broker.connect(b"c", version=5, expiry=60)
     await older.quiet()
     peer: Any = broker.session(b"c").peer
-    monkeypatch.setattr(peer.transport, "write_eof", reset)
+    monkeypatch.setattr(type(peer.transport), "write_eof", reset)
     newer = await broker.connect(b"c", version=5)
     assert newer.connack.session_present
     await older.closed()
