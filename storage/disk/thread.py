@@ -32,6 +32,8 @@ class StoreThread(ABC):
     """A thread that runs jobs on a database, in the order in which they were posted."""
 
     database: Any = None
+    is_computing = False
+    """A job is running, and has not called ``go_on`` yet."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -66,6 +68,7 @@ class StoreThread(ABC):
 
     def go_on(self) -> None:
         """Let the paused event loop continue. A job calls this before it waits for I/O."""
+        self.is_computing = False
         if self._rest.locked():
             self._rest.release()
 
@@ -99,6 +102,7 @@ class StoreThread(ABC):
             del work  # free the memory of a batch while there is nothing to do
 
     def _do(self, job: Callable[[Any], Any], done: Callable[[Any], None]) -> None:
+        self.is_computing = True
         try:
             result = job(self.database)
         except BaseException as error:  # noqa: BLE001 - the caller gets it

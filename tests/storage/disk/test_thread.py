@@ -102,3 +102,14 @@ async def test_an_urgent_job_runs_before_queued_jobs(worker):
         worker.run_first(lambda _: order.append("urgent")),
     )
     assert order == ["urgent", "ordinary"]
+
+
+async def test_a_job_computes_until_it_waits_for_the_disk(worker):
+    def job(_database):
+        before = worker.is_computing
+        worker.go_on()
+        return before, worker.is_computing
+
+    assert await worker.run(job) == (True, False)
+    await worker.run(lambda _: None)
+    assert not worker.is_computing
