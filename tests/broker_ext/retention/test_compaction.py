@@ -142,3 +142,21 @@ async def test_a_deletion_is_recorded_although_its_compaction_run_is_cancelled(
         await asyncio.wait([run])
         await committer.deletions.wait()
         assert committer.deletions.through == 1
+
+
+@pytest.mark.parametrize(("forces", "expected"), [(False, [10, 20, 30, 35]), (True, [35])])
+async def test_a_flood_is_compacted_in_parts_unless_space_is_needed(
+    backend, monkeypatch, forces, expected
+):
+    monkeypatch.setattr(compaction, "PRUNE_MESSAGES_MAX", 10)
+    async with running(backend, prune_interval_s=3600) as broker:
+        await broker.offline_session(b"backend", b"a")
+        gateway = await broker.connect(b"gateway")
+        for _ in range(7):
+            await gateway.deliver(b"a", *[b"reading"] * 5)
+        await (await broker.connect(b"backend", clean=True)).quiet()
+        broker.clock.advance(ms=1)
+        compactor, commits = broker.core.retention.compaction, []
+        compactor.on_pruned = lambda pruned: commits.append((pruned.floor, compactor.is_behind))
+        assert (await compactor.run(forces=forces)).messages == 0
+        assert commits == [(floor, floor <= 20) for floor in expected]
