@@ -1,6 +1,7 @@
 """A Mosquitto with a bridge is imported while its uplink is down, and nothing is lost."""
 
 import signal
+import socket
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -37,6 +38,19 @@ def cloud_at(port):
         yield
 
 
+@contextmanager
+def mosquitto_without_uplink(port, cloud_port, version):
+    """Start Mosquitto, and let its bridge's first attempt to connect fail.
+
+    Mosquitto 2.0 puts a message that arrives during an attempt ahead of the queued messages.
+    """
+    conf = BRIDGE.format(cloud=cloud_port, version=version)
+    with socket.create_server(("127.0.0.1", cloud_port)) as uplink, mosquitto(port, conf):
+        uplink.settimeout(30)
+        uplink.accept()[0].close()
+        yield
+
+
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
 async def test_both_queues_of_a_bridge_arrive_once_and_in_order(port, version):
     cloud_port = free_port()
@@ -54,7 +68,7 @@ async def test_both_queues_of_a_bridge_arrive_once_and_in_order(port, version):
                 assert await device.payloads(1) == [b"from the cloud"]
                 await gateway.offline_session(b"valve", (b"commands", 2))
             await operator.deliver(b"commands", b"close", qos=2)
-        with mosquitto(port, BRIDGE.format(cloud=cloud_port, version=version)):
+        with mosquitto_without_uplink(port, cloud_port, version):
             meter = await gateway.connect(b"meter", clean=True)
             for reading in readings:  # Mosquitto discards QoS 2 messages beyond 20 in flight
                 await meter.deliver(b"meters/1", reading, qos=2)
