@@ -20,7 +20,7 @@ from websockets.exceptions import ConnectionClosed
 from broker_ext.connections.channel import LINGER_S
 from broker_ext.connections.connection import Connection
 from broker_ext.connections.transport import READ_BYTES, Transport
-from broker_ext.connections.turns import TaskTurn
+from broker_ext.connections.turns import Overrun
 from broker_ext.plugin.requires import check
 from storage.system.tasks import spawn
 
@@ -61,13 +61,13 @@ class _StreamTransport:
 
     async def _read(self, reader: ReaderAdapter) -> None:
         chunks = _messages(reader) if type(reader) is WebSocketsReader else _chunks(reader)
-        turn = TaskTurn(self.connection.registry.committer.clock)
+        overrun = Overrun(self.connection.registry.committer.clock)
         with contextlib.suppress(*_BROKEN):
             async with contextlib.aclosing(chunks):
                 async for data in chunks:
                     await self._may_read.wait()
                     self.connection.data_received(data)
-                    if turn.is_over():
+                    if overrun.has_happened():
                         await self.connection.wait_for_turn()
 
     async def _write(self, writer: WriterAdapter) -> None:
