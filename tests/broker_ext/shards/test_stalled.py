@@ -129,7 +129,7 @@ async def test_on_a_full_shard_clients_subscribe_and_qos0_flows_once_both_ways(d
 async def test_a_full_shard_leaves_the_messages_of_a_group_to_the_others(disk, shards):
     member, _ = [await shards.subscriber(n, GROUP) for n in (0, 1)]
     await disk.fill(shards[1])
-    await until(lambda: not shards[0].member.effects.table.membership(GROUP, 1).active_members)
+    await until(lambda: shards[0].member.effects.table.membership(GROUP, 1).is_stalled)
     payloads = [b"%d" % number for number in range(10)]
     await (await shards.connect(0)).deliver(b"t", *payloads)
     assert await member.payloads(10) == payloads
