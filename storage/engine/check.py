@@ -7,9 +7,9 @@ Encrypted rows are not decoded if their keys were not given.
 Two oddities are not faults: a cursor or delivery ahead of the head, after the database has lost its
 last commits, and a retained copy without a delivery.
 
-``entry_faults``, ``consumer_faults`` and the functions in ``SINGLE`` check data without its *lookup
-rows*, the indexes that can be rebuilt from the data. A repair (storage.maintenance.repair) uses
-them to decide which data to leave out.
+``consumer_faults`` and the functions in ``SINGLE`` check data without its *lookup rows*, the
+indexes that can be rebuilt from the data. A repair (storage.maintenance.repair) uses them to decide
+which data to leave out.
 """
 
 from __future__ import annotations
