@@ -333,7 +333,7 @@ class Router:
             return stored
         self._is_unsaved = saves_packet_id
         for receiver, granted, options in audience.direct:
-            receiver.deliver(entry, min(qos, granted), options)
+            receiver.deliver(entry, qos if qos < granted else granted, options)  # noqa: FURB136 - faster
         self._is_unsaved = False
         return stored
 
