@@ -75,6 +75,18 @@ def has_peer_closed(descriptor: int) -> bool:
     return sys.platform == "linux" and descriptor >= 0 and _has_event(descriptor, select.POLLRDHUP)
 
 
+def enlarge_receive_buffer(sock: socket.socket, size: int) -> None:
+    """Let Linux hold ``size`` unread bytes of a TCP connection, as far as ``tcp_rmem`` allows.
+
+    SO_RCVBUF usually cannot exceed 208 KiB. But Linux enlarges the buffer to fit a low-water mark,
+    and keeps that size when the mark is lowered again.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError, ValueError):  # the socket is closed
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+
+
 def _has_event(descriptor: int, event: int) -> bool:
     poll = select.poll()
     poll.register(descriptor, event)
