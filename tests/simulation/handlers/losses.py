@@ -43,6 +43,21 @@ def may_be_reset(evidence, handler, since):
     return limit_of(evidence)[0] == "max_messages" and _is_told_after(evidence, handler, since)
 
 
+def may_be_reset_before(evidence, handler, call):
+    """Whether a reset may have deleted a message that ``by_topic`` had taken ahead of its call.
+
+    The call is still made, with ``dup``, after the earlier calls for its topic.
+    """
+    got, traits = call.got, handler.traits
+    takes_ahead = traits["by_topic"] and traits["concurrency"] > 1
+    sent = evidence.messages[got.key].sent
+    has_waited = any(
+        one.got.topic == got.topic and one.got.at < got.at and one.ended > sent
+        for one in handler.calls
+    )
+    return takes_ahead and got.dup and has_waited and may_be_reset(evidence, handler, sent)
+
+
 def findings(evidence, handler):
     time, reasons = evidence.time, {LIMITS.get(limit_of(evidence)[0])}
     if time.restores or evidence.of(Copied):

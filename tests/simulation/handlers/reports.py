@@ -109,5 +109,7 @@ def _true_outcomes(evidence, handler, calls, answer):
         yield "lost"
     elif losses.may_be_reset(evidence, handler, calls[0].got.at):
         yield "lost"  # a call that outlasts the reset cannot acknowledge its message
+    elif losses.may_be_reset_before(evidence, handler, calls[0]):
+        yield "lost"
     if time.next_up(message.sent) < answer.at:  # a broker knows no drop from before its start
         yield "delivered or given up"
