@@ -16,6 +16,8 @@ TRANSIT_S = 0.01
 """A call begins within this time after the broker has checked the expiry of its message."""
 COMMIT_RETRY_S = 1.0
 """A failed commit is retried within this time. Until then, the broker takes its disk for faulty."""
+SEQUENCE_TICK_S = 0.001
+"""Within this time only the offset orders ``sequence``, and a kept QoS 0 message has none."""
 STATES = (
     *(f"call after one that {what}" for what in ("failed", "waits", "killed", "handled")),
     *(f"call after one that {what}" for what in ("halved", "kept")),
@@ -38,7 +40,7 @@ def findings(evidence, handler):
         if _arrived_before(earlier, later) and not _may_swap(evidence, handler, earlier, later):
             may_come_first = _may_come_first(evidence, handler, earlier, later)
             # A kept message is numbered by its arrival, and a stored message by its commit.
-            if not (may_come_first and later.sent < earlier.routed):
+            if not (may_come_first and later.sent < earlier.routed + SEQUENCE_TICK_S):
                 yield from _sequence(handler, earlier, later)
             if not may_come_first:
                 yield from _order(evidence, handler, earlier, later)
