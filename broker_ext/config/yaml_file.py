@@ -206,7 +206,7 @@ def _expand(
     except ValueError as error:
         raise ValueError(f"{_place(file, node)}: {error}") from None
     is_bare = node.style is None and environment.REFERENCE.fullmatch(node.value) is not None
-    tag = reader.resolve(yaml.ScalarNode, text, (is_bare, True))  # type: ignore[no-untyped-call]
+    tag = reader.resolve(yaml.ScalarNode, text, (is_bare, True))
     if tag not in (*_NUMBER_TAGS, _BOOL_TAG) or text != text.strip():
         tag = _TEXT_TAG
     new = [] if is_bare and not text else [yaml.ScalarNode(tag, text, node.start_mark)]
