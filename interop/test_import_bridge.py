@@ -12,7 +12,7 @@ from interop.support.mosquitto_import import import_and_serve, mosquitto, port
 from tests.support.ports import free_port, is_listening
 from tests.support.processes import background
 from tests.support.remote import Remote
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 __all__ = ["port"]
 
@@ -46,7 +46,7 @@ def mosquitto_without_uplink(port, cloud_port, version):
     """
     conf = BRIDGE.format(cloud=cloud_port, version=version)
     with socket.create_server(("127.0.0.1", cloud_port)) as uplink, mosquitto(port, conf):
-        uplink.settimeout(30)
+        uplink.settimeout(TIMEOUT_S)
         uplink.accept()[0].close()
         yield
 
