@@ -27,6 +27,7 @@ from amqtt.plugins import manager
 from broker_ext.plugin.amqtt_config import expanded_options
 from broker_ext.system.signals import (
     RELOAD_SIGNALS,
+    SIGNALLED_STOP,
     STOP_SIGNALS,
     handle_signals,
     reset_child_signals,
@@ -233,6 +234,7 @@ def own_process() -> None:
     calm_collector()
 
     def interrupt() -> None:
+        SIGNALLED_STOP.note_signal()
         raise KeyboardInterrupt
 
     for number in STOP_SIGNALS:

@@ -8,8 +8,10 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from math import inf
+from typing import Any, Final
 
+from storage.system.clock import Clock, SystemClock
 from storage.system.forks import CALLED_IN_CHILD
 
 STOP_SIGNALS: tuple[int, ...]
@@ -20,6 +22,35 @@ if sys.platform == "win32":
 else:
     STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
     RELOAD_SIGNALS = (signal.SIGHUP,)
+
+STOP_BEGINS_S: Final = 5.0
+"""How long after a signal ``SignalledStop.wait_until`` expects the stop to begin."""
+STOP_LOOK_S: Final = 0.01
+
+
+class SignalledStop:
+    """Covers the time from a stop signal until the stop reaches the handlers.
+
+    That takes several iterations of the event loop, plus the cleanup of the program's ``main``.
+    A service manager also signals the workers of a process pool, so a call may fail meanwhile
+    through no fault of its message. The handlers cannot stop at the signal, and the wait has a
+    limit, because ``main`` may be waiting for the handlers.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._until_s = -inf
+
+    def note_signal(self) -> None:
+        self._until_s = self._clock.monotonic() + STOP_BEGINS_S
+
+    async def wait_until(self, has_begun: Callable[[], bool]) -> None:
+        """Wait for the beginning of the stop. Without a recent signal, return at once."""
+        while self._clock.monotonic() < self._until_s and not has_begun():  # noqa: ASYNC110 - rare
+            await asyncio.sleep(STOP_LOOK_S)
+
+
+SIGNALLED_STOP: Final = SignalledStop(SystemClock())
 
 
 def run_loop(main: Coroutine[Any, Any, None]) -> None:
@@ -67,6 +98,7 @@ def stop_signals() -> Iterator[asyncio.Event]:
         if was_signalled:
             os._exit(1)  # like a crash, this loses nothing that was acknowledged (P1)
         was_signalled = True
+        SIGNALLED_STOP.note_signal()
         loop.call_soon_threadsafe(stop.set)
 
     with ExitStack() as restore:
