@@ -123,7 +123,8 @@ class HandlerCalls:
         """Whether the result of a call may never have been stored."""
         time = self._evidence.time
         stored, sent = time.by(call.ended), self._evidence.messages[call.got.key].sent
-        may_be_kept = call.meaning != "handled" and self._is_stopping(call.ended, 0)
+        # The exception of an attached program may still be on its way when the stop begins.
+        may_be_kept = call.meaning != "handled" and self._is_stopping(call.ended, -STOPPING_S)
         return bool(
             time.crashes(call.got.at, stored)
             or may_be_kept

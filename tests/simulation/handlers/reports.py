@@ -98,6 +98,8 @@ def _true_outcomes(evidence, handler, calls, answer):
     is_settled = calls[-1].meaning in ("handled", "rejected") and not handler.may_be_forgotten(
         calls[-1]
     )
+    if calls[-1].meaning == "rejected" and handler.may_be_reissued(calls[-1].ended, answer.at):
+        is_settled = False  # the message may expire before its next call
     if not (is_final or (is_settled and time.by(calls[-1].ended) < answer.since)):
         yield from ("waits", "under way")
     if message.sent + evidence.lifetime_s(message)[0] < answer.at:

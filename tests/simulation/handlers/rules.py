@@ -123,7 +123,19 @@ def _has_lost_qos0(evidence, handler, message, calls):
         return _waits_until_crash(evidence, handler, message) and not calls
     ends = [one.ended for one in calls if one.meaning in ("handled", "rejected", "failed")]
     evidence.reached["QoS 0 through a stop"] += time.next_up(message.sent) < min(ends, default=0)
-    return not ends
+    return not (ends or _is_dead_after_stop(handler, message, calls))
+
+
+def _is_dead_after_stop(handler, message, calls):
+    """Whether a stop has cancelled the last call, and the operator then saw such a dead letter."""
+    if not calls or calls[-1].meaning != "cancelled":
+        return False
+    return any(
+        row["said"].startswith("Interrupted") and row["topic"] == message.topic
+        for answer in handler.answers("outbox_dead_letters", queue=handler.client_id)
+        if answer.status == 200 and answer.at > calls[-1].ended
+        for row in answer.result["dead_letters"]
+    )
 
 
 def _is_routed(evidence, message):
