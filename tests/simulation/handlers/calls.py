@@ -119,6 +119,11 @@ class HandlerCalls:
         is_kicked = any(one.at > begin and one.since < end for one in kicks)
         return is_kicked or time.has_fault(begin - GRACE_S, end)
 
+    def is_settled(self, call, until):
+        """Whether a call has settled its message, and nothing may have undone that by a time."""
+        is_dead = call.meaning == "rejected" and not self.may_be_reissued(call.ended, until)
+        return (call.meaning == "handled" or is_dead) and not self.may_be_forgotten(call)
+
     def may_be_forgotten(self, call):
         """Whether the result of a call may never have been stored."""
         time = self._evidence.time

@@ -95,11 +95,7 @@ def _true_outcomes(evidence, handler, calls, answer):
     was_unwanted = _may_be_unwanted(handler, message.topic, answer.at)
     if (was_unwanted or any(_reasons(handler, ended))) and (is_dead or not is_final):
         yield "dead letter"
-    is_settled = calls[-1].meaning in ("handled", "rejected") and not handler.may_be_forgotten(
-        calls[-1]
-    )
-    if calls[-1].meaning == "rejected" and handler.may_be_reissued(calls[-1].ended, answer.at):
-        is_settled = False  # the message may expire before its next call
+    is_settled = handler.is_settled(calls[-1], answer.at)
     if not (is_final or (is_settled and time.by(calls[-1].ended) < answer.since)):
         yield from ("waits", "under way")
     if message.sent + evidence.lifetime_s(message)[0] < answer.at:

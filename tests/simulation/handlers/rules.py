@@ -174,8 +174,7 @@ def _repetitions(evidence, handler, calls):
         lacks_dup = call.meaning not in ("waits", "halved") and not got.dup
         if lacks_dup and not _are_rolled_back(evidence, calls, got.at):
             yield handler.finding("no-dup", f"{got.key} comes again without dup", got.at)
-        is_dead = call.meaning == "rejected" and not handler.may_be_reissued(call.ended, got.at)
-        if (call.meaning == "handled" or is_dead) and not handler.may_be_forgotten(call):
+        if handler.is_settled(call, got.at):
             yield handler.finding("twice", f"{got.key} was {call.meaning} before", got.at)
 
 
