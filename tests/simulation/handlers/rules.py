@@ -128,7 +128,8 @@ def _has_lost_qos0(evidence, handler, message, calls):
 
 def _is_dead_after_stop(handler, message, calls):
     """Whether a stop has cancelled the last call, and the operator then saw such a dead letter."""
-    if not calls or calls[-1].meaning != "cancelled":
+    expects_repeats = handler.traits["wait_on"] or handler.traits["batch"]
+    if expects_repeats or not calls or calls[-1].meaning != "cancelled":
         return False
     return any(
         row["said"].startswith("Interrupted") and row["topic"] == message.topic
