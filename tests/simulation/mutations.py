@@ -135,6 +135,9 @@ MUTATIONS = {
         "needless-reset wrong-count",
         "max_history,no_local",
     ),
+    "socket-misses-its-next-turn": Mutation(
+        "broker_ext.connections.reading.FairSocket._next_turn", lambda *_: None, "stalled"
+    ),
     "handler-acknowledges-before-its-output": Mutation(
         "broker_ext.inline.publishing.LocalPublisher.publish",
         _route_later,
