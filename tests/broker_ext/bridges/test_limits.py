@@ -20,6 +20,7 @@ from tests.broker_ext.bridges.steps import (
     pass_time,
     publish,
 )
+from tests.support.turns import turns_withheld
 from tests.support.waiting import until
 
 
@@ -116,6 +117,20 @@ async def test_a_silent_remote_broker_is_pinged_and_then_disconnected(remote):
         pass_time(edge, 3)
         await remote.dialled()
         assert bridge(edge).trouble == "no answer in time"
+
+
+async def test_no_answer_is_overdue_while_the_bridge_waits_for_its_turn(remote):
+    async with gateway(remote, IN, ack_timeout=2) as edge:
+        end = await remote.accept((Property.SERVER_KEEP_ALIVE, 4))
+        connection = (await until(lambda: bridge(edge).link)).connection
+        with turns_withheld(edge):
+            end.send(Publish(0, b"a", 0, bytes(30_000)))
+            await until(lambda: connection.is_downloading)
+            pass_time(edge, 20)
+            assert not connection.ended
+        await until(lambda: not connection.turn.is_held_back)
+        pass_time(edge, 4)
+        assert connection.ended
 
 
 async def test_the_limits_of_the_connack_are_obeyed(remote):

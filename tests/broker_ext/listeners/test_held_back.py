@@ -2,9 +2,12 @@
 
 import pytest
 
+from broker_ext.connections.close_reasons import KEEP_ALIVE, TOKEN_EXPIRED
 from broker_ext.connections.reading import FAIR_BYTES_FIRST
+from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.system.sockets import has_peer_closed
-from broker_ext.wire import DISCONNECT, Publish, encode
+from broker_ext.wire import DISCONNECT, Connect, Publish, encode
+from tests.broker_ext.bridges.steps import pass_time
 from tests.support.mqtt import running, will
 from tests.support.turns import turns_withheld
 from tests.support.waiting import until
@@ -58,3 +61,49 @@ async def test_only_a_limited_number_of_open_sockets_get_a_large_buffer(monkeypa
         with turns_withheld(broker):
             later, _ = await begin_burst(broker, b"later")
         assert later._name in enlarged
+
+
+@pytest.mark.main_path
+async def test_keep_alive_expires_only_after_the_wait(monkeypatch):
+    monkeypatch.setattr("broker_ext.connections.turns.BURST_GAP_S", 0)
+    async with running() as broker:
+        with turns_withheld(broker):
+            _, connection = await begin_burst(broker, b"device", keep_alive=2)
+            pass_time(broker, 20)
+            assert connection.ended is None
+        await until(lambda: connection.published == BURST_READINGS)
+        pass_time(broker, 5)
+        assert connection.ended is KEEP_ALIVE
+
+
+async def test_the_last_packets_of_a_client_that_has_left_outlast_the_wait(monkeypatch):
+    monkeypatch.setattr("broker_ext.connections.turns.OVERRUN_S", 0)
+    burst = encode(Publish(0, b"a", 0, b"")) * 100
+    async with running() as broker:
+        with turns_withheld(broker):
+            device, connection = await begin_burst(broker, b"device", burst)
+            await device.close()
+            await until(lambda: connection.has_hung_up)
+            pass_time(broker, 2 * int(DRAIN_S))
+        await device.gone()
+        assert connection.published == 100
+
+
+async def test_the_wait_does_not_extend_a_token():
+    async with running() as broker:
+        with turns_withheld(broker):
+            _, connection = await begin_burst(broker, b"device", keep_alive=2)
+            connection.token_expires_ms = broker.clock.wall_ms() + 10_000
+            pass_time(broker, 11)
+            assert connection.ended is TOKEN_EXPIRED
+
+
+async def test_the_wait_does_not_extend_the_time_for_a_login():
+    async with running(connect_timeout_s=5) as broker:
+        with turns_withheld(broker):
+            stranger = await broker.dial()
+            stranger.send_bytes(encode(Connect(4, b"x" * 30_000))[:-1])
+            (connection,) = await until(lambda: broker.core.connection_set.connections)
+            await until(lambda: connection.turn.is_held_back)
+            pass_time(broker, 6)
+            assert connection.ended is not None
