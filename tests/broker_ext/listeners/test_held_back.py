@@ -6,7 +6,7 @@ from broker_ext.connections.close_reasons import KEEP_ALIVE, TOKEN_EXPIRED
 from broker_ext.connections.reading import FAIR_BYTES_FIRST
 from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.system.sockets import has_peer_closed
-from broker_ext.wire import DISCONNECT, Connect, Publish, encode
+from broker_ext.wire import DISCONNECT, Connect, Disconnect, Puback, Publish, Pubrec, Reason, encode
 from tests.broker_ext.bridges.steps import pass_time
 from tests.support.mqtt import running, will
 from tests.support.turns import turns_withheld
@@ -107,3 +107,26 @@ async def test_the_wait_does_not_extend_the_time_for_a_login():
             await until(lambda: connection.turn.is_held_back)
             pass_time(broker, 6)
             assert connection.ended is not None
+
+
+async def burst_beyond_the_receive_maximum(broker, monkeypatch, qos):
+    """Publish as MQTT.js does, in a read that takes too long."""
+    monkeypatch.setattr("broker_ext.connections.turns.OVERRUN_S", 0)
+    script = await broker.connect(b"script", version=5, clean=True)
+    script.send(*(Publish(qos << 1, b"a", number, b"") for number in range(1, 101)))
+    return script
+
+
+async def test_postponed_messages_do_not_exceed_the_receive_maximum(monkeypatch):
+    async with running(receive_maximum=20) as broker:
+        script = await burst_beyond_the_receive_maximum(broker, monkeypatch, qos=1)
+        for number in range(1, 101):
+            assert (await script.next(Puback)).packet_id == number
+
+
+async def test_postponed_qos2_messages_count_once_they_are_handled(monkeypatch):
+    async with running(receive_maximum=20) as broker:
+        script = await burst_beyond_the_receive_maximum(broker, monkeypatch, qos=2)
+        for _ in range(20):
+            await script.next(Pubrec)
+        assert (await script.next(Disconnect)).reason == Reason.RECEIVE_MAXIMUM_EXCEEDED
