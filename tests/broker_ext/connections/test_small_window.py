@@ -1,0 +1,140 @@
+"""An MQTT 3 client that keeps hanging up at one message gets a small window for a minute."""
+
+import pytest
+
+from broker_ext.wire import Connack, Connect, Puback
+from tests.broker_ext.bridges.steps import pass_time
+from tests.support.mqtt import running
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+COMMANDS = [b"%d" % number for number in range(250)]
+
+
+async def queue_commands(broker, topic_filter=b"cmd", qos=1):
+    await broker.offline_session(b"valve", (topic_filter, qos))
+    await (await broker.connect(b"backend", clean=True)).deliver(b"cmd", *COMMANDS, qos=qos)
+
+
+async def exactly(client, count):
+    """Return the next messages, unacknowledged, and assert that no further message follows."""
+    messages = await client.publishes(count, ack=False)
+    await client.broker.settled()
+    await client.quiet()
+    return messages
+
+
+async def hang_up_at(broker, *windows, **options):
+    for window in windows:
+        valve = await broker.connect(b"valve", **options)
+        await exactly(valve, window)
+        await valve.cut()
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("topic_filter", [b"cmd", b"$share/valves/cmd"])
+async def test_the_fourth_connection_gets_the_backlog_in_small_windows(broker, topic_filter, qos):
+    await queue_commands(broker, topic_filter, qos)
+    await hang_up_at(broker, 100, 100, 100, 10)
+    valve = await broker.connect(b"valve")
+    assert await valve.payloads(len(COMMANDS)) == COMMANDS
+
+
+async def test_a_connection_that_is_taken_over_counts_for_its_successor(broker):
+    await queue_commands(broker)
+    for window in (100, 100, 100, 10):
+        await exactly(await broker.connect(b"valve"), window)
+
+
+@pytest.mark.parametrize("keep_alive", [0, 600])
+@pytest.mark.parametrize("topic_filter", [b"cmd", b"$share/valves/cmd"])
+async def test_a_batch_is_complete_after_a_minute(broker, topic_filter, keep_alive):
+    await queue_commands(broker, topic_filter)
+    await hang_up_at(broker, 100, 100, 100)
+    backend = await broker.connect(b"valve", keep_alive=keep_alive)
+    pass_time(broker, 59)
+    batch = await exactly(backend, 10)
+    pass_time(broker, 2)
+    batch += await exactly(backend, 90)
+    backend.send(*(Puback(one.packet_id) for one in batch))
+    batch += await exactly(backend, 100)
+    assert [one.payload for one in batch] == COMMANDS[:200]
+
+
+async def test_a_client_that_also_hangs_up_at_the_small_window_gets_the_whole_window_again(broker):
+    await queue_commands(broker)
+    await hang_up_at(broker, 100, 100, 100, 10, 10, 10, 100, 100, 100, 10)
+
+
+async def test_an_acknowledgement_restores_the_window_of_the_next_connection(broker):
+    await queue_commands(broker)
+    await hang_up_at(broker, 100, 100, 100)
+    valve = await broker.connect(b"valve")
+    await valve.publishes(1)
+    await valve.disconnect()
+    await hang_up_at(broker, 100)
+
+
+async def test_retained_messages_of_a_clean_session_follow_the_window(broker):
+    backend = await broker.connect(b"backend", clean=True)
+    for command in COMMANDS:
+        backend.publish(b"cmd/" + command, command, retain=True)
+        await backend.next(Puback)
+    for window in (100, 100, 100, 10):
+        valve = await broker.subscriber(b"valve", b"cmd/#", clean=True)
+        await exactly(valve, window)
+    pass_time(broker, 61)
+    await exactly(valve, 90)
+
+
+async def test_the_small_window_does_not_overflow_the_queue_of_a_clean_session():
+    async with running(max_queued_messages=len(COMMANDS) - 99) as broker:
+        backend = await broker.connect(b"backend", clean=True)
+        for _ in range(4):
+            logger = await broker.subscriber(b"logger", b"cmd", clean=True)
+            await backend.deliver(b"cmd", b"crashes the logger")
+            await exactly(logger, 1)
+        await backend.deliver(b"cmd", *COMMANDS[:20])
+        await exactly(logger, 9)
+        await backend.deliver(b"cmd", *COMMANDS[20:])
+        assert await logger.payloads(len(COMMANDS) - 9) == COMMANDS[9:]
+
+
+@pytest.mark.parametrize(
+    ("attempts", "failures", "given_up"), [(1, 1, 1), (2, 1, 0), (3, 2, 0), (5, 3, 0)]
+)
+async def test_the_small_window_comes_before_the_last_attempt_ends(attempts, failures, given_up):
+    async with running(max_delivery_attempts=attempts) as broker:
+        await queue_commands(broker)
+        await hang_up_at(broker, *[100] * failures)
+        first, *_ = await exactly(await broker.connect(b"valve"), 10)
+        assert first.payload == COMMANDS[given_up]
+
+
+@pytest.mark.parametrize(("version", "window"), [(5, 100), (4, 5)])
+async def test_mqtt_5_and_a_smaller_max_inflight_keep_their_window(version, window):
+    async with running(max_inflight=window) as broker:
+        await queue_commands(broker)
+        await hang_up_at(broker, *[window] * 4, version=version)
+
+
+async def test_a_bridge_keeps_its_window(broker):
+    await queue_commands(broker)
+    await hang_up_at(broker, 100, 100, 100)
+    bridge = await broker.dial()
+    bridge.send(Connect(4, b"valve", False, is_bridge=True))
+    await bridge.next(Connack)
+    pass_time(broker, 61)
+    await exactly(bridge, 20)
+
+
+async def test_the_clients_own_bad_packets_do_not_narrow_its_window():
+    async with running(max_packet_bytes=4096) as broker:
+        await queue_commands(broker)
+        for _ in range(4):
+            valve = await broker.connect(b"valve")
+            await exactly(valve, 100)
+            valve.publish(b"pictures", bytes(5000))
+            await until(lambda: b"valve" not in broker.core.registry.owners)
