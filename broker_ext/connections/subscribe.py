@@ -78,13 +78,13 @@ def _follows_backlog(session: Session) -> bool:
 async def completed(request: LongRequest, version: int) -> Subscribe | Unsubscribe:
     """Decode the remaining filters, yielding to the event loop. Raises MalformedPacket."""
     steps = read_in_steps(request, version)
-    while (packet := next(steps)) is None:  # noqa: ASYNC110 - each turn has work
+    while (packet := next(steps)) is None:  # noqa: ASYNC110 - each step has work
         await asyncio.sleep(0)
     return packet
 
 
 async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """Iterate over the filters of a packet, and give other clients a turn now and then."""
+    """Iterate over the filters of a packet, and let other clients run now and then."""
     for number, item in enumerate(items):
         if number and not number % FILTERS_AT_ONCE:
             await asyncio.sleep(0)

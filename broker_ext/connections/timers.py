@@ -1,7 +1,7 @@
 """The timeouts of all connections, on a timer wheel with one slot for each second.
 
 An idle connection is checked once per Keep Alive. A busy connection reads no clock and moves no
-timer. It only remembers the current ``Tick``, which gets its timestamp at the wheel's next turn. So
+timer. It only remembers the current ``Tick``, which gets its timestamp when the wheel advances. So
 a Keep Alive expires up to two ticks late, and never early.
 """
 
@@ -17,7 +17,7 @@ from storage.system.clock import Clock
 
 @dataclass(slots=True)
 class Tick:
-    """The time between two turns of the wheel."""
+    """The time between two advances of the wheel."""
 
     ended_s: float = inf
 
@@ -42,14 +42,14 @@ class Timer:
     def limit(self, seconds: float) -> None:
         """Set a deadline that the client's packets do not move."""
         self.deadline_s = self.wheel.clock.monotonic() + seconds
-        if self._slot is not self.wheel.next_turn:
-            self._move(self.wheel.next_turn)
+        if self._slot is not self.wheel.changed:
+            self._move(self.wheel.changed)
 
     def restart_keep_alive(self) -> None:
         """Count the client's silence from now on."""
         self.heard = self.wheel.tick
-        if self._slot is not self.wheel.next_turn:
-            self._move(self.wheel.next_turn)
+        if self._slot is not self.wheel.changed:
+            self._move(self.wheel.changed)
 
     def check_at(self, time_s: float) -> None:
         """Schedule the next call of ``check``, or no call if ``time_s`` is inf."""
@@ -73,14 +73,14 @@ class Timer:
 class TimerWheel:
     """The timers of one broker.
 
-    next_turn: the timers whose times have changed. A short-lived connection never gets as far as a
+    changed: the timers whose times have changed. A short-lived connection never gets as far as a
         slot.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.tick = Tick()
-        self.next_turn: set[Timer] = set()
+        self.changed: set[Timer] = set()
         self._slots: dict[int, set[Timer]] = {}
         self._seconds: list[int] = []  # a heap of the keys of _slots
 
@@ -92,10 +92,10 @@ class TimerWheel:
             heappush(self._seconds, second)
         return slot
 
-    def turn(self, now_s: float) -> None:
+    def advance(self, now_s: float) -> None:
         """Check the timers that are due."""
         self.tick.ended_s = now_s
-        due, self.next_turn = list(self.next_turn), set()
+        due, self.changed = list(self.changed), set()
         while self._seconds and self._seconds[0] <= now_s:
             due += self._slots.pop(heappop(self._seconds))
         try:
