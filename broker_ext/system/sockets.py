@@ -75,6 +75,11 @@ def has_peer_closed(descriptor: int) -> bool:
     return sys.platform == "linux" and descriptor >= 0 and _has_event(descriptor, select.POLLRDHUP)
 
 
+def is_readable(descriptor: int) -> bool:
+    """Return whether a read would find bytes or the end of the connection. False on Windows."""
+    return hasattr(select, "poll") and descriptor >= 0 and _has_event(descriptor, select.POLLIN)
+
+
 def enlarge_receive_buffer(sock: socket.socket, size: int) -> None:
     """Let Linux hold ``size`` unread bytes of a TCP connection, as far as ``tcp_rmem`` allows.
 

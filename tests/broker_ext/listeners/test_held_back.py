@@ -1,12 +1,25 @@
 """A wait for a turn costs a client neither its messages nor its connection."""
 
+import os
+
 import pytest
 
 from broker_ext.connections.close_reasons import KEEP_ALIVE, TOKEN_EXPIRED
 from broker_ext.connections.reading import FAIR_BYTES_FIRST
 from broker_ext.connections.timeouts import DRAIN_S
 from broker_ext.system.sockets import has_peer_closed
-from broker_ext.wire import DISCONNECT, Connect, Disconnect, Puback, Publish, Pubrec, Reason, encode
+from broker_ext.wire import (
+    DISCONNECT,
+    PINGREQ,
+    Connect,
+    Disconnect,
+    Pingresp,
+    Puback,
+    Publish,
+    Pubrec,
+    Reason,
+    encode,
+)
 from tests.broker_ext.bridges.steps import pass_time
 from tests.support.mqtt import running, will
 from tests.support.turns import turns_withheld
@@ -72,6 +85,17 @@ async def test_keep_alive_expires_only_after_the_wait(monkeypatch):
             pass_time(broker, 20)
             assert connection.ended is None
         await until(lambda: connection.published == BURST_READINGS)
+        pass_time(broker, 5)
+        assert connection.ended is KEEP_ALIVE
+
+
+async def test_keep_alive_does_not_expire_with_a_ping_that_a_long_iteration_leaves_unread():
+    async with running() as broker:
+        device = await broker.connect(b"device", keep_alive=2)
+        connection = broker.session(b"device").peer
+        os.write(device._writer.get_extra_info("socket").fileno(), PINGREQ)
+        pass_time(broker, 20)
+        await device.next(Pingresp)
         pass_time(broker, 5)
         assert connection.ended is KEEP_ALIVE
 
