@@ -324,3 +324,17 @@ def test_assignment_is_weighted_by_members_and_a_durable_group_uses_only_storing
     assert table.membership(GROUP, 2) == VACATED
     table.apply(1, RecordContents(given_up=[0, 2]))
     assert (table.assignment(GROUP), table.memberships, table.matching(b"t/a")) == (None, {}, ())
+
+
+@pytest.mark.parametrize("topic_filter", [GROUP, b"t/#"])
+async def test_a_device_that_keeps_hanging_up_gets_a_small_window(shards, topic_filter):
+    name = await shards.offline_session(0, topic_filter)
+    await (await shards.connect(1)).deliver(b"t/a", *numbered(120))
+    await shards.settle()
+    for window in (100, 100, 100, 10):
+        device = await shards.connect(name)
+        await device.publishes(window, ack=False)
+        await shards.settle()
+        await device.quiet()
+        await device.cut()
+    assert await (await shards.connect(name)).payloads(120) == numbered(120)
