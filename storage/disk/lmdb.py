@@ -372,6 +372,10 @@ class LmdbDatabase:
             self._env, self._dbs = env, dbs
             self._lost_map_bytes = 0
 
+    def has_damaged_page(self) -> bool:
+        """Return False, because LMDB has no check of its own."""
+        return False
+
     def is_log_pinned(self) -> bool:
         """Return False. LMDB has no log, and the pages that a reader pins count as reusable."""
         return False

@@ -135,3 +135,7 @@ PRAGMA page_count;
 -- name: vacuum
 -- Gives up to {pages} free pages at the end of the file back to the disk.
 PRAGMA incremental_vacuum({pages});
+
+-- name: check_pages
+-- Returns "ok", or the first fault. Unlike quick_check, it also compares each index with its table.
+PRAGMA integrity_check(1);

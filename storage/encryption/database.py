@@ -352,6 +352,9 @@ class EncryptedDatabase:
     def sync(self) -> None:
         self._database.sync()
 
+    def has_damaged_page(self) -> bool:
+        return self._database.has_damaged_page()
+
     def scrub(self) -> None:
         self._database.scrub()
 

@@ -34,6 +34,7 @@ from storage.disk.identity import SIDECAR, as_record, read_json, with_new_genera
 from storage.disk.ownership import open_own, open_regular, own
 from storage.disk.store import FILES
 from storage.disk.support import require_lmdb
+from storage.encryption.database import key_ids
 from storage.encryption.keys import Keyring
 from storage.maintenance.files import (
     INCOMING,
@@ -52,7 +53,7 @@ from storage.maintenance.files import (
     replacing,
     silent,
 )
-from storage.maintenance.inspect import try_read
+from storage.maintenance.inspect import page_faults, try_read
 from storage.rows.meta import (
     FORMAT,
     OLDEST_READ_FORMAT,
@@ -82,6 +83,7 @@ class Summary(NamedTuple):
     head: int
     floor: int
     log_record: int = 0
+    is_encrypted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,10 +178,16 @@ def back_up(
                 applied = try_read(database, read_applied) or Applied()  # the check reports damage
                 store_format = database.read(read_format)
                 summary = Summary(
-                    store_format, identity, counters.head, counters.floor, applied.sequence
+                    store_format,
+                    identity,
+                    counters.head,
+                    counters.floor,
+                    applied.sequence,
+                    is_encrypted=bool(try_read(database, key_ids)),
                 )
                 if is_checked:
                     violations = check_copy(opened_with(keyring, database, data), step)
+                    violations = violations or page_faults(database)
         on_copied(summary)
         copy.with_name(f"{copy.name}-lock").unlink(missing_ok=True)  # LMDB's lock file
         sync_file(copy)

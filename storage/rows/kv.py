@@ -207,6 +207,13 @@ class Database(Protocol):
         """Put every commit on disk, whatever the durability. Raises StoreUnavailable."""
         ...
 
+    def has_damaged_page(self) -> bool:
+        """Let the backend check the whole file, including the pages that no row leads to.
+
+        Raises StoreUnavailable if the check cannot run.
+        """
+        ...
+
     def scrub(self) -> None:
         """Remove the remains of deleted rows from the file, as far as possible. Called in the
         thread that writes."""
