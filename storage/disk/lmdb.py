@@ -134,13 +134,22 @@ class _LmdbTxn:
 class LmdbDatabase:
     """storage.rows.kv.Database over an environment of LMDB.
 
+    checks_format: with False, the database opens even if the page with its format is damaged.
+
     Raises MetaDamaged, StoreOfOtherVersion, StoreUnavailable, OSError.
     """
 
     def __init__(
-        self, file: Path, durability: Durability, map_bytes_max: int | None, *, create: bool
+        self,
+        file: Path,
+        durability: Durability,
+        map_bytes_max: int | None,
+        *,
+        create: bool,
+        checks_format: bool = True,
     ) -> None:
         self._file = file
+        self._checks_format = checks_format
         self._durability = durability
         self._map_lock = RLock()
         self._commits = 0
@@ -180,7 +189,7 @@ class LmdbDatabase:
                 dbs: list[Any] = []
                 for space, tree in zip(Space, trees("shared"), strict=True):
                     dbs.append(env.open_db(tree.encode(), txn, create=create))
-                    if space is Space.META and not create:
+                    if space is Space.META and self._checks_format and not create:
                         with suppress(MetaDamaged):  # the store checks it again
                             check_format(_LmdbTxn(txn, dbs), self._file.parent)
                 _must_be_ours(dbs)
