@@ -10,6 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from broker_ext.handlers.monitor import LOOP_MS
+from broker_ext.listeners.acceptor import SHORTAGE_S
 from broker_ext.metrics.problems import GAP_MS, RECENT_MS, SINGLE_FAILURE_MS
 from interop.support.prometheus import check_firing, shipped_rules
 
@@ -77,6 +78,12 @@ FAULTS = [
     Fault(
         "HealthCheckWarns",
         {'health_check{check="logins"}': gauge(1, None, stays_ms=SINGLE_FAILURE_MS)},
+        5,
+    ),
+    # the warning outlasts the refusals only if the fleet stays close to the limit on open files
+    Fault(
+        "HealthCheckWarns",
+        {'health_check{check="listeners"}': gauge(stays_ms=SHORTAGE_S * 1000)},
         5,
     ),
     Fault("StoreDoesNotWrite", {"store_writes": DOWN}, 1),
