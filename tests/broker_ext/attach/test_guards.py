@@ -6,6 +6,7 @@ import pytest
 
 from broker_ext.admin.errors import CannotOperate, OperationRefused
 from broker_ext.attach.attachments import Attachments
+from broker_ext.attach.frames import LossRequest
 from broker_ext.attach.greeting import RELEASE, LinkPurpose
 from tests.broker_ext.attach.programs import Host
 from tests.broker_ext.inline.programs import (
@@ -106,6 +107,26 @@ async def test_a_program_that_attaches_again_finishes_its_old_call_first(broker,
     readings.gate.set()
     await idle(broker)
     assert (begun, readings.stored) == ([1], [1, 1, 2])
+
+
+async def test_a_waiting_call_does_not_begin_after_its_connection_has_ended(broker, monkeypatch):
+    monkeypatch.setattr("broker_ext.attach.program.AGAIN_S", 0.001)
+    monkeypatch.setattr("broker_ext.attach.program.STOP_S", 60)
+    readings, losses = Gated(), []
+    program = await Host.of(broker).start(readings.store, on_loss=losses.append)
+    await publish(broker, 1)
+    await until(lambda: readings.calls)
+    (lost := program.link).close()
+    await until(lambda: program.link is not lost and program.link.answering)
+    program.link._receive(1000, LossRequest("app", 410, "pruned"))
+    await asyncio.sleep(0)  # on_loss now waits too
+    program._staying.cancel_nowait()
+    program.link.close()
+    readings.gate.set()
+    await until(lambda: not program.link.answering)
+    assert (readings.stored, losses) == ([1], [])
+    await Host.of(broker).start((successor := Readings()).store)
+    await until(lambda: successor.stored == [1])
 
 
 async def test_an_answer_that_the_broker_cannot_retain_fails_its_call():
