@@ -139,6 +139,14 @@ async def test_a_request_that_is_too_large_is_refused(broker: Broker, tmp_path: 
             assert (await answer.json())["error"]["code"] == 413
 
 
+async def test_nginx_is_told_not_to_buffer_the_updates(broker: Broker, tmp_path: Path) -> None:
+    async with (
+        admin_listener_of(broker, tmp_path) as operator,
+        operator.session.get(operator.listener.url + "/updates") as answer,
+    ):
+        assert answer.headers["X-Accel-Buffering"] == "no"
+
+
 async def test_every_refusal_is_json(broker: Broker, tmp_path: Path) -> None:
     async with admin_listener_of(broker, tmp_path) as operator:
         for method, path, status in (
