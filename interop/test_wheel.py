@@ -16,6 +16,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 CLI = "tests/broker_ext/cli/test_manual.py"
 ACCESS = "tests/broker_ext/access/test_manual.py"
+BROWSER = "tests/broker_ext/access/test_browser.py"
 RESUME = "interop/test_checked_resume.py"
 FOLLOWERS = "interop/test_followers.py"
 DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
@@ -66,6 +67,7 @@ RUN_BY = {
     ),
     "mqtt": (1, [CLI]),
     "production": (6, [PATH]),
+    "proxies": (1, [ACCESS, f"{BROWSER}::test_nginx_runs_as_the_manual_prints_it"]),
     "receiving": (4, [PATH, INLINE]),
     "replay": (1, [PATH]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),

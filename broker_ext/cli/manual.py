@@ -44,6 +44,7 @@ SECTIONS: Final = {
     "Run and grow": (
         "attach",
         "tls",
+        "proxies",
         "encryption",
         "standalone",
         "containers",
@@ -92,6 +93,7 @@ ALIASES: Final = {
     "performance": "sizing",
     "plugins": "followers",
     "protocol": "mqtt",
+    "proxy": "proxies",
     "receipts": "events",
     "restore": "backup",
     "resume": "devices",

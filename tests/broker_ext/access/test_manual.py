@@ -208,9 +208,9 @@ async def test_mtls():
 
 @pytest.mark.usefixtures("_certificates")
 async def test_tls_offload():
-    async with started(yaml.safe_load(at(printed("tls", "offload.yaml")))) as broker:
+    async with started(yaml.safe_load(at(printed("proxies", "offload.yaml")))) as broker:
         port = free_port()
-        write("haproxy.cfg", at(printed("tls", "haproxy.cfg"), broker.port(), port))
+        write("haproxy.cfg", at(printed("proxies", "haproxy.cfg"), broker.port(), port))
         async with server("haproxy", "-n", "20", "-f", "haproxy.cfg", port=port):
             device = await dial(port, client_context("sensor-1"))
             await device.connect(b"id")
