@@ -162,3 +162,12 @@ async def test_a_token_is_not_sent_to_the_dashboard_under_another_path(browser):
             page.shows("Admin token required", "dialog[open]")
 
         await asyncio.to_thread(look)
+
+
+async def test_one_prompt_for_the_token_serves_a_linked_session_and_the_updates(browser):
+    async with behind_nginx() as (_, nginx):
+        device = await connect_device(nginx)
+        page = await asyncio.to_thread(unlocked, browser, f"{nginx.dashboard}#session/device-7")
+        await asyncio.to_thread(page.shows, "127.0.0.7", "dialog[open]")
+        await asyncio.to_thread(page.shows, "1 connection", ".need")
+        await device.disconnect()
