@@ -1,6 +1,7 @@
 """A wait for a turn costs a client neither its messages nor its connection."""
 
 import os
+import socket
 
 import pytest
 
@@ -56,6 +57,17 @@ async def test_a_script_that_closes_during_its_wait_loses_nothing_to_a_command()
         await script.gone()
         assert connection.published == 1200
         assert not connection.ended.publish_will
+
+
+@pytest.mark.linux("only Linux enlarges a receive buffer")
+async def test_a_takeover_can_enlarge_the_buffer_further_to_see_that_the_script_has_left():
+    async with running() as broker:
+        with turns_withheld(broker):
+            _, connection = await begin_burst(broker, b"script")
+            sock = connection.socket.get_extra_info("socket")
+            size = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+            await connection.finish_burst(connected_s=0, left_s=0)
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) > 2 * size
 
 
 async def test_only_a_limited_number_of_open_sockets_get_a_large_buffer(monkeypatch):
