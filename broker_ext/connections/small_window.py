@@ -13,18 +13,27 @@ The alternatives are worse:
 
 from __future__ import annotations
 
+import logging
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 from broker_ext.connections.state import ConnectionState
 from broker_ext.metrics.problems import HANG_UPS_MIN
+from broker_ext.sessions.peer import CloseReason
 from broker_ext.sessions.session import Session
 
 if TYPE_CHECKING:
     from broker_ext.connections.connection import Connection
 
+log = logging.getLogger("amqtt_durable.connection")
+
 SMALL_WINDOW: Final = 10
 SMALL_WINDOW_S: Final = 60.0
+EARLY_HANG_UPS: Final = 2
+"""Replaces HANG_UPS_MIN if ``max_delivery_attempts`` would give the message up first.
+
+A single hang-up is ordinary, and never narrows a window.
+"""
 
 
 def narrow_after_hang_ups(connection: Connection, session: Session) -> None:
@@ -33,12 +42,17 @@ def narrow_after_hang_ups(connection: Connection, session: Session) -> None:
     window = session.subscriber.window
     if not hang_ups or connection.is_bridge or window.size <= SMALL_WINDOW:
         return
-    tries = HANG_UPS_MIN
-    if attempts_max := connection.registry.settings.max_delivery_attempts:
-        tries = max(min(tries, attempts_max - 1), 1)  # before the message is given up
-    # Both windows get that many tries, alternately. Otherwise a backend that waits less than a
-    # minute for a whole batch would never get its batch.
-    if hang_ups // tries % 2:
+    has_few_attempts = 0 < connection.registry.settings.max_delivery_attempts <= HANG_UPS_MIN
+    needed = EARLY_HANG_UPS if has_few_attempts else HANG_UPS_MIN
+    # If the small window fails too, the count begins again. Otherwise a backend that waits less
+    # than a minute for a whole batch would never get its batch.
+    if hang_ups % (needed + 1) == needed:
+        log.info(
+            "client %r keeps hanging up at one message: its window is %d for %d s",
+            session.client_id.decode(),
+            SMALL_WINDOW,
+            SMALL_WINDOW_S,
+        )
         window.size = SMALL_WINDOW
         connection.widens_at_s = connection.timer.wheel.clock.monotonic() + SMALL_WINDOW_S
 
@@ -53,3 +67,12 @@ def widen_when_due(connection: Connection, now_s: float) -> float:
         subscriber.window.size = connection.registry.settings.max_inflight
         subscriber.send_more()
     return connection.widens_at_s
+
+
+def excuse_attempt(connection: Connection, session: Session, reason: CloseReason) -> CloseReason:
+    """Return a close reason that counts no delivery attempt, if the small window is full.
+
+    The client may have waited for a whole batch, and that wait must not make a dead letter.
+    """
+    is_full = connection.widens_at_s < inf and session.subscriber.window.sent >= SMALL_WINDOW
+    return reason._replace(is_attempt=False) if is_full else reason

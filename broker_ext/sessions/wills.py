@@ -39,7 +39,7 @@ from broker_ext.routing.retained import BOOT_BITS
 from broker_ext.routing.router import Router
 from broker_ext.sessions.backoff import Backoff
 from broker_ext.sessions.home_shard import HomeShard
-from broker_ext.sessions.peer import NODE_LOST, CloseKind, CloseReason
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 from storage.api import (
     RETAINED,
@@ -227,7 +227,7 @@ class Wills:
         delay_s = will.delay_s
         if session.expiry_s is not None:
             delay_s = min(delay_s, session.expiry_s)  # [MQTT-3.1.3-9]: the session ends then
-        if close_reason is NODE_LOST:
+        if close_reason.kind is CloseKind.NODE_LOST:
             wait_ms = int(max(delay_s, self.settings.will_recovery_delay_s) * 1000)
             due_ms = self.committer.clock.now_ms() + wait_ms
             self._wait(PendingWill(due_ms, will, orphan=True, outage=self.router.retained.newest))

@@ -37,8 +37,9 @@ async def hang_up_at(broker, *windows, **options):
 @pytest.mark.parametrize("topic_filter", [b"cmd", b"$share/valves/cmd"])
 async def test_the_fourth_connection_gets_the_backlog_in_small_windows(broker, topic_filter, qos):
     await queue_commands(broker, topic_filter, qos)
-    await hang_up_at(broker, 100, 100, 100, 10)
+    await hang_up_at(broker, 100, 100, 100)
     valve = await broker.connect(b"valve")
+    valve._packets.extend(await exactly(valve, 10))
     assert await valve.payloads(len(COMMANDS)) == COMMANDS
 
 
@@ -65,7 +66,7 @@ async def test_a_batch_is_complete_after_a_minute(broker, topic_filter, keep_ali
 
 async def test_a_client_that_also_hangs_up_at_the_small_window_gets_the_whole_window_again(broker):
     await queue_commands(broker)
-    await hang_up_at(broker, 100, 100, 100, 10, 10, 10, 100, 100, 100, 10)
+    await hang_up_at(broker, 100, 100, 100, 10, 100, 100, 100, 10)
 
 
 async def test_an_acknowledgement_restores_the_window_of_the_next_connection(broker):
@@ -89,28 +90,42 @@ async def test_retained_messages_of_a_clean_session_follow_the_window(broker):
     await exactly(valve, 90)
 
 
-async def test_the_small_window_does_not_overflow_the_queue_of_a_clean_session():
-    async with running(max_queued_messages=len(COMMANDS) - 99) as broker:
+@pytest.mark.parametrize("limit", [{"max_queued_messages": 5}, {"max_queued_bytes": 20}])
+async def test_the_small_window_does_not_fill_the_queue_of_a_clean_session(limit):
+    async with running(**limit) as broker:
         backend = await broker.connect(b"backend", clean=True)
         for _ in range(4):
             logger = await broker.subscriber(b"logger", b"cmd", clean=True)
-            await backend.deliver(b"cmd", b"crashes the logger")
+            await backend.deliver(b"cmd", b"crash")
             await exactly(logger, 1)
-        await backend.deliver(b"cmd", *COMMANDS[:20])
-        await exactly(logger, 9)
-        await backend.deliver(b"cmd", *COMMANDS[20:])
-        assert await logger.payloads(len(COMMANDS) - 9) == COMMANDS[9:]
+        await backend.deliver(b"cmd", *COMMANDS[:99])
+        await exactly(logger, 99)
 
 
 @pytest.mark.parametrize(
-    ("attempts", "failures", "given_up"), [(1, 1, 1), (2, 1, 0), (3, 2, 0), (5, 3, 0)]
+    ("attempts", "windows", "given_up"),
+    [
+        pytest.param(1, [100, 100, 100, 100], 3, id="one hang-up never narrows"),
+        pytest.param(2, [100, 100, 10], 1, id="one dead letter instead of the whole backlog"),
+        pytest.param(3, [100, 100, 10], 0, id="the small window comes early"),
+        pytest.param(3, [100, 100, 10, 100], 0, id="a batch job keeps its last attempt"),
+        pytest.param(5, [100, 100, 100, 10, 100, 100, 100], 1, id="poison is still given up"),
+    ],
 )
-async def test_the_small_window_comes_before_the_last_attempt_ends(attempts, failures, given_up):
+async def test_the_small_window_with_max_delivery_attempts(attempts, windows, given_up):
     async with running(max_delivery_attempts=attempts) as broker:
         await queue_commands(broker)
-        await hang_up_at(broker, *[100] * failures)
-        first, *_ = await exactly(await broker.connect(b"valve"), 10)
+        await hang_up_at(broker, *windows[:-1])
+        first, *_ = await exactly(await broker.connect(b"valve"), windows[-1])
         assert first.payload == COMMANDS[given_up]
+
+
+async def test_a_device_that_wakes_only_to_publish_keeps_its_window(broker):
+    await queue_commands(broker)
+    for _ in range(5):
+        valve = await broker.connect(b"valve")
+        await exactly(valve, 100)
+        await valve.disconnect()
 
 
 @pytest.mark.parametrize(("version", "window"), [(5, 100), (4, 5)])
