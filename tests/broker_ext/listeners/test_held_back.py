@@ -1,5 +1,6 @@
 """A wait for a turn costs a client neither its messages nor its connection."""
 
+import asyncio
 import os
 import socket
 
@@ -68,6 +69,16 @@ async def test_a_takeover_can_enlarge_the_buffer_further_to_see_that_the_script_
             size = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
             await connection.finish_burst(connected_s=0, left_s=0)
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) > 2 * size
+
+
+async def test_a_takeover_gives_a_burst_without_a_fin_most_of_its_timeout():
+    async with running(takeover_timeout_s=1) as broker:
+        with turns_withheld(broker):
+            _, connection = await begin_burst(broker, b"script")
+            is_late = asyncio.Event()
+            asyncio.get_running_loop().call_later(0.8, is_late.set)
+            await connection.drained()
+            assert is_late.is_set()
 
 
 async def test_only_a_limited_number_of_open_sockets_get_a_large_buffer(monkeypatch):
