@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker_ext.connections.state import ConnectionState
 from broker_ext.metrics.problems import HANG_UPS_MIN
-from broker_ext.sessions.peer import CloseReason
+from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.session import Session
 
 if TYPE_CHECKING:
@@ -36,11 +36,19 @@ A single hang-up is ordinary, and never narrows a window.
 """
 
 
+def may_have_overflowed(session: Session, reason: CloseReason) -> bool:
+    """Return whether a small window could have prevented the end of a connection.
+
+    A device that wakes only to publish leaves its messages unacknowledged, but sends DISCONNECT.
+    """
+    return session.subscriber.window.sent > SMALL_WINDOW and reason.kind is not CloseKind.DISCONNECT
+
+
 def narrow_after_hang_ups(connection: Connection, session: Session) -> None:
     """Begin the small window if the client needs it. Call this before the session sends."""
-    hang_ups = connection.connection_set.events.problems.hang_ups_of(session.client_id)
-    window = session.subscriber.window
-    if not hang_ups or connection.is_bridge or window.size <= SMALL_WINDOW:
+    hang_ups = connection.connection_set.events.problems.overflows_of(session.client_id)
+    # The queues of a clean session are small, and would drop what a small window holds back.
+    if not hang_ups or connection.is_bridge or not session.durable:
         return
     has_few_attempts = 0 < connection.registry.settings.max_delivery_attempts <= HANG_UPS_MIN
     needed = EARLY_HANG_UPS if has_few_attempts else HANG_UPS_MIN
@@ -53,7 +61,8 @@ def narrow_after_hang_ups(connection: Connection, session: Session) -> None:
             SMALL_WINDOW,
             SMALL_WINDOW_S,
         )
-        window.size = SMALL_WINDOW
+        window = session.subscriber.window
+        window.size = min(window.size, SMALL_WINDOW)
         connection.widens_at_s = connection.timer.wheel.clock.monotonic() + SMALL_WINDOW_S
 
 

@@ -78,28 +78,23 @@ async def test_an_acknowledgement_restores_the_window_of_the_next_connection(bro
     await hang_up_at(broker, 100)
 
 
-async def test_retained_messages_of_a_clean_session_follow_the_window(broker):
+@pytest.mark.parametrize("topic_filter", [b"cmd", b"$share/loggers/cmd"])
+async def test_a_clean_session_keeps_its_window(broker, topic_filter):
     backend = await broker.connect(b"backend", clean=True)
-    for command in COMMANDS:
-        backend.publish(b"cmd/" + command, command, retain=True)
-        await backend.next(Puback)
-    for window in (100, 100, 100, 10):
-        valve = await broker.subscriber(b"valve", b"cmd/#", clean=True)
-        await exactly(valve, window)
-    pass_time(broker, 61)
-    await exactly(valve, 90)
+    for _ in range(4):
+        logger = await broker.subscriber(b"logger", topic_filter, clean=True)
+        await backend.deliver(b"cmd", *COMMANDS[:100])
+        await exactly(logger, 100)
+        await logger.cut()
 
 
-@pytest.mark.parametrize("limit", [{"max_queued_messages": 5}, {"max_queued_bytes": 20}])
-async def test_the_small_window_does_not_fill_the_queue_of_a_clean_session(limit):
-    async with running(**limit) as broker:
-        backend = await broker.connect(b"backend", clean=True)
-        for _ in range(4):
-            logger = await broker.subscriber(b"logger", b"cmd", clean=True)
-            await backend.deliver(b"cmd", b"crash")
-            await exactly(logger, 1)
-        await backend.deliver(b"cmd", *COMMANDS[:99])
-        await exactly(logger, 99)
+async def test_a_client_that_hangs_up_at_few_messages_keeps_its_window(broker):
+    await broker.offline_session(b"valve", b"cmd")
+    backend = await broker.connect(b"backend", clean=True)
+    await backend.deliver(b"cmd", *COMMANDS[:10])
+    await hang_up_at(broker, 10, 10, 10)
+    await backend.deliver(b"cmd", *COMMANDS[10:])
+    await hang_up_at(broker, 100)
 
 
 @pytest.mark.parametrize(
