@@ -514,9 +514,11 @@ class _Pruning:
         matches = self._match(block)
         ahead = removal.ahead(block, matches)
         kept: set[int] = set().union(*ahead.values())
-        in_flight = removal.in_flight(block) if cleans else set()
         is_new = block_range.last > self._counters.indexed
-        if is_new and (kept or in_flight) and self._is_young(block):
+        may_wait = is_new and self._is_young(block)
+        # ``in_flight`` reads the window of every online consumer, so a block that waits skips it.
+        in_flight = removal.in_flight(block) if cleans and not (may_wait and kept) else set()
+        if may_wait and (kept or in_flight):
             return False
         if is_new and kept:
             self._supersede(block, kept)

@@ -9,6 +9,7 @@ from broker_ext.sessions import subscriber
 from broker_ext.wire import Puback
 from storage.api import Retain
 from storage.engine import batch
+from storage.engine.consumers.journal import Journal
 from tests.resume.steps import backend, prune, publish, resumes  # noqa: F401
 from tests.support.mqtt import running
 
@@ -120,6 +121,25 @@ async def test_blocks_are_not_rewritten_while_a_fleet_returns(backend, monkeypat
             broker.core.retention.compaction.messages_max = 20
         await prune(broker)
         assert (await broker.store.log()).messages == (0 if ending == "caught up" else 10)
+
+
+async def test_a_young_block_with_unsent_messages_causes_no_scan_of_windows(backend, monkeypatch):
+    scans, in_flight = [], Journal.in_flight
+
+    def counted(journal):
+        scans.append(journal)
+        return in_flight(journal)
+
+    monkeypatch.setattr(Journal, "in_flight", counted)
+    async with running(backend, prune_interval_s=3600) as broker:
+        await broker.offline_session(b"device", b"a")
+        await publish(broker, b"a", 3)
+        await prune(broker)
+        assert not scans
+        broker.clock.advance(ms=compaction.YOUNG_MS)
+        await prune(broker)
+        assert scans
+        assert await resumes(broker, b"device", 3)
 
 
 async def test_a_deletion_is_recorded_although_its_compaction_run_is_cancelled(
