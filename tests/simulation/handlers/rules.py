@@ -36,8 +36,11 @@ def findings(evidence, handler):
         yield from _repetitions(evidence, handler, calls)
         yield from _attempts(evidence, handler, calls)
     called = [one for one in evidence.messages.values() if one.key in handler.by_key]
+    backlog = _qos0_backlog(handler, called)
     for earlier, later in combinations(called, 2):
-        if _arrived_before(earlier, later) and not _may_swap(evidence, handler, earlier, later):
+        if _arrived_before(earlier, later) and not _may_swap(
+            evidence, handler, earlier, later, backlog
+        ):
             may_come_first = _may_come_first(evidence, handler, earlier, later)
             # A kept message is numbered by its arrival, and a stored message by its commit.
             if not (may_come_first and later.sent < earlier.routed + SEQUENCE_TICK_S):
@@ -232,17 +235,24 @@ def _arrived_before(earlier, later):
     return on_one_link or earlier.routed < later.sent
 
 
-def _may_swap(evidence, handler, earlier, later):
+def _qos0_backlog(handler, messages):
+    """The keys of the QoS 0 messages that waited over a second, or behind such a message."""
+    calls = [(one, handler.by_key[one.key][0].got.at) for one in messages if not one.qos]
+    late = [called for one, called in calls if called > one.sent + 1]
+    return {one.key for one, called in calls if any(one.sent < at <= called for at in late)}
+
+
+def _may_swap(evidence, handler, earlier, later, backlog):
     """QoS 0 overtakes stored messages on a faulty disk.
 
-    QoS 0 that waits long is overtaken by other topics, including their QoS 0 messages, because
+    A backlog of QoS 0 is overtaken by other topics, including their QoS 0 messages, because
     each topic keeps its order (``broker_ext.delivery.priority``).
     """
     time, called = evidence.time, handler.by_key[earlier.key][0].got.at
     if earlier.qos:
         may_swap = not later.qos and time.has_fault(earlier.sent - COMMIT_RETRY_S, called)
     else:
-        is_behind = later.topic != earlier.topic and called > earlier.sent + 1
+        is_behind = later.topic != earlier.topic and earlier.key in backlog
         meets_fault = time.has_fault(later.sent - COMMIT_RETRY_S, min(later.routed, called))
         may_swap = is_behind or (meets_fault and not later.qos)
     return evidence.grants(exemptions.CHANGED_PLACES if may_swap else None)
