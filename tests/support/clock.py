@@ -46,3 +46,10 @@ class ManualClock:
     def set_right(self, *, ms: int) -> None:
         """Set the wall clock while the broker runs."""
         self._wall_ms += ms
+
+
+def pass_time(broker, seconds):
+    """Advance a broker's manual clock, and check the connections' deadlines after each second."""
+    for _ in range(seconds):
+        broker.clock.advance(ms=1000)
+        broker.core.connection_set.check_deadlines(broker.clock.monotonic())

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.wire import Connack, Connect, Decoder, Properties, Suback, Subscribe
 from storage.api.outbox import SESSIONS
+from tests.support.clock import pass_time
 from tests.support.mqtt import Client, running
 from tests.support.ports import free_port
 from tests.support.waiting import REPLY_TIMEOUT_S, until
@@ -55,13 +56,6 @@ async def publish(broker, topic, *payloads, qos=1, **more):
     for payload in payloads:
         broker.core.router.publish(topic, payload, qos, **more)
     await broker.core.committer.drain()
-
-
-def pass_time(broker, seconds):
-    """Move the clock, and have the deadlines checked each second."""
-    for _ in range(seconds):
-        broker.clock.advance(ms=1000)
-        broker.core.connection_set.check_deadlines(broker.clock.monotonic())
 
 
 async def in_time(edge, condition, *others):

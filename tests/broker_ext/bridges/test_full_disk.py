@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback, Subscribe
-from tests.broker_ext.bridges.steps import IN, OUT, bridge, connected, gateway, pass_time, publish
+from tests.broker_ext.bridges.steps import IN, OUT, bridge, connected, gateway, publish
+from tests.support.clock import pass_time
 from tests.support.waiting import until
 
 

@@ -17,9 +17,9 @@ from tests.broker_ext.bridges.steps import (
     connected,
     dead_letters,
     gateway,
-    pass_time,
     publish,
 )
+from tests.support.clock import pass_time
 from tests.support.turns import turns_withheld
 from tests.support.waiting import until
 

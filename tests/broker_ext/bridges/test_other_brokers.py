@@ -37,9 +37,9 @@ from tests.broker_ext.bridges.steps import (
     events,
     gateway,
     losses,
-    pass_time,
     publish,
 )
+from tests.support.clock import pass_time
 from tests.support.mqtt import running
 from tests.support.waiting import until
 

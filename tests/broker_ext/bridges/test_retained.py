@@ -30,11 +30,11 @@ from tests.broker_ext.bridges.steps import (
     dead_letters,
     gateway,
     in_time,
-    pass_time,
     publish,
 )
 from tests.gateway.uplink import Uplink
 from tests.storage.harness import OnDisk
+from tests.support.clock import pass_time
 from tests.support.mqtt import running
 from tests.support.ports import free_port
 from tests.support.waiting import until

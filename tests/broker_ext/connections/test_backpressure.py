@@ -7,6 +7,7 @@ from broker_ext.connections.reading import LONG_READ_BYTES, SHORT_READ_BYTES
 from broker_ext.connections.spool import FREE_BYTES
 from broker_ext.wire import Pingresp, Puback
 from storage.commit.fair_queue import FairQueue
+from tests.support.clock import pass_time
 from tests.support.mqtt import running
 
 BUDGET = 400_000
@@ -26,11 +27,6 @@ def is_waiting(peer):
     if peer.upload is not None:
         return not peer.upload.missing_bytes
     return peer.channel.paused or (peer.inbound.inbox and not peer.decoder.pending_bytes)
-
-
-def pass_time(broker, seconds):
-    broker.clock.advance(ms=int(seconds * 1000))
-    broker.core.connection_set.check_deadlines(broker.clock.monotonic())
 
 
 @pytest.mark.thorough

@@ -3,7 +3,7 @@
 import pytest
 
 from broker_ext.wire import Connack, Connect, Puback
-from tests.broker_ext.bridges.steps import pass_time
+from tests.support.clock import pass_time
 from tests.support.mqtt import running
 from tests.support.waiting import until
 

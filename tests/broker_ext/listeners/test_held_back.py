@@ -22,7 +22,7 @@ from broker_ext.wire import (
     Reason,
     encode,
 )
-from tests.broker_ext.bridges.steps import pass_time
+from tests.support.clock import pass_time
 from tests.support.mqtt import running, will
 from tests.support.turns import turns_withheld
 from tests.support.waiting import until

@@ -22,7 +22,6 @@ from broker_ext.sinks import bridge as bridge_module
 from broker_ext.wire import Properties, Publish
 from broker_ext.wire.properties import Property, encode_properties
 from storage.api.outbox import Failure, State
-from tests.broker_ext.bridges.steps import pass_time
 from tests.broker_ext.sinks.remote import Remote, scripted
 from tests.broker_ext.sinks.steps import (
     advance,
@@ -36,6 +35,7 @@ from tests.broker_ext.sinks.steps import (
 )
 from tests.storage.harness import Backend
 from tests.support.certificates import self_signed
+from tests.support.clock import pass_time
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
