@@ -1,4 +1,8 @@
-"""The same device as device.py, with aiomqtt. Needs `pip install 'aiomqtt>=2.5,<3'`."""
+"""The same device as device.py, with aiomqtt. Needs `pip install 'aiomqtt>=2.5,<3'`.
+
+aiomqtt acknowledges messages on arrival, so a stop loses the messages that the loop has not read.
+If every message counts, use device.py.
+"""
 
 import asyncio
 
