@@ -38,6 +38,7 @@ RUN_BY = {
         5,
         [
             "interop/test_commander.py::test_the_programs_of_the_manual_are_as_printed",
+            "interop/test_commands_manual.py",
             "interop/test_web_commands.py::test_the_example_runs_as_the_manual_prints_it",
         ],
     ),

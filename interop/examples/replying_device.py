@@ -4,6 +4,9 @@
 
 MQTT_PORT in the environment replaces 1883. If MQTT_PASSWORD is set, the device logs in with that
 password, and with its client id as the user name.
+
+The device subscribes with QoS 1, because paho can lose QoS 2 messages when its program restarts.
+So a command can arrive twice, with the same Correlation Data. A restart can still lose replies.
 """
 
 import os
@@ -20,7 +23,7 @@ def on_connect(client, _userdata, _flags, reason, _properties):
     if reason.is_failure:
         print("refused:", reason, flush=True)
     else:
-        client.subscribe(f"cmd/{NAME}", qos=2)
+        client.subscribe(f"cmd/{NAME}", qos=1)
 
 
 def on_message(client, _userdata, command):
