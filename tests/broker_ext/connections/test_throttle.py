@@ -26,6 +26,7 @@ from broker_ext.wire import (
     Pubrel,
     Suback,
 )
+from tests.support.clock import pass_time
 from tests.support.mqtt import running, will
 
 pytestmark = pytest.mark.thorough
@@ -139,17 +140,12 @@ async def test_a_throttled_client_still_receives_and_its_keep_alive_is_suspended
         await meter.quiet()
         assert broker.is_idle(b"meter")
 
-        def silence(seconds):
-            for _ in range(seconds):
-                broker.clock.advance(ms=1000)
-                broker.core.connection_set.check_deadlines(broker.clock.monotonic())
-
-        silence(100)
+        pass_time(broker, 100)
         peer.throttle.lift(3600)  # only ends the wait, which is by the real clock
         await broker.turns(lambda: peer.published == 2)
-        silence(14)
+        pass_time(broker, 14)
         assert peer.ended is None
-        silence(4)
+        pass_time(broker, 4)
         assert broker.ends[-1] == (b"meter", "keep alive")
 
 
