@@ -16,7 +16,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.shards.log.records import GroupMembership, RecordContents
 from broker_ext.shards.messages.group_assignment import VACATED, MembershipTable
 from broker_ext.shards.messages.outgoing import OutgoingRows
-from broker_ext.wire import Reason
+from broker_ext.wire import Properties, Property, Reason
 from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers, patient, shards, short_timeouts  # noqa: F401
 from tests.broker_ext.shards.steps import received
@@ -94,6 +94,29 @@ async def test_the_backlog_of_offline_members_goes_to_the_one_that_returns(shard
     await member.disconnect()
     other = await shards.connect(names[0])
     assert await gathered(shards, [other], 0) == [[]]
+
+
+async def test_a_withheld_message_is_handed_back_only_after_its_commit(patient, shards):
+    core, job = shards[0].core, bytes(200)
+    core.router.checks_acl = True
+    await shards.offline_session(0, GROUP)
+    small_packets = Properties(((Property.MAXIMUM_PACKET_SIZE, 100),))
+    small = await shards.subscriber(0, GROUP, clean=True, version=5, properties=small_packets)
+    publisher = await shards.connect(1, clean=True)
+    await shards.settle()
+
+    commit, group = shards[0].store.hang_submit(), core.groups.groups[GROUP]
+    await publisher.deliver(b"t/a", job)
+    await until(lambda: group.unassigned)
+    await small.subscribe(GROUP)  # the group withholds the job
+    await small.cut()
+    group.checkpoint()
+    large = await shards.subscriber(1, GROUP, clean=True)
+    await until(lambda: core.committer.open_batch.barriers and group.record._reading is None)
+    commit.release()
+
+    assert not core.losses.recent
+    assert await large.payloads(1) == [job]
 
 
 @pytest.mark.parametrize("clean", [False, True])
