@@ -6,7 +6,8 @@ MQTT_PORT in the environment replaces 1883. If MQTT_PASSWORD is set, the device 
 password, and with its client id as the user name.
 
 The device subscribes with QoS 1, because paho can lose QoS 2 messages when its program restarts.
-So a command can arrive twice, with the same Correlation Data. A restart can still lose replies.
+So a command can arrive twice, with the same Correlation Data. A restart can still lose replies,
+especially if the broker's rate limit delays the replies.
 """
 
 import os
@@ -43,5 +44,8 @@ if __name__ == "__main__":
     client.on_message = on_message
     session = Properties(PacketTypes.CONNECT)
     session.SessionExpiryInterval = 7 * 24 * 3600
+    # paho has at most 20 replies in flight, and keeps further replies only in memory.
+    # Receive few commands at a time, so that a stop during a backlog loses fewer replies.
+    session.ReceiveMaximum = 10
     client.connect("127.0.0.1", PORT, clean_start=False, properties=session)
     client.loop_forever()
