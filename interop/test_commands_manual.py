@@ -1,5 +1,6 @@
 """The page `commands` works with the manual's logins and ACL, and its device loses no command."""
 
+import asyncio
 import subprocess
 import sys
 from contextlib import closing
@@ -9,10 +10,12 @@ import paho.mqtt.client as mqtt
 import pytest
 import yaml
 
+from broker_ext import DurableBroker
 from broker_ext.client import Commander
+from broker_ext.wire import Publish
 from interop.support.commander import broker, wait_until_accepted
-from tests.broker_ext.access.deployment import printed
-from tests.support.manual import sh
+from tests.broker_ext.access.deployment import FILES, deployed, may_publish, printed, users
+from tests.support.manual import blocks, made_by, sh
 from tests.support.ports import free_port
 from tests.support.processes import ProcessGroup
 from tests.support.waiting import TIMEOUT_S
@@ -72,3 +75,35 @@ def test_the_device_gets_every_command_after_a_crash_during_its_backlog(port):
         with closing(ProcessGroup(sys.executable, DEVICE, "dev-1")):
             replies = [commander.reply(command, timeout=TIMEOUT_S) for command in sent]
     assert replies == [b"done: %d" % n for n in range(10)]
+
+
+@pytest.fixture(params=["commands", "standalone"])
+def access(request):
+    """The option ``access`` with the ACL of one page, and users whose password is ``pw``."""
+    rules = {
+        "commands": printed("acl", "acl") + printed("commands", "acl"),
+        "standalone": blocks("standalone", "text")[0],
+    }
+    Path("acl").write_text(rules[request.param])
+    Path("passwd").write_text(users("dev-1", "dev-10"))
+    return FILES
+
+
+async def test_ask_gets_its_reply_under_the_acl_of_the_manual(port, access):
+    ask = made_by("subscribe", "ask")
+    async with DurableBroker("data", bind=f"127.0.0.1:{port}", access=access) as embedded:
+        with closing(ProcessGroup(sys.executable, DEVICE, "dev-1", MQTT_PASSWORD="pw")) as device:  # noqa: S106
+            assert await asyncio.to_thread(device.process.stdout.readline) == b"subscribed\n"
+            assert await ask(embedded, "dev-1", "open") == b"done: open"
+
+
+async def test_a_device_cannot_forge_or_read_the_replies_of_another_device(access):
+    async with deployed(access=access) as deployment:
+        owner = await deployment.login(b"dev-10", version=5)
+        other = await deployment.login(b"dev-1", version=5)
+        await other.subscribe(b"#")
+        for topic in (b"replies/dev-10", b"replies/dev-10/request"):
+            assert await may_publish(owner, topic)
+            assert not await may_publish(other, topic)
+        await deployment.plugin.publish("cmd/dev-1", "after the replies")
+        assert (await other.next(Publish)).topic == b"cmd/dev-1"
