@@ -257,6 +257,13 @@ class Replayed(NamedTuple):
     sequence: int
 
 
+class Skipped(NamedTuple):
+    """The broker logs that a consumer continues after deleted messages (``history-pruned``)."""
+
+    at: float
+    consumer: str
+
+
 class Noted(NamedTuple):
     """A remark for the trace, which the oracle ignores."""
 

@@ -129,6 +129,12 @@ MUTATIONS = {
         "lost unfinished not-drained",
         "groups",
     ),
+    "group-reads-before-the-commit": Mutation(
+        "broker_ext.sessions.groups.Group.read",
+        lambda _, group, inflights: group.record.read(inflights),
+        "false-gap",
+        "groups,acl",
+    ),
     "own-messages-stay-under-no-local": Mutation(
         "storage.engine.indexing.filter_state.FilterState.own_entries",
         lambda *_: None,

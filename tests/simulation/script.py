@@ -157,6 +157,8 @@ class Script:
             self.begin_episode()
             for _ in range(chance.choice(lengths)):
                 chance.choices(list(self.moves), list(self.moves.values()))[0]()
+        if self.has("groups") and "access" in plan.options:
+            self.join_before_commit()
         if plan.kind == "single" and self.has("kills"):
             LastPacket(self, SENDER).write()
 
@@ -480,6 +482,25 @@ class Script:
         self.add("operator", "deny", 0.5, rules=[[other, topic]])
         self.add(SENDER, "publish", 2, topic=topic, count=3)
         self.add(other, "subscribe", 0.5, filters=filters)
+
+    def join_before_commit(self):
+        """Jobs are withheld for an offline worker, and members join before the jobs' commit."""
+        worker, others, topic = "absent", ["joining1", "joining2"], "cmd/withheld/x"
+        filters = [["$share/j/cmd/withheld/+", self.chance.choice([1, 2])]]
+        is_denied = self.plan.kind != "shards" and self.maybe(0.5, "acl")  # shards refuse the join
+        self.plan.clients[worker] = {}
+        self.add(worker, "subscribe", 0.1, filters=filters)
+        self.add(worker, "disconnect", 0.5)
+        for who in others:  # a clean session joins without a commit of its own
+            self.plan.clients[who] = {"expiry_s": 0} | ({} if is_denied else {"packet_max": 200})
+            self.add(who, "subscribe", 0.1, filters=filters)
+        if is_denied:
+            self.add("operator", "deny", 0.5, rules=[[who, topic] for who in others])
+        self.wait(2)
+        for _ in range(3):
+            self.add(SENDER, "publish", 0.1, topic=topic, count=2, size=300)
+            for who in others * 2:
+                self.add(who, "subscribe", self.within_a_commit() / 4, filters=filters)
 
     def share_out(self):
         """Workers with different windows get jobs of two topics, and acknowledge some."""

@@ -92,6 +92,7 @@ def _sentence(fact, links):
             f"on_loss of {fact.handler} gets {fact.reason}, and "
             f"{'returns' if fact.has_returned else 'raises'}"
         ),
+        kinds.Skipped: lambda: f"the broker logs a gap of {fact.consumer}",
         kinds.Noted: lambda: fact.text,
         kinds.Ended: lambda: "the end",
     }.get(type(fact), lambda: str(fact))()

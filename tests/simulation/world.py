@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.simulation import last_packets, seams
 from tests.simulation.clients import SECRET, Client
 from tests.simulation.commander import Commander
-from tests.simulation.facts import Drained, Ended, Facts, Noted
+from tests.simulation.facts import Drained, Ended, Facts, Noted, Skipped
 from tests.simulation.loop import CURRENT, Loop, NeverRests
 from tests.simulation.machine import Machine
 from tests.simulation.network import Network
@@ -55,6 +55,8 @@ class _Log(logging.StreamHandler):  # any other handler gets its records one ite
         if is_ours and record.exc_info and record.levelno >= logging.ERROR:
             world.log.append((world.loop.time(), logging.Formatter().format(record)))
             world.fail("exception", f"{text}: {record.exc_info[1]!r}")
+        if text.startswith("skipped ") and "is lost through" in text:
+            world.facts.add(Skipped, record.event.client_id)
         if SECRET.decode() in text:
             world.fail("payload-in-log", text)
 

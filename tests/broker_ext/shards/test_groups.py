@@ -96,7 +96,8 @@ async def test_the_backlog_of_offline_members_goes_to_the_one_that_returns(shard
     assert await gathered(shards, [other], 0) == [[]]
 
 
-async def test_a_withheld_message_is_handed_back_only_after_its_commit(patient, shards):
+@pytest.mark.usefixtures("patient")
+async def test_a_withheld_message_is_handed_back_only_after_its_commit(shards):
     core, job = shards[0].core, bytes(200)
     core.router.checks_acl = True
     await shards.offline_session(0, GROUP)

@@ -13,6 +13,7 @@ order       the order of first arrivals
 group_balancing which member of a group gets a message
 handshakes  retransmissions and packet ids
 sessions    Session Present, and the necessity of each reset
+gaps        the cause of each gap that the broker logs
 connacks    the reason that each CONNACK gives, or leaves out
 events      receipts and presence
 wills       wills and retained messages
@@ -38,6 +39,7 @@ from tests.simulation.oracle import (
     dead_letters,
     deliveries,
     events,
+    gaps,
     group_balancing,
     handshakes,
     limits,
@@ -61,6 +63,7 @@ RULES = (
     group_balancing,
     handshakes,
     sessions,
+    gaps,
     events,
     wills,
     stores,
