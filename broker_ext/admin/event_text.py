@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.admin import responses
+from broker_ext.history.losses import MAY_HAVE_DROPPED
 from broker_ext.metrics.durations import duration_text
 from broker_ext.metrics.events import Event
 
@@ -84,6 +85,8 @@ def sentence(event: Event) -> str:
             return _connected(event)
         if event.kind == "disconnected":
             return _disconnected(event)
+        if event.kind == "skipped" and MAY_HAVE_DROPPED in event.about["why"]:
+            return f"{event.client_id}: {event.about['why']}."
         return TEMPLATES[event.kind].format_map(_subjects(event) | event.about)
     return str(event)
 
