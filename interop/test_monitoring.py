@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import os
 import random
 import re
 import shutil
@@ -29,6 +30,7 @@ from tests.broker_ext.attach.programs import Host
 from tests.broker_ext.inline.conftest import data_directory
 from tests.storage.harness import OnDisk
 from tests.support.cases import nightly_except
+from tests.support.manual import blocks, sh
 from tests.support.mqtt import running
 from tests.support.ports import free_port
 from tests.support.retention import run_retention
@@ -216,3 +218,25 @@ async def test_a_healthy_day_raises_no_alert(tmp_path, monkeypatch):
     check_alerts(tmp_path, [(series, [])], minutes=day, query=f"count_over_time({FIRING}[1d])")
     control = {name: " ".join(values.split()[day:]) for name, values in series.items()}
     check_alerts(tmp_path, [(control, ["ProgramAbsent"])], minutes=9)
+
+
+@pytest.mark.thorough
+@pytest.mark.unix_socket
+async def test_prometheus_can_read_the_copied_token(tmp_path, monkeypatch):
+    """The test's own group and folders stand in for those of the server."""
+    command_line, job = blocks("monitoring", "sh")[0], blocks("monitoring", "yml")[0]
+    etc = tmp_path / "etc"
+    etc.mkdir()
+    for printed, own in {
+        "-g prometheus": f"-g {os.getgid()}",
+        "/var/lib/amqtt-durable": str(tmp_path),
+        "/etc/prometheus": str(etc),
+    }.items():
+        assert printed in command_line
+        command_line, job = command_line.replace(printed, own), job.replace(printed, own)
+    async with monitored(tmp_path, monkeypatch):
+        await asyncio.to_thread(sh, command_line)
+    copy = etc / "admin.token"
+    assert f"credentials_file: {copy}\n" in job
+    assert copy.read_text() == (tmp_path / "admin.token").read_text()
+    assert copy.stat().st_mode & 0o777 == 0o640

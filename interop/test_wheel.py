@@ -59,6 +59,7 @@ RUN_BY = {
     "frameworks": (4, [HOSTED, "interop/test_django.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
+    "monitoring": (1, ["interop/test_monitoring.py::test_prometheus_can_read_the_copied_token"]),
     "mosquitto": (
         3,
         [
