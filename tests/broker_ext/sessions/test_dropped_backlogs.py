@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.admin.event_text import sentence
 from broker_ext.history.losses import BACKLOG_AGE_MS, BACKLOG_MESSAGES
-from broker_ext.wire import Properties, Property, Unsuback, Unsubscribe
+from broker_ext.wire import Properties, Property, Puback, Unsuback, Unsubscribe
 from storage.api import NO_LOCAL
 
 pytestmark = pytest.mark.thorough
@@ -143,3 +143,26 @@ async def test_messages_that_a_member_has_returned_are_a_backlog(broker):
     broker.clock.advance(ms=BACKLOG_AGE_MS)
     await broker.connect(b"flow", clean=True)
     assert await warnings(broker) == [WARNINGS[GROUP]]
+
+
+@pytest.mark.parametrize("acknowledges", [False, True])
+async def test_a_backlog_in_flight_is_logged_if_the_last_member_abandons_it(broker, acknowledges):
+    flow = await broker.subscriber(b"flow", GROUP)
+    await publish(broker, 5)
+    window = await flow.publishes(5, ack=False)
+    broker.clock.advance(ms=BACKLOG_AGE_MS)
+    await flow.unsubscribe(GROUP)
+    if acknowledges:
+        flow.send(*(Puback(one.packet_id) for one in window))
+    await flow.disconnect()
+    assert await warnings(broker) == ([] if acknowledges else [WARNINGS[GROUP]])
+
+
+@each_kind
+async def test_the_next_backlog_is_logged_again(broker, name):
+    flow = await with_full_window(broker, name)
+    for _ in range(2):
+        await flow.subscribe(name)
+        await publish(broker, BACKLOG_MESSAGES)
+        await flow.unsubscribe(name)
+    assert await warnings(broker) == [WARNINGS[name]] * 2
