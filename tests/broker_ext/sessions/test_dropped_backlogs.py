@@ -166,3 +166,12 @@ async def test_the_next_backlog_is_logged_again(broker, name):
         await publish(broker, BACKLOG_MESSAGES)
         await flow.unsubscribe(name)
     assert await warnings(broker) == [WARNINGS[name]] * 2
+
+
+async def test_a_client_may_close_right_after_unsubscribing_from_covered_filters(broker):
+    flow = await with_full_window(broker, PLAIN, b"power/+", b"+/hall", b"#")
+    await publish(broker, BACKLOG_MESSAGES)
+    flow.send(Unsubscribe(9, (PLAIN, b"power/+", b"+/hall")))
+    await flow.close()
+    await flow.gone()
+    assert [one.filter for one in (await broker.snapshot(b"flow")).subscriptions] == [b"#"]
