@@ -4,10 +4,14 @@ import logging
 
 import pytest
 
+from broker_ext import StoreUnavailable
 from broker_ext.admin.event_text import sentence
 from broker_ext.history.losses import BACKLOG_AGE_MS, BACKLOG_MESSAGES
 from broker_ext.wire import Properties, Property, Puback, Unsuback, Unsubscribe
 from storage.api import NO_LOCAL
+from tests.broker_ext.bridges.steps import OUT, bridged, connected
+from tests.broker_ext.inline.programs import create, subscribe
+from tests.support.mqtt import running
 
 pytestmark = pytest.mark.thorough
 
@@ -26,9 +30,13 @@ async def warnings(broker):
     return [sentence(event) for event in broker.core.events.after(kind="skipped")]
 
 
-async def publish(broker, count, topic=b"power/hall"):
+def logged(caplog):
+    return [one.getMessage() for one in caplog.records if one.levelno == logging.WARNING]
+
+
+async def publish(broker, count, topic=b"power/hall", qos=1):
     for _ in range(count):
-        broker.core.router.publish(topic, bytes(200), 1)
+        broker.core.router.publish(topic, bytes(200), qos)
     await broker.settled()
 
 
@@ -49,7 +57,7 @@ async def test_a_large_or_old_backlog_is_logged_once(broker, caplog, name, count
     await flow.unsubscribe(name)
     await flow.disconnect()
     assert await warnings(broker) == [WARNINGS[name]]
-    (line,) = [one.getMessage() for one in caplog.records if one.levelno == logging.WARNING]
+    (line,) = logged(caplog)
     assert name.decode() in line
 
 
@@ -64,6 +72,55 @@ async def test_a_backlog_from_before_a_restart_is_logged_without_a_scan(broker, 
     await flow.unsubscribe(name)
     assert await warnings(broker) == [WARNINGS[name]]
     assert broker.core.committer.reads - reads <= 1
+
+
+@pytest.mark.main_path
+async def test_an_unsubscribe_succeeds_and_is_logged_if_its_backlog_cannot_be_read(broker):
+    await broker.offline_session(b"flow", PLAIN)
+    await publish(broker, BACKLOG_MESSAGES)
+    await broker.restart()  # empties the cache, so that the UNSUBSCRIBE reads the store
+    flow = await broker.connect(b"flow", **ONE_AT_A_TIME)
+    await flow.publishes(1, ack=False)
+    await broker.settled()
+    broker.store.fail_read(StoreUnavailable("I/O error"))
+    assert await flow.unsubscribe(PLAIN) == b"\x00"
+    assert await warnings(broker) == [WARNINGS[PLAIN]]
+    assert not (await broker.snapshot(b"flow")).subscriptions
+
+
+@pytest.mark.main_path
+async def test_a_filter_that_the_embedding_program_removes_is_logged_once(broker, caplog):
+    await create(broker, ["power/#"])
+    await publish(broker, 5 * BACKLOG_MESSAGES)
+    async with subscribe(broker, ["other"]):
+        assert await warnings(broker) == []
+    (line,) = logged(caplog)
+    assert "no longer has the filters ['power/#']" in line
+
+
+@pytest.mark.main_path
+async def test_a_pattern_that_is_removed_from_a_bridge_is_logged_once(broker, caplog):
+    async with running(bridges=bridged(broker.port, OUT | {"pattern": "power/#"})) as edge:
+        await connected(edge)
+        await edge.restart(bridges=())
+        await publish(edge, 5 * BACKLOG_MESSAGES)
+        caplog.clear()
+        await edge.restart(bridges=bridged(broker.port, OUT))
+        await connected(edge)
+        assert await warnings(edge) == []
+        assert logged(caplog) == ["bridge 'up' drops the backlog of ['power/#']"]
+
+
+@pytest.mark.main_path
+async def test_qos_0_that_is_queued_for_another_session_is_no_backlog_of_a_group(broker):
+    await broker.restart(queue_qos0=True)
+    await broker.offline_session(b"archive", PLAIN)
+    await broker.offline_session(b"flow", GROUP)
+    await publish(broker, 1)
+    await publish(broker, BACKLOG_MESSAGES, qos=0)
+    assert len(await broker.history()) > BACKLOG_MESSAGES
+    await broker.connect(b"flow", clean=True)
+    assert await warnings(broker) == []
 
 
 @each_kind
@@ -93,6 +150,7 @@ async def test_messages_that_wait_for_a_slow_commit_are_no_backlog(broker):
 
 
 @each_kind
+@pytest.mark.main_path
 async def test_a_clean_session_is_not_logged(broker, name):
     flow = await with_full_window(broker, name, clean=True)
     await publish(broker, BACKLOG_MESSAGES)
