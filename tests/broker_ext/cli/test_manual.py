@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import time
@@ -18,7 +19,7 @@ from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.sinks.webhook import sign, signing_key
 from tests.support.device import Device
 from tests.support.manual import blocks, made_by, sh
-from tests.support.processes import serving
+from tests.support.processes import run, serving
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
@@ -42,11 +43,33 @@ def test_the_backup_commands_run() -> None:
         sh(text)
 
 
-def test_the_encryption_commands_run() -> None:
-    make, change = blocks("encryption", "sh")
-    sh(make)
-    with serving(*ANYWHERE, "--key-file", "broker.keys"):
-        sh(change)
+def test_the_encryption_commands_change_the_key_of_the_configured_store(folder: Path) -> None:
+    """Run the page below ``folder``. Only root can give the key file to another user."""
+    service_user = os.getuid() or 65534
+
+    def local(text: str) -> str:
+        text = text.replace("chown amqtt ", f"chown {service_user} ")
+        return re.sub(r"(?<=[ =])/", "./", text)
+
+    create, *later = map(local, blocks("encryption", "sh"))
+    (config,) = map(local, blocks("encryption", "yaml"))
+    (folder / "broker.yaml").write_text(config)
+    (options,) = yaml.safe_load(config)["plugins"].values()
+    key_file, store = Path(options["seal_key_file"]), ("--data", options["data"])
+
+    sh(create)
+    old_keys = key_file.read_text()
+    with serving(*ANYWHERE, "--config", "broker.yaml"):
+        assert run("publish", "sensors/1", "21.5", "--retain", *store).code == 0
+        sh("".join(later))
+    assert key_file.stat().st_uid == service_user
+
+    new_key = key_file.read_text().removesuffix(old_keys)
+    assert new_key
+    key_file.write_text(new_key)
+    checked = run("check", *store, "--key-file", str(key_file))
+    assert checked.code == 0, checked.err
+    assert f"encrypted with: {new_key.split()[0]}\n" in checked.out
 
 
 def test_readme_serves_the_configuration_that_it_prints(folder: Path) -> None:
