@@ -6,13 +6,15 @@ operation to each batch that it joins. ``Poison`` is an invalid operation, which
 """
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 from storage.api import Erase
-from storage.api.errors import StoreUnavailable
+from storage.api.errors import StoreFull, StoreUnavailable
 from storage.commit.policy import Wait
 from tests.storage.commit.harness import Poison, Saver, committer, retain, store
+from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 __all__ = ["committer", "store"]
 
@@ -77,6 +79,46 @@ async def test_on_a_full_disk_a_barrier_waits_only_for_deletions(committer, stor
     await barrier
     assert deletion.done()
     assert committer.head == 0
+
+
+@pytest.mark.parametrize(("error", "head"), [(StoreFull("no space"), 0), (None, 2)])
+async def test_the_running_retry_decides_whether_a_barrier_waits_for_all_writes(
+    committer, store, error, head
+):
+    await fill(committer, store)
+    store.heal()
+    retry = store.hang_submit()
+    await retry.reached.wait()
+    committer.append(b"t", b"in the next batch", 1)
+    barrier = asyncio.ensure_future(committer.barrier())
+    assert await is_waiting(barrier)
+    retry.release(error)
+    await barrier
+    assert committer.head == head
+
+
+@pytest.mark.parametrize("fails_before", ["barrier", "delete"])
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_a_deletion_and_a_retry_never_wait_for_each_other(
+    committer, store, fails_before, is_known
+):
+    """is_known: the committer knows of the full disk when the deletion takes its next step."""
+    steps = {"barrier": committer.barrier, "delete": lambda: committer.delete(Erase((9,)))}
+    async with asyncio.timeout(REPLY_TIMEOUT_S):
+        with committer.deletions.pending():
+            for name, step in steps.items():
+                if name == fails_before and is_known:
+                    await fill(committer, store)
+                elif name == fails_before:
+                    store.fill()
+                    committer.append(b"t", b"waits for space", 1)
+                with suppress(StoreFull):
+                    await step()
+            store.heal()
+            await until(lambda: committer.deletions._waiting)
+            assert committer.head == 0
+        await committer.drain()
+    assert committer.head == 1
 
 
 async def test_a_full_disk_is_an_error_for_a_caller_that_needs_all_writes(committer, store):
