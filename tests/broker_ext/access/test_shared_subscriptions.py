@@ -10,6 +10,7 @@ from broker_ext.access.acl import read_acl
 from broker_ext.plugin.topic_checks import TopicChecks
 from broker_ext.plugin.views import SessionView
 from broker_ext.sessions.groups.member import GroupRecord
+from broker_ext.wire import Puback
 from tests.broker_ext.access.deployment import TCP, deployed, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.waiting import until
@@ -137,6 +138,37 @@ async def test_a_denied_message_waits_for_a_member_with_other_rights(
         await until(lambda: "waits for an offline member" in caplog.text)
         printer = await broker.login(offline_user, client_id=b"printer")
         assert sorted(await printer.payloads(3)) == [b"1", b"2", b"3"]
+
+
+async def give_jobs_to(broker, user):
+    for_all = "pattern read jobs/any\npattern readwrite news\n"
+    write("acl", f"{WORKER}{for_all}user {user}\ntopic read jobs/print\n")
+    await broker.reload()
+
+
+@pytest.mark.main_path
+@pytest.mark.promise("P15")
+@pytest.mark.parametrize("readers", [["north"], ["mistyped", "south"]], ids=["rollback", "typo"])
+async def test_a_withheld_message_reaches_the_member_that_the_last_reload_allows(readers):
+    write("passwd", users("north", "south", "worker"))
+    write("acl", WORKER)
+    async with deployed(access=ACCESS, max_inflight=1) as broker:
+        await give_jobs_to(broker, "north")
+        await add_offline_member(broker, b"south", b"south")
+        north, sender = await broker.login(b"north"), await broker.login(b"worker")
+        await north.subscribe(b"news")
+        await sender.deliver(b"news", b"fills the window")
+        (blocking,) = await north.publishes(1, ack=False)
+        await north.subscribe(JOBS)
+        await sender.deliver(b"jobs/print", b"job")  # is assigned to north, but not sent yet
+        await give_jobs_to(broker, "south")
+        north.send(Puback(blocking.packet_id))
+        await until(lambda: broker.core.groups.groups[JOBS].unassigned.withheld)
+        for user in readers:
+            await give_jobs_to(broker, user)
+        members = {"north": north, "south": await broker.login(b"south")}
+        assert await members[readers[-1]].payloads(1) == [b"job"]
+        assert not broker.core.metrics.forbidden
 
 
 class OnlyPrinterReceives(BaseTopicPlugin):
