@@ -7,19 +7,23 @@ keep their order in any case, because one position describes how far the session
 
 from __future__ import annotations
 
+from collections import deque
+
 from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.delivery.window import Window, is_live_qos0
 
 
-def pass_live_qos0(window: Window) -> bool:
+def pass_live_qos0(window: Window, queue: deque[InFlightMessage]) -> bool:
     """Move the QoS 1 and 2 deliveries that can be sent now ahead of live QoS 0 of other topics.
 
-    Returns False if no such delivery waits. Otherwise the time is linear in the queue's length.
+    queue: the send queue of the session, or of its groups.
+    Returns False if the window has no such delivery. Otherwise the time is linear in the queue's
+    length.
     """
     quota = window.size - window.sent
     if quota <= 0 or all(one.sent or not one.is_due for one in window.inflights.values()):
         return False
-    front = [window.ready.popleft() for _ in range(_sendable_length(window, quota))]
+    front = [queue.popleft() for _ in range(_sendable_length(queue, quota))]
     passing: list[InFlightMessage] = []
     later_topics: set[bytes] = set()
     for inflight in reversed(front):
@@ -27,21 +31,21 @@ def pass_live_qos0(window: Window) -> bool:
             continue
         assert inflight.entry is not None
         if is_live_qos0(inflight) and inflight.entry.topic not in later_topics:
-            window.ready.appendleft(inflight)
+            queue.appendleft(inflight)
         else:
             later_topics.add(inflight.entry.topic)
             passing.append(inflight)
-    window.ready.extendleft(passing)
+    queue.extendleft(passing)
     return True
 
 
-def _sendable_length(window: Window, quota: int) -> int:
+def _sendable_length(queue: deque[InFlightMessage], quota: int) -> int:
     """Return the length of the queue up to the last QoS 1 or 2 delivery that can be sent now.
 
     A delivery that has to wait must not move to the front, where it would leave the link idle.
     """
     length = 0
-    for count, inflight in enumerate(window.ready, 1):
+    for count, inflight in enumerate(queue, 1):
         if inflight.state & PAST:
             continue
         if not (quota and inflight.is_due) or inflight.entry is None:

@@ -230,10 +230,7 @@ class ShardGroups:
         return not self._membership(group).active_members
 
     def _has_backlog_for_others(self, group: Group) -> bool:
-        return self._is_for_others(group) and (bool(group.unassigned) or self._is_behind(group))
-
-    def _is_behind(self, group: Group) -> bool:
-        return group.durable and group.cursor.at < group.router.last_logged([group.filter])
+        return self._is_for_others(group) and (bool(group.unassigned) or group.is_behind)
 
     async def _work(self, group: Group) -> None:
         try:

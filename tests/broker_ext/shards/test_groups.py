@@ -66,6 +66,19 @@ async def test_each_message_goes_to_one_member_also_beside_a_plain_subscriber(sh
     await watcher.quiet()
 
 
+@pytest.mark.parametrize("clean", [False, True])
+async def test_the_groups_of_a_member_take_turns(shards, clean):
+    window = Properties(((Property.RECEIVE_MAXIMUM, 2),))
+    member = await shards.subscriber(
+        1, GROUP, b"$share/g/alarms", clean=clean, version=5, properties=window
+    )
+    source = await shards.connect(0)
+    await source.deliver(b"t/a", *numbered(60))
+    await source.deliver(b"alarms", b"alarm")
+    await shards.settle()
+    assert b"alarm" in await member.payloads(20)
+
+
 async def test_a_member_sees_the_original_topic_on_queued_resent_and_live_messages(shards):
     name = await shards.offline_session(1, GROUP)
     await (await shards.connect(0)).deliver(b"t/a", b"queued")
