@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from tests.simulation import swarm
 from tests.simulation.absences import Absence
+from tests.simulation.follower_script import FollowerScript
 from tests.simulation.last_packets import LastPacket
 from tests.simulation.plan import Step
 
@@ -697,4 +698,7 @@ class Script:
 
 
 def draw(plan):
-    Script(plan).write()
+    script = Script(plan)
+    script.write()
+    if script.has("followers"):
+        FollowerScript(script, SENDER).write()

@@ -44,14 +44,15 @@ class _Shrinker:
         if not self.tries(constants={}):
             for name in self.plan.constants:
                 self.tries(constants=_without(self.plan.constants, name))
-        for name in self.plan.options:
+        needed = ["history_filters"] if "followers" in self.plan.features else []
+        for name in _without(self.plan.options, *needed):
             self.tries(options=_without(self.plan.options, name))
         for name in self.plan.handlers:
             self.tries(handlers=_without(self.plan.handlers, name))
         acting = {step.who for step in self.plan.steps}
         self.tries(clients={name: one for name, one in self.plan.clients.items() if name in acting})
         for name, traits in self.plan.clients.items():
-            for trait in traits:
+            for trait in _without(traits, "follows"):
                 self.tries(
                     clients=self.plan.clients | {name: _without(self.plan.clients[name], trait)}
                 )

@@ -6,8 +6,10 @@ import json
 
 from broker_ext.wire import Property
 from tests.simulation import facts as kinds
+from tests.simulation.oracle.feeds import position_in, user_properties
 
 _SHOWN = ("reason", "client_id", "in_flight", "messages", "session")
+_OF_POSITIONS = ("previous-count", "resume-position", "position", "floor")
 
 
 def _publish(packet):
@@ -21,6 +23,8 @@ def _publish(packet):
     flags += [f"id {packet.packet_id}"] * bool(packet.qos)
     if packet.properties and (left := packet.properties.get(Property.MESSAGE_EXPIRY_INTERVAL)):
         flags.append(f"expires in {left} s")
+    if position := position_in(packet):
+        flags.append(f"position {position.offset}")
     return f"PUBLISH {name} {packet.topic.decode()} ({', '.join(flags)})"
 
 
@@ -42,12 +46,9 @@ def _packet(packet):
         )
     reasons = getattr(packet, "reasons", None) or [getattr(packet, "reason", 0)]
     words += (f"0x{reason:02X}" for reason in reasons if reason > 2)
-    user = (
-        dict(packet.properties.all(Property.USER_PROPERTY))
-        if getattr(packet, "properties", None)
-        else {}
-    )
-    return " ".join([name, *words, user.get(b"resume", b"").decode()]).rstrip()
+    user = user_properties(packet) if hasattr(packet, "properties") else {}
+    words += (f"{key}={user[key]}" for key in _OF_POSITIONS if key in user)
+    return " ".join([name, *words, user.get("resume", "")]).rstrip()
 
 
 def _sentence(fact, links):

@@ -19,6 +19,7 @@ from tests.simulation import last_packets, seams
 from tests.simulation.clients import SECRET, Client
 from tests.simulation.commander import Commander
 from tests.simulation.facts import Drained, Ended, Facts, Noted, Skipped
+from tests.simulation.follower import Follower
 from tests.simulation.loop import CURRENT, Loop, NeverRests
 from tests.simulation.machine import Machine
 from tests.simulation.network import Network
@@ -61,6 +62,12 @@ class _Log(logging.StreamHandler):  # any other handler gets its records one ite
             world.fail("payload-in-log", text)
 
 
+def _client_type(name, traits):
+    if name == COMMANDER:
+        return Commander
+    return Follower if "follows" in traits else Client
+
+
 class World:
     """The clients, network and deployment of one run, and its results.
 
@@ -79,7 +86,7 @@ class World:
         self.network.send_buffer_bytes = plan.speeds.get("send_buffer_bytes", 0)
         self.network.on_drained = lambda link, since: self.facts.add(Drained, link, since)
         self.clients = {
-            name: (Commander if name == COMMANDER else Client)(self, name, traits)
+            name: _client_type(name, traits)(self, name, traits)
             for name, traits in plan.clients.items()
         }
         self.serials = itertools.count(1)

@@ -5,6 +5,8 @@ the broker, so each finding is a broken promise. Each exception is a sentence in
 
 timeline    when the broker was in trouble, and which options it had
 evidence    the facts as links, messages, arrivals and subscriptions
+feeds       the subscriptions of followers, and what each has received
+positions   where messages are in the history
 backlogs    the least and the most that each consumer was owed, and which limit that reaches
 outcomes    who is owed a message, and what else may have become of it
 deliveries  conservation, and what may arrive: once, and within the window
@@ -25,6 +27,7 @@ limits      refusals for a quota, and backlogs that stay too large
 stalls      clients that wait too long for an answer
 commands    the outcomes that a ``Commander`` reports
 dead_letters    what sessions have given up
+followers   what follows a position, and the truth of each 409 and 410
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from tests.simulation.oracle import (
     dead_letters,
     deliveries,
     events,
+    followers,
     gaps,
     group_balancing,
     handshakes,
@@ -74,6 +78,7 @@ RULES = (
     dead_letters,
     stalls,
     commands,
+    followers,
 )
 
 

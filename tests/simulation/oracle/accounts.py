@@ -20,6 +20,8 @@ COUNTERS = {
     **dict.fromkeys(("unsubscribed", "last member"), SESSIONS),
 }
 """The reason of a receipt or of a counter -> the sum that it belongs to."""
+OF_FEEDS = ("expired", "forbidden", SESSIONS)
+"""The sums that may count a message from the history, each time that a follower reads it."""
 NEVER_COMES = {"lost", "expired", "superseded", "dead letter"}
 """The outcomes of `trace` that say that a message will never be delivered."""
 
@@ -140,11 +142,20 @@ class _Counters:
             for one in self._evidence.subscriptions:
                 if one.takes(message) and one.asked < until:
                     yield from [*self._reasons(message, [one])] * message.copies
+        yield from self._most_of_feeds(message)
         if message.is_will:
             yield "superseded"
         if outcomes.backlogs.is_for_sink(message):
             yield from ["expired"] * message.copies
             yield from ["retention"] * bool(outcomes.backlogs.necessary(SINK, 0, until))
+
+    def _most_of_feeds(self, message):
+        for feed in self._evidence.feeds:
+            was_open = feed.asked < self._answer.at and feed.link.gone > message.sent
+            if was_open and feed.takes(message):
+                yield from OF_FEEDS * (message.copies + message.retain)
+                if not message.qos:
+                    yield "superseded"
 
     def _was_in_deleted_backlog(self, message, receipt):
         """Whether a superseded message may have been counted with the end of its session."""

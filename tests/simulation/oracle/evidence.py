@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from broker_ext.wire import Properties, Property
 from tests.simulation.facts import Asked, Closed, Copied, Got, Pace, Posted, Sent, Stopping, Trouble
+from tests.simulation.oracle.feeds import Feed, identifiers_of
 from tests.simulation.oracle.spans import Spans
 from tests.simulation.oracle.timeline import QUIET_S, Timeline, first_free, matches
 
@@ -60,6 +61,7 @@ class Link:
     pings, pongs: the times of its PINGREQs and PINGRESPs.
     expiry_s: of its session. last_expiry_s: the same after its DISCONNECT.
     resume: the User Property of its CONNACK.
+    feeds: Subscription Identifier -> the feed of a follower.
     """
 
     number: int
@@ -91,6 +93,7 @@ class Link:
     paces: list = field(default_factory=list)
     arrivals: list = field(default_factory=list)
     packets: list = field(default_factory=list)
+    feeds: dict = field(default_factory=dict)
 
     def __str__(self):
         return f"{self.client}#{self.number}"
@@ -169,8 +172,9 @@ class Message:
 
 @dataclass(eq=False, slots=True)
 class Arrival:
-    """A PUBLISH that a client has read. message: None = it is an event, or has no payload.
+    """A PUBLISH that a client has read.
 
+    message: None = it is an event, belongs to a feed, or has no payload.
     answered: the time of its PUBACK or PUBREC. released: that of the broker's PUBREL.
     completed: when the client had sent all that it has to.
     """
@@ -261,6 +265,7 @@ class Evidence:
     links: client -> its connections, in order.
     requests: client -> filter -> its subscribe and unsubscribe requests that were not refused.
     refused: the refused subscriptions.
+    feeds: the subscriptions of followers, which are not among ``subscriptions``.
     """
 
     def __init__(self, facts, reached):
@@ -271,6 +276,7 @@ class Evidence:
         self.messages = {}
         self.subscriptions = []
         self.refused = []
+        self.feeds = []
         self.requests = defaultdict(lambda: defaultdict(list))
         self._members = defaultdict(set)
         self.events = []
@@ -423,6 +429,13 @@ class Evidence:
     _got_pubrec = _got_puback
 
     def _sent_subscribe(self, link, at, packet):
+        if (feed := Feed.of(link, at, packet)) is not None:
+            for earlier in link.feeds.values():
+                earlier.replaced = min(earlier.replaced, at)
+            (identifier,) = identifiers_of(packet)
+            link.feeds[identifier] = self._awaited[link.client, packet.packet_id] = feed
+            self.feeds.append(feed)
+            return
         made = [
             Subscription(link, name.decode(), bits & 3, bool(bits & 4), bits >> 4 & 3, at)
             for name, bits in packet.filters
@@ -437,6 +450,9 @@ class Evidence:
 
     def _got_suback(self, link, at, packet):
         requests = self._awaited[link.client, packet.packet_id]
+        if type(requests) is Feed:
+            requests.read_suback(at, packet)
+            return
         for request, reason in zip(requests, packet.reasons or [0] * len(requests), strict=True):
             request.answer = at, reason
             if not _is_refused(request):
@@ -451,7 +467,11 @@ class Evidence:
         link.arrivals.append(arrival)
         earlier = self._deliveries.get((link.client, packet.packet_id))
         self._deliveries[link.client, packet.packet_id] = arrival
-        if arrival.message is not None:
+        feeds = [link.feeds[one] for one in identifiers_of(packet) if one in link.feeds]
+        if feeds and (arrival.message or not key):
+            feeds[0].read_publish(at, packet, arrival.message)
+            arrival.message = None
+        elif arrival.message is not None:
             arrival.message.arrivals.append(arrival)
         elif not is_event:
             self.strangers += [arrival] if key else []

@@ -62,6 +62,20 @@ QOS0_ABOUT_TO_BE_SENT = cite(
     "loses the queued QoS 0 messages that were about to be sent",
 )
 
+# Why a follower misses a message, or gets a 410
+FOLLOWER_DENIED = cite(
+    "follower denied", "followers", "The denied messages are skipped without an exception"
+)
+DELETED_BEFORE_START = cite(
+    "deleted before a follower's start", "mqtt", "were deleted before the SUBSCRIBE cause no 410"
+)
+TOO_OLD_TO_FOLLOW = cite(
+    "too old to follow", "followers", "Unread messages are deleted after `retain_for`"
+)
+RETAIN_FOR_YIELDS = cite(
+    "retain_for yields", "retention", "gives way to `max_bytes`, `max_messages` and the disk"
+)
+
 # Why another member of a group gets a message
 MEMBER_CONGESTED = cite(
     "member congested", "broker_ext/sessions/README.md", "is skipped while its send buffer is full"

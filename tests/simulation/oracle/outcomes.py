@@ -267,6 +267,8 @@ class DeliveryOutcomes:
         if not subscription.group and self.keeps_latest(message):
             # it takes the place of an older one, once the window is full
             before = [one for one in before if one.topic != message.topic or one.retain]
+        for feed in (one for link in links for one in link.feeds.values()):  # in the same queue
+            before += (one for one in self.takers if one.sent <= message.routed and feed.takes(one))
         count = sum(one.copies + 4 * one.retain for one in before) * 2  # own and shared
         size = sum((one.size + OVERHEAD_BYTES) * one.copies for one in before)
         return count > self.time.lowest("max_queued_messages", default=1000) or size > (
