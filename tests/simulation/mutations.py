@@ -90,6 +90,36 @@ async def _ignore_the_outbox(_real, _broker, _client_id, _offset, of_session):
     return of_session
 
 
+def _queue_like_any_message(_, subscriber, entry, qos, options):
+    subscriber.deliver(entry, qos, options)
+
+
+async def _follow_into_a_full_queue(run, follower):
+    subscriber = follower.session
+    follower.session = SimpleNamespace(
+        client=subscriber.client,
+        deliver=subscriber.deliver,
+        takes_followed=lambda: subscriber.has_quota,
+        take_followed=subscriber.deliver,
+    )
+    await run(follower)
+
+
+def _start_after_the_uncommitted(open_reader, history, *args, resume, **named):
+    subscription = open_reader(history, *args, resume=resume, **named)
+    if resume is None:
+        subscription._through = history.committer.last
+    return subscription
+
+
+async def _read_beyond_the_head(read, subscription, after, head):
+    reader = subscription._reader
+    if reader.near(after) is not None:
+        return await read(subscription, after, head)
+    matched = await reader.next(after)
+    return matched._replace(entries=[one for one in matched.entries if reader.granted(one) > 0])
+
+
 MUTATIONS = {
     "suback-precedes-its-commit": Mutation(
         "broker_ext.sessions.subscriptions.Subscriptions._save",
@@ -143,6 +173,30 @@ MUTATIONS = {
     ),
     "socket-misses-its-next-turn": Mutation(
         "broker_ext.connections.reading.FairSocket._next_turn", lambda *_: None, "stalled"
+    ),
+    "full-queue-drops-a-followed-message": Mutation(
+        "broker_ext.sessions.follower.FollowerSubscription._run",
+        _follow_into_a_full_queue,
+        "skipped",
+        "followers,queues,acl",
+    ),
+    "latest-supersedes-a-followed-message": Mutation(
+        "broker_ext.sessions.subscriber.Subscriber.take_followed",
+        _queue_like_any_message,
+        "skipped",
+        "followers,rules,acl",
+    ),
+    "follower-starts-after-uncommitted-messages": Mutation(
+        "broker_ext.history.subscription.History.open_reader",
+        _start_after_the_uncommitted,
+        "skipped",
+        "followers",
+    ),
+    "follower-reads-beyond-the-head": Mutation(
+        "broker_ext.history.subscription.HistorySubscription._read",
+        _read_beyond_the_head,
+        "false-409",
+        "followers",
     ),
     "handler-acknowledges-before-its-output": Mutation(
         "broker_ext.inline.publishing.LocalPublisher.publish",
