@@ -46,7 +46,7 @@ RUN_BY = {
     "containers": (2, [TUTORIAL, HOSTED]),
     "devices": (2, [PATH]),
     "embedding": (5, [PATH, ACCESS]),
-    "encryption": (2, [CLI]),
+    "encryption": (3, [CLI]),
     "followers": (
         4,
         [
@@ -57,6 +57,7 @@ RUN_BY = {
         ],
     ),
     "frameworks": (4, [HOSTED, "interop/test_django.py"]),
+    "libraries": (1, ["interop/test_offline_member.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
     "monitoring": (1, ["interop/test_monitoring.py::test_prometheus_can_read_the_copied_token"]),
