@@ -281,6 +281,10 @@ def test_a_crash_makes_only_earlier_commands_for_clean_sessions_unknown(port):
 
 
 def test_a_commander_queues_no_disconnects_even_in_the_session_of_an_earlier_release(port):
+    def filters():
+        session = json.loads(command("session", "commander", "--json"))
+        return [one["filter"] for one in session["subscriptions"]]
+
     with broker(port):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("broker_ext.client.commander.ASKS_FOR_RECEIPTS", ("tell", "nothing"))
@@ -288,13 +292,13 @@ def test_a_commander_queues_no_disconnects_even_in_the_session_of_an_earlier_rel
                 device = subscribe_and_leave(port, 1)
                 queued = commander.send("dev-1", "open")
                 wait_until_accepted(commander)
-        assert "$events/disconnected/" in command("session", "commander", "--json")
+        assert "$events/disconnected/#" in filters()
         with Commander("j.db", port=port) as commander:
             wait_until_accepted(commander)
             assert str(commander.status(queued)) == "pending"
             with running([device]):
                 assert outcome(commander, queued) == "delivered"
-        assert "$events/disconnected/" not in command("session", "commander", "--json")
+        assert "$events/disconnected/#" not in filters()
 
 
 def test_a_refused_command_is_dropped_and_blocks_no_other(port):
