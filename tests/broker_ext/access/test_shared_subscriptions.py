@@ -171,6 +171,29 @@ async def test_a_withheld_message_reaches_the_member_that_the_last_reload_allows
         assert not broker.core.metrics.forbidden
 
 
+@pytest.mark.promise("P15")
+async def test_a_reassigned_message_returns_to_the_member_that_a_reload_allows_again():
+    write("passwd", users("north", "south", "worker"))
+    write("acl", WORKER)
+    async with deployed(access=ACCESS, max_inflight=1) as broker:
+        await give_jobs_to(broker, "north")
+        north, south = await broker.login(b"north"), await broker.login(b"south")
+        sender = await broker.login(b"worker")
+        for member in (north, south):
+            await member.subscribe(b"news", JOBS)
+        await sender.deliver(b"news", b"fills the window")
+        (blocks_north,) = await north.publishes(1, ack=False)
+        (blocks_south,) = await south.publishes(1, ack=False)
+        await sender.deliver(b"jobs/print", b"job")  # is assigned to north, but not sent yet
+        await give_jobs_to(broker, "south")
+        north.send(Puback(blocks_north.packet_id))
+        await until(lambda: broker.core.registry.owners[b"south"].subscriber.member.count)
+        await give_jobs_to(broker, "north")
+        south.send(Puback(blocks_south.packet_id))
+        assert await north.payloads(1) == [b"job"]
+        assert not broker.core.metrics.forbidden
+
+
 class OnlyPrinterReceives(BaseTopicPlugin):
     async def topic_filtering(self, *, session=None, action=None, **_):
         return action != Action.RECEIVE or session.client_id == "printer"

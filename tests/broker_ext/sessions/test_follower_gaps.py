@@ -52,6 +52,29 @@ async def test_a_follower_leaves_half_of_the_queue_to_a_plain_subscription(plugi
         await follower.quiet()
 
 
+async def test_a_followed_message_does_not_overtake_the_search_for_retained_messages(monkeypatch):
+    """The search pauses after a few topics, which leaves send quota for the follower."""
+    monkeypatch.setattr("broker_ext.history.retained.LOOKS_MAX", 5)
+    monkeypatch.setattr("broker_ext.history.retained.SEARCH_PAUSE_S", 3600)
+    states = [b"device/%02d/state" % number for number in range(12)]
+    async with running(**KEPT) as broker:
+        source, follower = await publisher(broker), await reader(broker)
+        for topic in states:
+            source.publish(topic, b"on", retain=True)
+            await source.next(Puback)
+        await ask(follower, last(0), b"k/#")
+        await follower.subscribe(b"device/+/state")
+        subscriber = broker.session(b"r").subscriber
+        found = len(subscriber.window.inflights)
+        assert found < len(states)
+        await source.deliver(b"k/1", b"later")
+        await broker.turns(lambda: len(subscriber.window.inflights) > found)
+        monkeypatch.setattr("broker_ext.history.retained.SEARCH_PAUSE_S", 0)
+        subscriber.retained._resume_search()
+        got = await follower.publishes(len(states) + 1)
+        assert [one.topic for one in got] == [*states, b"k/1"]
+
+
 async def test_the_latest_value_of_a_plain_subscription_replaces_no_followed_message(
     plugin_answers,
 ):

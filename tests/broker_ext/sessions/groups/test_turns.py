@@ -67,11 +67,11 @@ async def flood(source, count):
     await source.quiet()
 
 
-async def drain(broker, worker, source, times):
+async def drain(broker, worker, source, times, *, ack=True):
     """Return the worker's next messages, while QoS 0 arrives as fast as the socket drains."""
     got = []
     for _ in range(times):
-        got += await worker.publishes(1)
+        got += await worker.publishes(1, ack=ack)
         await flood(source, 1)
         await broker.settled()
         broker.session(b"worker").peer.resume_writing()
@@ -91,6 +91,21 @@ async def test_qos_0_that_keeps_the_socket_full_does_not_starve_qos_1(broker, fi
     await flood(source, 5)
     await source.deliver(b"alarms", *FEW)
     assert alarms_in(await drain(broker, worker, source, 20)) == FEW
+
+
+@pytest.mark.usefixtures("_tiny_socket")
+async def test_a_member_with_a_busy_socket_takes_no_more_until_it_has_acknowledged(broker):
+    """Otherwise the later alarms would wait at the slow member, although another member is idle."""
+    worker = await broker.subscriber(b"worker", b"readings", ALARMS)
+    source = await publisher(broker)
+    await flood(source, 5)
+    first, *later = FEW
+    await source.deliver(b"alarms", first)
+    assert alarms_in(await drain(broker, worker, source, 10, ack=False)) == [first]
+    await source.deliver(b"alarms", *later)
+    assert alarms_in(await drain(broker, worker, source, 20, ack=False)) == []
+    other = await broker.subscriber(b"other", ALARMS)
+    assert await other.payloads(len(later)) == later
 
 
 @pytest.mark.usefixtures("_tiny_socket")
