@@ -33,6 +33,7 @@ from storage.rows.checksum import with_crc
 from storage.rows.kv import Space
 from storage.rows.meta import Applied
 from tests.broker_ext.events.backend import OPTIONS, assert_nothing_is_left, heard, listen, send
+from tests.broker_ext.sessions.followers import REFUSED, after, ask, last, place, reader, verdict
 from tests.broker_ext.shards.killed import is_killed
 from tests.broker_ext.shards.stores import (
     DEVICES,
@@ -49,7 +50,7 @@ from tests.broker_ext.shards.stores import (
 )
 from tests.releases.recorded import RecordedDeployment
 from tests.storage.engine.raw import Files
-from tests.support.mqtt import running
+from tests.support.mqtt import publisher, running
 
 pytestmark = pytest.mark.thorough
 
@@ -192,6 +193,32 @@ async def test_a_follower_resumes_from_its_position_on_shard_0(old, new):
         assert (await anext(messages)).payload == b"2"
     async with opened(new / "shard-1") as (store, _):
         assert (await store.consumers(), await entries(store)) == ([], [])
+
+
+@pytest.mark.parametrize("is_split_again", [False, True])
+async def test_a_follower_of_the_shards_gets_409_after_new_generation_on_the_source(
+    tmp_path, old, new, is_split_again
+):
+    """The source gives other messages the offsets that the follower has read from the shards."""
+    options = {"history_filters": ("log/#",), "retain_for_s": 1000.0}
+    async with running(Files("sqlite", old), **options) as broker:
+        await (await publisher(broker)).deliver(b"log/a", b"before the split")
+    await split(old, 2, new)
+    async with alone(new / "shard-0", **options) as broker:
+        await (await publisher(broker)).deliver(b"log/a", b"on the shards")
+        follower = await reader(broker)
+        await ask(follower, last(1), b"log/#")
+        position = place(await follower.next(Publish))
+    await command("new-generation", "--data", old)
+    if is_split_again:
+        await split(old, 2, tmp_path / "again")
+    async with alone(
+        tmp_path / "again" / "shard-0" if is_split_again else old, **options
+    ) as broker:
+        await (await publisher(broker)).deliver(b"log/a", b"would be skipped", b"later")
+        suback = await ask(await reader(broker), after(position), b"log/#")
+        assert suback.reasons == bytes([REFUSED])
+        assert verdict(suback)[0] == b"resume: 409 generation-changed"
 
 
 # --------------------------------------------------------------------------------------- groups
