@@ -71,7 +71,8 @@ def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(
     conf = printed(recipe, "conf", ours, theirs).replace("both 1", f"both {qos}")
     arguments = ["--bind", f"127.0.0.1:{ours}"]
     if recipe != "Mirror":
-        Path("broker.yaml").write_text(printed(recipe, "yaml", ours, theirs))
+        config = printed(recipe, "yaml", ours, theirs)
+        Path("broker.yaml").write_text(config.replace("hub.example.org", "127.0.0.1"))
         arguments += ["--config", "broker.yaml"]
     up, down = ([b"%s %d" % (way, n) for n in range(1100)] for way in (b"up", b"down"))
 
