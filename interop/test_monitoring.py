@@ -43,12 +43,19 @@ __all__ = ["chromium", "data_directory"]
 async def monitored(folder, monkeypatch, **settings):
     """Yield a broker with its admin API, and with the surroundings that its checks look at."""
     require("promtool")
-    site = SimpleNamespace(is_listening=True, keys=[], validities=[])
+    site = SimpleNamespace(is_listening=True, keys=[], validities=[], is_failing=False)
     site.disk = SimpleNamespace(total=10**12, free=10**11)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: site.disk)
     async with running(**settings) as site.broker:
         core, validities = site.broker.core, site.validities.copy
-        checks = health.Health(core, folder, lambda: site.is_listening, site.keys, validities)
+        checks = health.Health(
+            core,
+            folder,
+            lambda: site.is_listening,
+            site.keys,
+            validities,
+            has_failing_access_server=lambda: site.is_failing,
+        )
         operations = Operations(core, validities=validities)
         listener = AdminListener(operations, checks, AdminSettings(bind="127.0.0.1:0"), folder, ())
         control = Control(operations, checks, folder)
@@ -73,6 +80,7 @@ CHECKS = {
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
     "logins": ("HealthCheckWarns", "login check has failed"),
+    "topics": ("HealthCheckWarns", "access server does not answer"),
     "tokens": ("HealthCheckWarns", "tokens are refused"),
     "witness": ("WitnessFailing", "witness_file does not answer"),
     "certificates": ("CertificateNeedsRenewal", "expires at"),
@@ -87,8 +95,8 @@ KINDS["handlers"] = ProblemKind.PROGRAM_ABSENT
 async def upset(site, check):
     broker, core, now_ms = site.broker, site.broker.core, site.broker.clock.now_ms()
     match check:
-        case "listeners":
-            site.is_listening = False
+        case "listeners" | "topics":
+            site.is_listening, site.is_failing = check != "listeners", check == "topics"
         case "store":
             core.committer.is_nearly_full = True
             core.committer.note_space = lambda **_: None

@@ -12,7 +12,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from broker_ext.sessions.backoff import Backoff, UndecidedTopics
+from broker_ext.sessions.backoff import Backoff, Downtime, UndecidedTopics
 from broker_ext.wire import Publish
 
 if TYPE_CHECKING:
@@ -39,13 +39,20 @@ class UndecidedPublishes:
 
         The first retry is immediate, to reach another server behind a round-robin load balancer.
         QoS 0 gets no further retry. A topic that stays undecided for ``denial_grace`` counts as
-        denied.
+        denied, but an outage of the whole server does not count.
         """
         topic, hooks = packet.topic, self._connection.hooks
-        backoff = Backoff()
+        backoff, has_asked_ahead = Backoff(), False
         while (answer := await hooks.may_publish(topic)) is None:
-            if not (packet.qos and self._may_wait(topic)):
+            if not packet.qos:
                 return False
+            downtime = await hooks.access_downtime()
+            if not self._may_wait(topic, downtime):
+                return False
+            if downtime.is_down and not has_asked_ahead and (other := self._next_topic(topic)):
+                # If no other client asks, only this question can show that just one topic fails.
+                has_asked_ahead = True
+                await hooks.may_publish(other)
             with suppress(TimeoutError):
                 async with asyncio.timeout(backoff.pause_ms / 1000):
                     await self._ended.wait()
@@ -59,12 +66,20 @@ class UndecidedPublishes:
         """Note an answer about a topic: the next outage has a new grace period."""
         self._topics.decided(topic)
 
-    def _may_wait(self, topic: bytes) -> bool:
+    def _next_topic(self, topic: bytes) -> bytes | None:
+        """Return a different topic of the client's waiting messages, if there is such a topic."""
+        inbound = self._connection.inbound
+        packets = inbound.inbox.packets if inbound and inbound.inbox else ()
+        topics = (one.topic for one in packets if type(one) is Publish)
+        # A packet with a topic alias has no topic yet, and reserved topics are never checked.
+        return next((one for one in topics if one != topic and one[:1] not in (b"", b"$")), None)
+
+    def _may_wait(self, topic: bytes, downtime: Downtime) -> bool:
         if not self._topics:
             log.info("client %s: a PUBLISH waits for the access server", self._connection.peername)
         registry = self._connection.connection_set.registry
         now_ms, grace_s = registry.committer.clock.now_ms(), registry.settings.denial_grace_s
-        return self._topics.may_wait(topic, now_ms, grace_s)
+        return self._topics.may_wait(topic, now_ms, grace_s, downtime)
 
     def end(self) -> None:
         """Stop waiting: the connection has ended, and its client still has the message."""

@@ -16,7 +16,10 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     listeners       binds amqtt's listeners, and sets up their connections
     amqtt_config    finds options that amqtt would ignore or override
     access          loads and reloads password files, ACLs and certificates
-    access_server   detects outages of the server behind amqtt's HTTP plugins
+    access_server   asks the server behind amqtt's HTTP plugins
+    http_replies    the HTTP response behind each answer of those plugins
+    consent         which approvals of that server come from a real check
+    outages         notices when the whole server is down
     logins          decides who may connect, and as which user
     login_function  the function of ``DurableBroker(login=...)``
     attached_login  asks that function in an attached program

@@ -31,7 +31,7 @@ from broker_ext.access.identities import DeniedUsersFile, may_use_client_id
 from broker_ext.access.login_queue import LoginQueue
 from broker_ext.config.access import ListenerAccess
 from broker_ext.connections.authentication import Accepted, Challenge, Exchange
-from broker_ext.plugin.access_server import AccessServer
+from broker_ext.plugin.access_server import HttpLogins
 from broker_ext.plugin.answers import final_answer
 from broker_ext.plugin.authenticators import (
     BASE_PLUGIN,
@@ -511,4 +511,4 @@ def _name_of(verifier: Authenticator) -> str:
         return "the login function"
     if isinstance(verifier, Users):
         return f"the password file {verifier.file.path}"
-    return "the HTTP plugin" if isinstance(verifier, AccessServer) else type(verifier).__name__
+    return "the HTTP plugin" if isinstance(verifier, HttpLogins) else type(verifier).__name__

@@ -18,13 +18,17 @@ from amqtt.plugins.topic_checking import TopicAccessControlListPlugin, TopicTabo
 
 from broker_ext.access.acl import Permissions
 from broker_ext.connections.hooks import ClientAcl
-from broker_ext.plugin.access_server import AccessServer, is_http_plugin
+from broker_ext.plugin.access_server import HttpTopics
 from broker_ext.plugin.answers import final_answer
 from broker_ext.plugin.broker_methods import is_customized
 from broker_ext.plugin.file_plugins import AclFilePlugin
+from broker_ext.plugin.http_replies import is_http_plugin
+from broker_ext.plugin.outages import OutageWatch
 from broker_ext.plugin.views import SessionView
 from broker_ext.routing.topics import plain_filter
+from broker_ext.sessions.backoff import Downtime
 from storage.rows.names import NameCache
+from storage.system.clock import SystemClock
 from storage.topics.filters import is_shared, is_wild, unshared
 
 T = TypeVar("T")
@@ -176,6 +180,7 @@ class TopicChecks:
         self._has_shards = has_shards
         self.factories: list[AclFactory] = []
         self.awaited: list[Callable[..., Awaitable[bool | None]]] = []
+        self._outages: list[OutageWatch] = []
         if override is not None:
             if any(map(is_http_plugin, plugins)):
                 raise ValueError(
@@ -194,7 +199,9 @@ class TopicChecks:
                 if has_own_check and isinstance(plugin, AclFilePlugin):
                     self.awaited.append(partial(_verdict, plugin))
             elif is_http_plugin(plugin):
-                self.awaited.append(AccessServer(plugin).ask)
+                server = HttpTopics(plugin, SystemClock())
+                self.awaited.append(server.ask)
+                self._outages.append(server.outages)
             else:
                 self.awaited.append(partial(_verdict, plugin))
 
@@ -204,6 +211,15 @@ class TopicChecks:
         if self._has_shards:
             acls = [_ShardPermissions(one) if isinstance(one, Permissions) else one for one in acls]
         return acls[0] if len(acls) == 1 else _AllOf(acls)
+
+    def has_failing_server(self) -> bool:
+        """Whether ``health`` should warn of the server behind an HTTP plugin."""
+        return any(watch.is_failing() for watch in self._outages)
+
+    async def downtime(self) -> Downtime:
+        """Return the outages of the servers behind the HTTP plugins, after a check has failed."""
+        each = [await watch.downtime() for watch in self._outages]
+        return Downtime(sum(one.total_ms for one in each), any(one.is_down for one in each))
 
     async def ask_subscribe(self, view: SessionView, name: bytes) -> bool | None:
         """Whether the awaited plugins allow a subscription. None means undecided.

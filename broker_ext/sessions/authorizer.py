@@ -11,7 +11,7 @@ messages. So the authorizer next checks the subscriptions that the message match
 - If the subscriptions are allowed and the topic is denied repeatedly, the message is dropped and
   counted, or goes to another member of its group.
 - If the plugins leave the topic undecided (None), the subscriptions are paused, for at most
-  ``denial_grace``.
+  ``denial_grace``. An outage of the whole server does not count.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from broker_ext.delivery.ledger import PAST, InFlightMessage
 from broker_ext.sessions.backoff import UndecidedTopics
 from broker_ext.sessions.client import ENDED
-from broker_ext.sessions.denials import Denials, denied_of
+from broker_ext.sessions.denials import UNDECIDED_MAX, Denials, denied_of
 from broker_ext.sessions.peer import CloseKind, CloseReason
 from broker_ext.sessions.subscriber import Subscriber
 from broker_ext.wire import Reason
@@ -42,8 +42,6 @@ REPEATS: Final = 2
 REPEATS_IN_DOUBT: Final = 16
 """How often a denied check is repeated. Two repetitions reach both servers of a round robin. After
 the plugins have contradicted themselves, the higher number applies until a denial is confirmed."""
-UNDECIDED_MAX: Final = 100
-"""For how many undecided topics a connection tracks the grace period."""
 
 
 class _PendingCheck(NamedTuple):
@@ -166,11 +164,11 @@ class Authorizer:
             matching = self._denials.subscriptions_of(inflight, entry)
             flowing = [s.filter for s in matching if not s.denied_ms]
             timeout_s = self._subscriber.client.parts.settings.takeover_timeout_s / 2
-            denied = await denied_of(self._peer, flowing, timeout_s=timeout_s)
+            denied = set(await denied_of(self._peer, flowing, timeout_s=timeout_s))
             is_repeated = entry.topic in self._undecided
             if not denied:
                 is_permitted = await self._ask_again(entry.topic)
-                if is_permitted is None and self._may_wait(entry.topic):
+                if is_permitted is None and await self._may_wait(entry.topic):
                     denied = {s.filter for s in matching}
             if denied and inflight.owner is None:  # a follower can resume from its own position
                 self._subscriber.client.close(FOLLOWER_DENIED)
@@ -200,10 +198,10 @@ class Authorizer:
         self._repeats = REPEATS
         return verdict
 
-    def _may_wait(self, topic: bytes) -> bool:
-        client = self._subscriber.client
+    async def _may_wait(self, topic: bytes) -> bool:
+        client, downtime = self._subscriber.client, await self._peer.access_downtime()
         now_ms, grace_s = client.committer.clock.now_ms(), client.parts.settings.denial_grace_s
-        return self._undecided.may_wait(topic, now_ms, grace_s)
+        return self._undecided.may_wait(topic, now_ms, grace_s, downtime)
 
     def _skip(self, inflight: InFlightMessage, entry: Entry) -> None:
         client = self._subscriber.client

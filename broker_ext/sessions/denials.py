@@ -7,7 +7,8 @@ subscription is allowed again, the cursor moves back to that offset.
 
 After ``denial_grace``, the backlog is dropped and recorded as a loss, and a new grace period
 begins. A denied shared subscription only leaves its group, because the backlog belongs to the
-group.
+group. If a check is undecided, it must also stay undecided for ``denial_grace`` on this connection,
+not counting outages of the whole access server.
 
 Overlapping subscriptions are not exact. When a paused subscription continues, it skips what another
 subscription is assumed to have delivered. If the client has removed that other subscription
@@ -30,7 +31,7 @@ from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.problems import JOIN
 from broker_ext.routing.options import Options
-from broker_ext.sessions.backoff import Backoff
+from broker_ext.sessions.backoff import Backoff, UndecidedTopics
 from broker_ext.sessions.client import ENDED, ONLINE
 from broker_ext.sessions.peer import Peer
 from broker_ext.sessions.subscriber import Subscriber
@@ -44,34 +45,41 @@ log = logging.getLogger("amqtt_durable.session")
 ASKED_MAX: Final = 16
 """How many subscriptions of one session are checked concurrently."""
 CONFIRM_MS: Final = 300_000
-"""How long a client must have been connected before a denial drops its backlog.
+"""How long a denial must have been confirmed on one connection before the backlog is dropped.
 
 Offline clients are not checked, so an old denial proves little. This time is longer than the
 restart of an access server.
 """
+UNDECIDED_MAX: Final = 100
+"""For how many undecided topics or filters a connection tracks the grace period."""
 
 
-async def denied_of(peer: Peer, filters: Sequence[bytes], *, timeout_s: float) -> set[bytes]:
-    """Return the filters that a client may not subscribe to, or that get no answer in time."""
-    denied = set(filters)
+async def denied_of(
+    peer: Peer, filters: Sequence[bytes], *, timeout_s: float
+) -> dict[bytes, bool | None]:
+    """Return the filters that a client may not subscribe to, each with the answer.
+
+    The answer is False for a denial, and None if the check is undecided or takes too long.
+    """
+    answers: dict[bytes, bool | None] = dict.fromkeys(filters)
     deadline_s = asyncio.get_running_loop().time() + timeout_s
     for begin in range(0, len(filters), ASKED_MAX):
         pending: dict[asyncio.Future[bool | None], bytes] = {}
         for name in filters[begin : begin + ASKED_MAX]:
             answer = peer.may_subscribe(name)
-            if not isinstance(answer, bool):
+            if isinstance(answer, bool):
+                answers[name] = answer
+            else:
                 pending[asyncio.ensure_future(answer)] = name
-            elif answer:
-                denied.discard(name)
         if pending:
             with suppress(TimeoutError):  # unanswered filters stay denied
                 async with asyncio.timeout_at(deadline_s):
                     await asyncio.gather(*pending, return_exceptions=True)
             answered = [asked for asked in pending if not asked.cancelled()]
-            denied.difference_update(pending[asked] for asked in answered if asked.result())
+            answers.update((pending[asked], asked.result()) for asked in answered)
             if len(answered) < len(pending):
                 break
-    return denied
+    return {name: answer for name, answer in answers.items() if not answer}
 
 
 def _has_backlog(subscription: Subscription) -> bool:
@@ -121,10 +129,11 @@ class Denials:
         "_backoff",
         "_changing",
         "_client",
-        "_connected_ms",
+        "_confirming_since_ms",
         "_due_ms",
         "_subscriber",
         "_task",
+        "_undecided",
         "filters",
     )
 
@@ -135,8 +144,9 @@ class Denials:
         self.filters = {s.filter: None for s in subscriber.subscriptions.values() if s.denied_ms}
         self._backoff = Backoff()
         self._due_ms = 0
-        self._connected_ms = self._client.committer.clock.now_ms()
+        self._confirming_since_ms = self._client.committer.clock.now_ms()
         self._task: asyncio.Task[None] | None = None
+        self._undecided = UndecidedTopics(UNDECIDED_MAX)
 
     def start(self, denied: set[bytes]) -> None:
         """Pause the subscriptions that were denied at CONNECT, and resume all others."""
@@ -238,6 +248,7 @@ class Denials:
             return
         for name in filters:
             self.filters.pop(name, None)
+            self._undecided.decided(name)
         _DropCounter(self._subscriber).detach(filters)
         self._register()
         self._subscriber.window.unpark()
@@ -370,23 +381,41 @@ class Denials:
             shared = dict.fromkeys(filter(is_shared, self._subscriber.subscriptions))
             asked = list(self.filters | shared)
             flowing = shared.keys() - self.filters.keys()
-            denied: set[bytes] = set()
+            denied: dict[bytes, bool | None] = {}
             timeout_s = self._client.parts.settings.takeover_timeout_s
             # Each slice has its own timeout, or one hanging check would deny all later filters.
             for begin in range(0, len(asked), ASKED_MAX):
                 some = asked[begin : begin + ASKED_MAX]
                 denied |= await denied_of(self._client.peer, some, timeout_s=timeout_s)
+            is_waiting = await self._waits_for_server(denied)
             async with self._changing:
                 self.allow([name for name in asked if name not in denied])
-                self._pause(denied & flowing)
+                self._pause(denied.keys() & flowing)
+                if is_waiting:
+                    self._confirming_since_ms = self._client.committer.clock.now_ms()
                 self._register()
-                if overdue := self._overdue():
+                if not is_waiting and (overdue := self._overdue()):
                     await self._drop_backlog(overdue)
         except Exception:
             # A plugin or the store failed. The next check tries again.
             log.exception("session %r: denied subscriptions were not checked", self._client.id)
         finally:
             self._task = None
+
+    async def _waits_for_server(self, denied: dict[bytes, bool | None]) -> bool:
+        """Note the answers, and return whether an undecided filter is still in its grace period."""
+        client, undecided = self._client, []
+        for name, answer in denied.items():
+            if answer is None:
+                undecided.append(name)
+            else:
+                self._undecided.decided(name)
+        if not undecided:
+            return False
+        downtime = await client.peer.access_downtime()
+        now_ms, grace_s = client.committer.clock.now_ms(), client.parts.settings.denial_grace_s
+        waits = [self._undecided.may_wait(name, now_ms, grace_s, downtime) for name in undecided]
+        return any(waits)
 
     def _overdue(self) -> list[Subscription]:
         """Return the paused subscriptions whose grace period is over."""
@@ -396,7 +425,7 @@ class Denials:
 
     def _grace_ends_ms(self, name: bytes) -> int:
         grace_ms = int(self._client.parts.settings.denial_grace_s * 1000)
-        confirmed_ms = self._connected_ms + min(grace_ms, CONFIRM_MS)
+        confirmed_ms = self._confirming_since_ms + min(grace_ms, CONFIRM_MS)
         return max(self._subscriber.subscriptions[name].denied_ms + grace_ms, confirmed_ms)
 
     async def _drop_backlog(self, overdue: list[Subscription]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker_ext.sessions.backoff import Downtime
 from broker_ext.wire import Connect
 
 
@@ -37,6 +38,9 @@ class LocalPeer:
     def may_subscribe(self, topic_filter: bytes) -> bool:
         del topic_filter
         return True
+
+    async def access_downtime(self) -> Downtime:
+        return Downtime()
 
     def is_denied(self, topic: bytes) -> bool:
         return not self.may_receive(topic)

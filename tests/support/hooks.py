@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from broker_ext.sessions.backoff import Downtime
+
 
 class SilentHooks:
     """``PluginHooks`` that ignore every event. A subclass adds authentication and the ACL."""
@@ -11,6 +13,9 @@ class SilentHooks:
 
     def exchange(self, _method, _client_id):
         return None
+
+    async def access_downtime(self):
+        return Downtime()
 
     def accepted(self, connect, user): ...
     def packet_received(self, packet): ...

@@ -4,6 +4,7 @@ A check is *undecided* if the server answers neither yes nor no, for example wit
 """
 
 import asyncio
+from dataclasses import replace
 from itertools import chain, cycle, repeat
 from types import SimpleNamespace
 
@@ -12,6 +13,7 @@ from aiohttp import test_utils, web
 from amqtt.contrib.http import ResponseMode
 from amqtt.plugins.base import BaseTopicPlugin
 
+from broker_ext.admin.client import readiness
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions import backoff
 from broker_ext.sessions import wills as wills_module
@@ -103,6 +105,27 @@ async def test_publishes_wait_in_order_until_the_server_is_back(http, qos, statu
     assert http.broker.core.metrics.dropped_publish_denied == 0
     assert await subscriber.payloads(3) == topics(b"a", 3)
     assert caplog.text.count("the access server fails") == 1
+
+
+@pytest.mark.usefixtures("_short_pauses")
+@pytest.mark.parametrize("http", ["json"], indirect=True)
+async def test_health_warns_while_a_publish_waits_beyond_the_grace_period(http, tmp_path):
+    async def warnings():
+        health = await asyncio.to_thread(readiness, tmp_path)
+        assert health["ready"]
+        return [one["state"] for one in health["checks"] if one["name"] == "topics"]
+
+    http.broker.core.registry.settings = replace(http.broker.core.settings, denial_grace_s=0)
+    device = await http.broker.connect(b"device")
+    await device.deliver(b"a", b"before")
+    assert await warnings() == []
+    http.status = lambda _: 503
+    device.publish(b"a", b"reading", 1)
+    assert await until(warnings) == ["warning"]
+    assert await device.until_ping() == []
+    http.status = lambda _: 200
+    await device.next(Puback)
+    assert (await warnings(), http.broker.core.metrics.dropped_publish_denied) == ([], 0)
 
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)

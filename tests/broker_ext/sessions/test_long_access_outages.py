@@ -1,0 +1,281 @@
+"""An outage of the whole access server ends no grace period, but a failure for one topic does.
+
+amqtt's HTTP plugin asks a real server, and the broker runs on a manual clock.
+"""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from amqtt.contexts import Action
+from amqtt.contrib.http import TopicAuthHttpPlugin
+
+from broker_ext.plugin import outages
+from broker_ext.plugin.access_server import HttpTopics
+from broker_ext.plugin.views import SessionView
+from broker_ext.sessions import backoff
+from broker_ext.sessions.denials import CONFIRM_MS
+from broker_ext.wire import Puback
+from tests.broker_ext.sessions.acl import HOUR_MS, topics
+from tests.support.access_server import RECEIVE, SUBSCRIBE, access_server, http_plugin
+from tests.support.mqtt import Hooks, running
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+MINUTE_MS = 60_000
+
+
+class Deployment:
+    """A broker whose topic checks go to the mock ``server``."""
+
+    def __init__(self, broker, server, plugin):
+        self.broker, self.server, self.core = broker, server, broker.core
+        self._topics = HttpTopics(plugin, broker.clock)
+        self.outages = self._topics.outages
+
+    async def ask(self, topic, action=Action.PUBLISH):
+        return await self._topics.ask(session=SessionView(), topic=topic.decode(), action=action)
+
+    def fail(self, condition=lambda _: True, status=503):
+        self.server.answer = lambda question: status if condition(question) else 200
+
+    def recover(self):
+        self.fail(lambda _: False)
+
+    async def retries(self):
+        """Wait until a waiting publisher has asked again, and has handled the answer."""
+        count = len(self.server.questions)
+        await until(lambda: len(self.server.questions) >= count + 4)
+
+    async def publisher_waits(self, ms, step_ms=20 * MINUTE_MS):
+        await self.retries()
+        for _ in range(ms // step_ms):
+            self.broker.clock.advance(ms=step_ms)
+            await self.retries()
+
+    async def subscriber_waits(self, ms, step_ms=10 * MINUTE_MS):
+        session = self.broker.session(b"c")
+        for _ in range(ms // step_ms):
+            self.broker.clock.advance(ms=step_ms)
+            self.core.registry.recheck_denied()
+            await until(
+                lambda: (
+                    session.denials._task is None
+                    and not session.subscriber.sender.authorizer.is_asking
+                )
+            )
+
+    async def backlog(self):
+        """Queue five messages for the offline client ``c``."""
+        await self.broker.offline_session(b"c", b"a/#")
+        for topic in topics(b"a", 5):
+            self.core.router.publish(topic, topic, 1)
+        await self.core.committer.drain()
+
+
+@pytest.fixture
+async def deployment(monkeypatch, request):
+    monkeypatch.setattr(backoff, "RECHECK_MS_MIN", 1)
+    monkeypatch.setattr(backoff, "RECHECK_MS_MAX", 1)
+    async with (
+        access_server(lambda _: 200) as server,
+        http_plugin(TopicAuthHttpPlugin, server) as plugin,
+        running(**getattr(request, "param", {})) as broker,
+    ):
+        it = Deployment(broker, server, plugin)
+        broker.slow = broker.core.router.checks_acl = True
+        monkeypatch.setattr(Hooks, "may_publish", lambda _, name: it.ask(name))
+        monkeypatch.setattr(Hooks, "may_subscribe", lambda _, name: it.ask(name, Action.SUBSCRIBE))
+        monkeypatch.setattr(Hooks, "may_receive", lambda _, name: it.ask(name, Action.RECEIVE))
+        monkeypatch.setattr(Hooks, "access_downtime", lambda _: it.outages.downtime())
+        yield it
+
+
+ANY_GRACE = pytest.mark.parametrize("deployment", [{}, {"denial_grace_s": 0}], indirect=True)
+
+# ------------------------------------------------------------------------------- publishers
+
+
+@pytest.mark.main_path
+@ANY_GRACE
+@pytest.mark.parametrize("has_worked", [True, False])
+async def test_a_publish_waits_through_an_outage_of_five_hours(deployment, has_worked):
+    device = await deployment.broker.connect(b"device")
+    if has_worked:
+        await device.deliver(b"a", b"before")
+    deployment.fail()
+    device.publish(b"a", b"reading", 1, retain=True)
+    await deployment.publisher_waits(5 * HOUR_MS)
+    assert await device.until_ping() == []
+    deployment.recover()
+    await device.next(Puback)
+    assert await (await deployment.broker.subscriber(b"c", b"a")).payloads(1) == [b"reading"]
+
+
+async def test_a_server_that_recovers_slowly_has_the_rest_of_the_grace_period(deployment):
+    subscriber = await deployment.broker.subscriber(b"c", b"#")
+    device = await deployment.broker.connect(b"device")
+    deployment.fail()
+    device.publish(b"a", b"reading", 1)
+    await deployment.publisher_waits(3 * HOUR_MS)
+    deployment.fail(lambda question: question.topic == "a", 429)
+    await deployment.publisher_waits(40 * MINUTE_MS)
+    deployment.recover()
+    assert await subscriber.payloads(1) == [b"reading"]
+
+
+async def test_denials_of_other_clients_do_not_hide_an_outage(deployment):
+    device = await deployment.broker.connect(b"device")
+    await device.deliver(b"a", b"before")
+    deployment.server.answer = lambda question: 403 if question.topic == "malformed" else 500
+    device.publish(b"a", b"reading", 1)
+    for _ in range(3):
+        await deployment.publisher_waits(HOUR_MS)
+        assert await deployment.ask(b"malformed") is False
+    assert await device.until_ping() == []
+    deployment.recover()
+    await device.next(Puback)
+
+
+@pytest.mark.parametrize("earlier", [[], [b"good"], [b"bad"], [b"bad", b"good"], [b"good", b"bad"]])
+async def test_a_topic_that_fails_alone_does_not_block_the_only_device(deployment, earlier):
+    device = await deployment.broker.connect(b"device")
+    for topic in earlier:
+        await device.deliver(topic, b"")
+    deployment.fail(lambda question: question.topic == "bad", 500)
+    device.publish(b"bad", b"", 1)
+    if b"good" not in earlier:  # the waiting message is the only other question
+        device.publish(b"good", b"", 1)
+    await deployment.publisher_waits(2000, step_ms=1000)
+    deployment.broker.clock.advance(ms=HOUR_MS)
+    await device.next(Puback)
+    assert deployment.core.metrics.dropped_publish_denied == 1
+
+
+async def test_an_outage_does_not_give_a_failing_topic_a_new_grace_period(deployment):
+    device = await deployment.broker.connect(b"device")
+    await device.deliver(b"good", b"")
+    for _ in range(2):
+        deployment.fail()
+        device.publish(b"bad", b"", 1)
+        await deployment.publisher_waits(HOUR_MS)
+        assert await device.until_ping() == []
+        deployment.fail(lambda question: question.topic == "bad")
+        deployment.broker.clock.advance(ms=1000)
+        if not deployment.core.metrics.dropped_publish_denied:
+            await deployment.retries()
+            deployment.broker.clock.advance(ms=HOUR_MS)
+        await device.next(Puback)
+
+
+async def test_a_thousand_waiting_clients_share_one_probe_a_second(deployment):
+    await deployment.ask(b"a")
+    deployment.fail()
+    for _ in range(3):
+        found = await asyncio.gather(*(deployment.outages.downtime() for _ in range(1000)))
+        assert Counter(one.is_down for one in found) == {True: 1000}
+        deployment.broker.clock.advance(ms=1000)
+    assert len(deployment.server.questions) == 1 + 3
+
+
+async def test_a_server_that_hangs_is_down(deployment, monkeypatch):
+    monkeypatch.setattr(outages, "PROBE_TIMEOUT_S", 0.01)
+    await deployment.ask(b"a")
+    deployment.server.answer = lambda _: asyncio.Event().wait()
+    deployment.broker.clock.advance(ms=HOUR_MS)
+    assert await deployment.outages.downtime() == (HOUR_MS, True)
+
+
+# ------------------------------------------------------------------------------ subscribers
+
+
+@pytest.mark.main_path
+@ANY_GRACE
+async def test_a_backlog_outlasts_an_outage_of_five_hours(deployment):
+    await deployment.backlog()
+    deployment.fail()
+    client = await deployment.broker.connect(b"c")
+    await deployment.subscriber_waits(5 * HOUR_MS)
+    deployment.recover()
+    await deployment.subscriber_waits(1000, step_ms=1000)
+    assert await client.payloads(5) == topics(b"a", 5)
+    assert not deployment.core.losses.recent
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+@pytest.mark.parametrize("action", [SUBSCRIBE, RECEIVE])
+async def test_a_backlog_outlasts_an_overload_before_and_after_an_outage(
+    deployment, action, reconnects
+):
+    def overload():
+        deployment.fail(lambda question: question.acc == action, 429)
+
+    await deployment.ask(b"other")
+    await deployment.backlog()
+    overload()
+    client = await deployment.broker.connect(b"c")
+    await deployment.subscriber_waits(10 * MINUTE_MS)
+    deployment.fail()
+    await deployment.subscriber_waits(3 * HOUR_MS)
+    overload()
+    if reconnects:
+        client = await deployment.broker.connect(b"c")
+    await deployment.subscriber_waits(30 * MINUTE_MS)
+    deployment.recover()
+    await deployment.subscriber_waits(1000, step_ms=1000)
+    assert await client.payloads(5) == topics(b"a", 5)
+
+
+@pytest.mark.parametrize("status", [403, 500])
+async def test_a_denial_or_a_failure_of_one_filter_still_drops_the_backlog(deployment, status):
+    await deployment.ask(b"other")
+    await deployment.backlog()
+    deployment.fail(lambda question: question.topic == "a/#", status)
+    await deployment.broker.connect(b"c")
+    await deployment.subscriber_waits(50 * MINUTE_MS)
+    assert not deployment.core.losses.recent
+    await deployment.subscriber_waits(10 * MINUTE_MS if status == 403 else 30 * MINUTE_MS)
+    assert [lost.messages for lost in deployment.core.losses.recent] == [5]
+
+
+async def test_a_denial_after_an_outage_has_to_be_confirmed(deployment):
+    """A proxy may answer 404 while the server starts."""
+    await deployment.backlog()
+    deployment.fail()
+    await deployment.broker.connect(b"c")
+    await deployment.subscriber_waits(3 * HOUR_MS)
+    deployment.fail(status=404)
+    await deployment.subscriber_waits(CONFIRM_MS - MINUTE_MS, step_ms=MINUTE_MS)
+    assert not deployment.core.losses.recent
+    await deployment.subscriber_waits(MINUTE_MS, step_ms=MINUTE_MS)
+    assert [lost.messages for lost in deployment.core.losses.recent] == [5]
+
+
+# ----------------------------------------------------------------------------------- health
+
+
+@pytest.mark.parametrize(("failures", "warns_min"), [(1, 3), (2, 15)])
+async def test_a_single_failure_warns_too_briefly_for_an_alert(deployment, failures, warns_min):
+    clock = deployment.broker.clock
+    deployment.fail()
+    for _ in range(failures):
+        clock.advance(ms=10 * MINUTE_MS)
+        assert await deployment.ask(b"a") is await deployment.ask(b"a") is None
+    clock.advance(ms=warns_min * MINUTE_MS - 1000)
+    assert deployment.outages.is_failing()
+    clock.advance(ms=1000)
+    assert not deployment.outages.is_failing()
+
+
+async def test_a_hanging_request_warns_until_its_client_leaves(deployment):
+    deployment.server.answer = lambda _: asyncio.Event().wait()
+    deployment.broker.clock.advance(ms=HOUR_MS)
+    asking = asyncio.create_task(deployment.ask(b"a"))
+    await until(lambda: deployment.server.questions)
+    assert not deployment.outages.is_failing()
+    deployment.broker.clock.advance(ms=MINUTE_MS)
+    assert deployment.outages.is_failing()
+    asking.cancel()
+    await asyncio.wait([asking])
+    assert not deployment.outages.is_failing()
