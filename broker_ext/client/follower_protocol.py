@@ -55,6 +55,10 @@ class FollowerProtocol:
 
     def _receive(self, message: MQTTMessage) -> None:
         """Queue and acknowledge a message. Resuming relies on the position, not on the PUBACK."""
+        if message.qos and self.connection.is_offline:
+            # paho can read past a SUBACK that has refused one of the filters. This message would
+            # move the position past that filter's messages, and the next resume repeats it anyway.
+            return
         time = _take_time(message.properties) if self._has_times else None
         self._received.append((message, time))
         self.connection.client.ack(message.mid, message.qos)

@@ -1,0 +1,1 @@
+"""Tests of the library for devices and backends."""
