@@ -207,8 +207,9 @@ class LogJoining:
         table = member.effects.table
         table.replace(memberships)
         reason = GIVEN_UP if member.was_given_up else RESTORED
-        # ``joined`` has a bit for each shard that has written to this log
-        if position.joined >> member.index & 1:
+        # ``joined`` has a bit for each shard that has written to this log. The bits start over when
+        # all other shards are restored, so a given-up shard cannot rely on its bit.
+        if member.was_given_up or position.joined >> member.index & 1:
             await record_own_losses(member.broker, table.groups_of(member.index), reason)
         else:  # the shard never joined this log, but may have missed part of an earlier log
             tell_receipts_missing(member.broker, member.index, reason)

@@ -160,6 +160,25 @@ async def test_giving_up_shard_0_records_a_loss_for_webhooks_and_gives_followers
             assert (await anext(history.subscribe(["t"], resume=later))).payload == b"new"
 
 
+async def test_a_given_up_shard_0_records_its_losses_after_a_restore_of_all_others(tmp_path):
+    async with answering() as receiver:
+        hook = WebhookSettings(name="alerts", filters=("t",), url=receiver.url, body="raw")
+        async with sharded(tmp_path, sinks=(hook,), history_filters=("t",)) as shards:
+            position = shards[0].core.history.position
+            await shards[1].stop()
+            shards[1].backend.back_up()
+            await shards[1].start()
+            await shards[0].crash()
+            await pass_by(shards, 0)
+            await shards[1].stop()
+            shards[1].backend.restore()
+            await shards[1].start()
+            await shards[0].start()
+            with pytest.raises(ResumeHistoryUnavailable):
+                shards[0].core.history.subscribe(["t"], resume=position)
+            assert (b"\0sink/alerts", "shard-given-up") in await losses(shards[0])
+
+
 async def test_a_shard_that_is_given_up_and_then_restored_keeps_the_sessions_of_its_backup(shards):
     name = await shards.offline_session(1, b"t")
     await (await shards.connect(0)).deliver(b"t", b"backed up")
