@@ -13,6 +13,7 @@ class Framed:
         self.transport, self.get_extra_info = writer.transport, writer.get_extra_info
         self.close, self.drain = writer.close, writer.drain
         self.messages = []
+        self.pongs = []
         self.protocol = ClientProtocol(
             parse_uri("ws://localhost"), subprotocols=["mqtt"], max_size=None
         )
@@ -32,6 +33,7 @@ class Framed:
             frames = self.protocol.events_received()
             messages = [one.data for one in frames if one.opcode is Opcode.BINARY]
             self.messages += messages
+            self.pongs += [one.data for one in frames if one.opcode is Opcode.PONG]
             if payload := b"".join(messages):
                 return payload
         return b""
