@@ -2,7 +2,8 @@
 
 Mosquitto's user names have this form, so ACLs and stored sessions depend on each character of it.
 The form of the cryptography package differs: in the names of attributes, in the order within a
-multi-valued RDN, and in escapes. That package also refuses some subjects that OpenSSL accepts.
+multi-valued RDN, and in escapes. That package also refuses some names that OpenSSL accepts, so
+``with_utf8_names`` converts certificates and CRLs for that package.
 
     Certificate     SEQUENCE { TBSCertificate, ... }
     TBSCertificate  SEQUENCE { [0] version OPTIONAL, serial, algorithm, issuer, validity,
@@ -13,9 +14,17 @@ multi-valued RDN, and in escapes. That package also refuses some subjects that O
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 _VERSION_TAG: Final = 0xA0
+_CONSTRUCTED: Final = 0x20
+_OCTET_STRING: Final = 0x04
+_UTF8_STRING: Final = 0x0C
+_SEQUENCE: Final = b"\x30"
+_SET: Final = 0x31
+_CONVERTED: Final = (0x13, 0x14)
+"""PrintableString and T61String, in which OpenSSL accepts more characters than `cryptography`."""
 _ENCODINGS: Final = {
     0x0C: "utf-8",  # UTF8String
     0x12: "latin-1",  # NumericString
@@ -50,6 +59,36 @@ def subject_of(der: bytes) -> str:
         return ",".join(_rdn(rdn) for rdn in reversed(_elements(subject.content)))
     except (IndexError, ValueError):
         raise ValueError("the subject of the client certificate cannot be read") from None
+
+
+def with_utf8_names(der: bytes) -> bytes:
+    """Convert the names in a certificate or CRL to UTF8String, which `cryptography` can read.
+
+    That package ignores the type of a string when comparing names. The result has an invalid
+    signature. A part that is not DER stays unchanged.
+    """
+    with suppress(IndexError, ValueError, RecursionError):
+        return b"".join(map(_in_utf8, _elements(der)))
+    return der
+
+
+def _in_utf8(element: _Element) -> bytes:
+    tag, content, encoded = element
+    if tag in _CONVERTED:
+        tag = _UTF8_STRING
+        try:
+            content.decode()  # some CAs put UTF-8 into a T61String
+        except UnicodeDecodeError:
+            content = content.decode("latin-1").encode()
+    elif tag == _SET:  # DER sorts a set by the encoding of its elements
+        content = b"".join(sorted(map(_in_utf8, _elements(content))))
+    elif tag & _CONSTRUCTED or (tag == _OCTET_STRING and content.startswith(_SEQUENCE)):
+        content = with_utf8_names(content)  # an extension in an OCTET STRING may name the CA
+    else:
+        return encoded
+    size = len(content)
+    length = size.to_bytes((size.bit_length() + 7) // 8 or 1)
+    return bytes([tag] if size < 0x80 else [tag, 0x80 | len(length)]) + length + content
 
 
 def _elements(data: bytes) -> list[_Element]:
