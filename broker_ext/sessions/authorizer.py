@@ -141,13 +141,16 @@ class Authorizer:
 
     async def _ask(self) -> None:
         """Complete the pending check and resume sending, until no further check is pending."""
-        client = self._subscriber.client
+        client, sender = self._subscriber.client, self._subscriber.sender
         try:
             while self._question is not None and client.state is not ENDED:
                 await self._decide(self._question)
+                if sender.shared and self._permitted is not None:
+                    sender.send()  # use the permission before the other queue can begin a check
                 self._question = None
-                self._subscriber.sender.answered()
+                sender.answered()
                 self._subscriber.send_more()
+                self._permitted = None  # an unused permission would outlast a change of rights
         except Exception:
             # A failure is not a permission. The check is repeated when the client reconnects.
             log.exception("a topic plugin failed for client %r", client.id)
