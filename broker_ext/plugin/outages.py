@@ -2,9 +2,9 @@
 
 A server can also fail for a single topic. Such a failure must end after ``denial_grace``, or the
 topic would block its device for ever. So after a failure, the broker repeats a question that the
-server has allowed before: the *probe*. The server is down from its last consent until it answers a
-probe or consents again. Other denials prove nothing, because a server may deny a malformed topic
-even while its database is down. A server that has allowed nothing yet counts as down.
+server has allowed before: the *probe*. If the probe fails too, the server counts as down from its
+last consent until RECOVERY_S after the probe. Other denials prove nothing, because a server may
+deny a malformed topic even while its database is down. Without a probe, the server counts as down.
 """
 
 from __future__ import annotations
@@ -26,6 +26,9 @@ PROBES_MAX: Final = 8
 PROBE_PAUSE_S: Final = 1.0
 """The pause after a failed probe, however many clients wait."""
 PROBE_TIMEOUT_S: Final = 5.0
+RECOVERY_S: Final = 60.0
+"""A server that the returning fleet overloads allows some requests, and fails for others. Such a
+server stays down until no probe has failed for this time, which spans two retries."""
 HANG_S: Final = 10.0
 """After this time without any answer, a pending request is reported. aiohttp waits five minutes."""
 SINGLE_FAILURE_S: Final = 60.0
@@ -40,12 +43,14 @@ class OutageWatch:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._probes: OrderedDict[str, Request] = OrderedDict()
+        """By topic. The most recently allowed question is first, and failed probes are last."""
         self._probe_lock = asyncio.Lock()
         self._probe_due_s = -inf
         self._worked_s = clock.monotonic()
         """When the server last consented, or answered a probe."""
-        self._is_down = False
-        self._earlier_outages_s = 0.0
+        self._down_until_s = -inf
+        self._downtime_s = 0.0
+        """The duration of all outages, up to ``_down_until_s``."""
         self._failures_s: tuple[float, float] | None = None
         """The times of the first and the last failure since the last answer."""
         self._pending = 0
@@ -56,10 +61,11 @@ class OutageWatch:
         """Send a request about a topic, and note the result."""
         reply = await self._send(request)
         if reply.answer and reply.is_from_server:
-            self._note_working()
+            self._worked_s = self._clock.monotonic()
             self._probes[topic] = request
+            self._probes.move_to_end(topic, last=False)
             if len(self._probes) > PROBES_MAX:
-                self._probes.popitem(last=False)
+                self._probes.popitem()
         return reply
 
     async def downtime(self) -> Downtime:
@@ -68,12 +74,11 @@ class OutageWatch:
         async with self._probe_lock:  # all waiting clients share one probe
             if self._worked_s == worked_s and self._clock.monotonic() >= self._probe_due_s:
                 if await self._answers_probe():
-                    self._note_working()
-                elif self._worked_s == worked_s:
-                    self._is_down = True
-                    self._probe_due_s = self._clock.monotonic() + PROBE_PAUSE_S
-        current_s = self._clock.monotonic() - self._worked_s if self._is_down else 0
-        return Downtime(int((self._earlier_outages_s + current_s) * 1000), self._is_down)
+                    self._worked_s = self._clock.monotonic()
+                else:
+                    self._extend_outage()
+        left_s = max(self._down_until_s - self._clock.monotonic(), 0)
+        return Downtime(round((self._downtime_s - left_s) * 1000), is_down=left_s > 0)
 
     def is_failing(self) -> bool:
         """Whether the server hangs, or has recently failed and not answered since."""
@@ -116,8 +121,8 @@ class OutageWatch:
             self._probes.move_to_end(topic)
         return False
 
-    def _note_working(self) -> None:
-        now_s = self._clock.monotonic()
-        if self._is_down:
-            self._earlier_outages_s += now_s - self._worked_s
-        self._worked_s, self._is_down, self._probe_due_s = now_s, False, -inf
+    def _extend_outage(self) -> None:
+        now_s, since_s = self._clock.monotonic(), max(self._worked_s, self._down_until_s)
+        self._down_until_s = now_s + RECOVERY_S
+        self._downtime_s += self._down_until_s - since_s
+        self._probe_due_s = now_s + PROBE_PAUSE_S

@@ -125,6 +125,25 @@ async def test_a_server_that_recovers_slowly_has_the_rest_of_the_grace_period(de
     assert await subscriber.payloads(1) == [b"reading"]
 
 
+@ANY_GRACE
+async def test_an_overloaded_server_that_allows_a_few_requests_is_still_down(deployment):
+    device = await deployment.broker.connect(b"device")
+    await device.deliver(b"a", b"before")
+    deployment.fail(lambda question: question.topic != "lucky" or not lucky, 429)
+    lucky = False
+    device.publish(b"a", b"reading", 1)
+    for _ in range(10):
+        await deployment.publisher_waits(1000, step_ms=1000)
+        lucky = True
+        assert await deployment.ask(b"lucky")
+        await deployment.retries()
+        lucky = False
+    assert await device.until_ping() == []
+    deployment.recover()
+    await device.next(Puback)
+    assert deployment.core.metrics.dropped_publish_denied == 0
+
+
 async def test_denials_of_other_clients_do_not_hide_an_outage(deployment):
     device = await deployment.broker.connect(b"device")
     await device.deliver(b"a", b"before")
@@ -148,9 +167,18 @@ async def test_a_topic_that_fails_alone_does_not_block_the_only_device(deploymen
     if b"good" not in earlier:  # the waiting message is the only other question
         device.publish(b"good", b"", 1)
     await deployment.publisher_waits(2000, step_ms=1000)
-    deployment.broker.clock.advance(ms=HOUR_MS)
+    deployment.broker.clock.advance(ms=HOUR_MS + MINUTE_MS)
     await device.next(Puback)
     assert deployment.core.metrics.dropped_publish_denied == 1
+
+
+async def test_topics_that_have_begun_to_fail_do_not_stay_probes(deployment):
+    for topic in topics(b"bad", outages.PROBES_MAX):
+        await deployment.ask(topic)
+    deployment.fail(lambda question: question.topic.startswith("bad"), 500)
+    for topic in topics(b"good", 3):
+        await deployment.ask(topic)
+        assert await deployment.outages.downtime() == (0, False)
 
 
 async def test_an_outage_does_not_give_a_failing_topic_a_new_grace_period(deployment):
@@ -162,7 +190,7 @@ async def test_an_outage_does_not_give_a_failing_topic_a_new_grace_period(deploy
         await deployment.publisher_waits(HOUR_MS)
         assert await device.until_ping() == []
         deployment.fail(lambda question: question.topic == "bad")
-        deployment.broker.clock.advance(ms=1000)
+        deployment.broker.clock.advance(ms=MINUTE_MS)
         if not deployment.core.metrics.dropped_publish_denied:
             await deployment.retries()
             deployment.broker.clock.advance(ms=HOUR_MS)
