@@ -80,7 +80,7 @@ CHECKS = {
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
     "logins": ("HealthCheckWarns", "login check has failed"),
-    "topics": ("HealthCheckWarns", "access server does not answer"),
+    "topics": ("HealthCheckWarns", "access server fails"),
     "tokens": ("HealthCheckWarns", "tokens are refused"),
     "witness": ("WitnessFailing", "witness_file does not answer"),
     "certificates": ("CertificateNeedsRenewal", "expires at"),

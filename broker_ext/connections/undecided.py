@@ -46,11 +46,11 @@ class UndecidedPublishes:
         while (answer := await hooks.may_publish(topic)) is None:
             if not packet.qos:
                 return False
-            downtime = await hooks.access_downtime()
+            downtime = await hooks.access_downtime(topic)
             if not self._may_wait(topic, downtime):
                 return False
             if downtime.is_down and not has_asked_ahead and (other := self._next_topic(topic)):
-                # If no other client asks, only this question can show that just one topic fails.
+                # This question may be the only way to learn that just one topic fails.
                 has_asked_ahead = True
                 await hooks.may_publish(other)
             with suppress(TimeoutError):

@@ -7,13 +7,12 @@ decides which approvals count, and ``outages`` notices when the whole server is 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
 from functools import partial
 from math import inf
 from typing import Any, Final
 
 from broker_ext.access.errors import LoginRefusedError
-from broker_ext.plugin.consent import Consent, login_controls, topic_controls
+from broker_ext.plugin.consent import Consent, Controls, login_controls, topic_controls
 from broker_ext.plugin.http_replies import Question, Reply
 from broker_ext.plugin.outages import OutageWatch
 from broker_ext.plugin.views import SessionView
@@ -37,7 +36,7 @@ class _AccessServer:
         self._effect = effect
         self._warned_s = -inf
 
-    async def ask(self, question: Question, controls: Iterable[Question]) -> Reply:
+    async def ask(self, question: Question, controls: Controls) -> Reply:
         """Return the server's reply, and log a failure."""
         reply = await self._consent.ask(question, controls)
         if (
@@ -60,7 +59,7 @@ class HttpLogins:
         """Answer as the plugin does. Raises LoginRefusedError if the server has failed."""
         check = self._plugin.authenticate
         question = partial(check, session=session)
-        reply = await self._server.ask(question, login_controls(check, session))
+        reply = await self._server.ask(question, partial(login_controls, check, session))
         if reply.is_undecided:
             text = f"the access server fails ({reply.failure})"
             raise LoginRefusedError(Reason.SERVER_UNAVAILABLE, text)
@@ -76,14 +75,14 @@ class HttpTopics:
     def __init__(self, plugin: Any, clock: Clock) -> None:
         self._plugin = plugin
         self._server = _AccessServer(plugin, plugin.topic_filtering, clock, "messages wait for it")
-        self.outages = OutageWatch(clock)
+        self.outages = OutageWatch(self._request, clock)
 
     async def ask(self, *, session: SessionView, topic: str, action: object) -> bool | None:
         """Return whether the server allows an action on a topic, or None if the server failed."""
-        reply = await self.outages.watch(topic, partial(self._request, session, topic, action))
+        reply = await self.outages.ask(session, topic, action)
         return None if reply.is_undecided else bool(reply.answer)
 
     async def _request(self, session: SessionView, topic: str, action: object) -> Reply:
         check = self._plugin.topic_filtering
         question = partial(check, session=session, topic=topic, action=action)
-        return await self._server.ask(question, topic_controls(check, session, action))
+        return await self._server.ask(question, lambda _: topic_controls(check, session, action))

@@ -18,13 +18,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from functools import partial
 from http import HTTPStatus
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from broker_ext.plugin.http_replies import Question, Reply, TracedCheck
 from broker_ext.plugin.views import SessionView
@@ -33,16 +34,28 @@ from storage.system.clock import Clock
 TRUST_S: Final = 3600.0
 """How long one refused control question vouches for a page. A deploy can replace the check with a
 catch-all route, but the server may also count each control question as a failed login."""
+CONTROL_PAUSE_S: Final = 1.0
+"""The pause before a control question, which a proxy's rate limit could otherwise answer."""
 PAGES_MAX: Final = 4096
 """How many trusted pages are remembered. A server may redirect each user to a different page."""
+
+_TAG: Final = re.compile(rb"<\w+")
+_NO: Final = ("false", "no", "0")
+
+Controls: TypeAlias = Callable[[bool], Iterable[Question]]
+"""Returns the control questions. The argument is true if the page was trusted before."""
 
 _cookies: Final[ContextVar[Any]] = ContextVar("cookies", default=None)
 """The cookie jar of the current check, or None if the plugin's own jar applies."""
 
 
-def login_controls(check: Any, session: SessionView) -> Iterator[Question]:
-    """Yield the control questions for a login: a wrong password, and then an invented user."""
-    for impostor in (_copy_of(session), _invented_client()):
+def login_controls(check: Any, session: SessionView, is_renewal: bool) -> Iterator[Question]:
+    """Yield the control questions for a login: a wrong password, and then an invented user.
+
+    is_renewal: begin with the invented user, because repeated failures could lock a real user out.
+    """
+    impostors = _copy_of(session), _invented_client()
+    for impostor in reversed(impostors) if is_renewal else impostors:
         impostor.password = secrets.token_hex()
         yield partial(check, session=impostor)
 
@@ -78,19 +91,20 @@ class Consent:
     def __init__(self, plugin: Any, check: object, clock: Clock) -> None:
         self._check = TracedCheck(plugin, check)
         self._clock = clock
-        self._trusted_until_s: dict[str, float] = {}
+        self._trusted_until_s: dict[int, float] = {}
         self._control_lock = asyncio.Lock()
         if self._check.is_standard and not isinstance(plugin.http.cookie_jar, _CurrentCookies):
             plugin.http._cookie_jar = _CurrentCookies(plugin.http.cookie_jar)
         self._cookies = plugin.http.cookie_jar
 
-    async def ask(self, question: Question, controls: Iterable[Question]) -> Reply:
+    async def ask(self, question: Question, controls: Controls) -> Reply:
         """Return the server's reply. A page that does not count as consent is a failure."""
         reply = await self._ask(question)
-        if reply.answer and reply.page and not self._is_trusted(reply.page):
+        if reply.answer and reply.page and not self._is_trusted(reply):
+            await asyncio.sleep(CONTROL_PAUSE_S)
             async with self._control_lock:  # a fleet that logs in together needs only one control
-                if not self._is_trusted(reply.page):
-                    reply.failure = await self._failure_of_controls(reply.page, controls)
+                if not self._is_trusted(reply):
+                    reply.failure = await self._failure_of_controls(reply, controls)
                     reply.answer = not reply.failure
         return reply
 
@@ -106,16 +120,17 @@ class Consent:
             reply.answer = False
         return reply
 
-    def _is_trusted(self, page: str) -> bool:
-        return self._clock.monotonic() < self._trusted_until_s.get(page, -inf)
+    def _is_trusted(self, reply: Reply) -> bool:
+        return self._clock.monotonic() < self._trusted_until_s.get(_identity_of_page(reply), -inf)
 
-    async def _failure_of_controls(self, page: str, controls: Iterable[Question]) -> str:
+    async def _failure_of_controls(self, approval: Reply, controls: Controls) -> str:
         """Return why a page is no consent, or "" if the page is consent.
 
         Some checks crash at a wrong password or an unknown user. If every control question crashes,
         the server has treated the real question differently, so the page counts for that question.
         """
-        for control in controls:
+        page, identity = approval.page, _identity_of_page(approval)
+        for control in controls(identity in self._trusted_until_s):
             try:
                 reply = await self._ask(control)
             except Exception:  # noqa: BLE001, S112 - a subclass may not expect an invented client
@@ -127,13 +142,18 @@ class Consent:
             if reply.is_from_server:
                 if len(self._trusted_until_s) >= PAGES_MAX:
                     self._trusted_until_s.clear()
-                self._trusted_until_s[page] = self._clock.monotonic() + TRUST_S
+                self._trusted_until_s[identity] = self._clock.monotonic() + TRUST_S
                 break
         return ""
 
 
+def _identity_of_page(reply: Reply) -> int:
+    """Hash a page's path and tags. The text is left out, because it may name a user or a time."""
+    return hash((reply.page, frozenset(_TAG.findall(reply.body))))
+
+
 def _is_false(value: object) -> bool:
-    return isinstance(value, str) and value.lower() == "false"
+    return isinstance(value, str) and value.lower() in _NO
 
 
 def _is_refusal(body: bytes) -> bool:
@@ -143,8 +163,8 @@ def _is_refusal(body: bytes) -> bool:
     except (ValueError, RecursionError):
         return False
     if isinstance(value, dict):
-        return value.get("ok") in (False, "false")
-    return value is False or _is_false(value)
+        return not value.get("ok", True) or _is_false(value.get("ok"))
+    return value is False or value == "false"
 
 
 class _CurrentCookies:

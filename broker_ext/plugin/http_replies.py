@@ -84,7 +84,7 @@ class TracedCheck:
         except Exception as error:
             # The exception must not be logged, because its text can contain the password (P13).
             if type(error).__name__ == "ContentTypeError":
-                reply.failure = reply.failure or "its answer is not JSON"
+                reply.failure = reply.failure or "its answer's Content-Type is not JSON"
             elif self.is_standard and reply.status:
                 reply.failure = reply.failure or "its answer does not fit response_mode"
             elif not reply.failure:

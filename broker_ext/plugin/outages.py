@@ -1,28 +1,30 @@
-"""Notices when the whole server behind the HTTP topic plugin is down, and for how long.
+"""Notices when the server behind the HTTP topic plugin is down, and for how long.
 
 A server can also fail for a single topic. Such a failure must end after ``denial_grace``, or the
-topic would block its device for ever. So after a failure, the broker repeats a question that the
-server has allowed before: the *probe*. If the probe fails too, the server counts as down from its
-last consent until RECOVERY_S after the probe. Other denials prove nothing, because a server may
-deny a malformed topic even while its database is down. Without a probe, the server counts as down.
+topic would block its device for ever. So after a failure, the broker repeats a question about a
+different topic that the server has allowed before: the *probe*. If the probe fails too, or there is
+no probe, the server counts as down from its last consent until RECOVERY_S later than the probe.
+
+Other clients' answers prove little: while its database is down, a server may still allow a
+superuser, and deny a malformed topic. So the probe is a question of the waiting client if possible,
+and otherwise of the client that waited before. The newest consent of any client comes last.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from itertools import chain
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from broker_ext.metrics.problems import RECENT_MS, SINGLE_FAILURE_MS
 from broker_ext.plugin.http_replies import Reply
+from broker_ext.plugin.views import SessionView
 from broker_ext.sessions.backoff import Downtime
 from storage.system.clock import Clock
 
-PROBES_MAX: Final = 8
-"""How many allowed questions are kept, each for a different topic. One of the topics may fail."""
 PROBE_PAUSE_S: Final = 1.0
 """The pause after a failed probe, however many clients wait."""
 PROBE_TIMEOUT_S: Final = 5.0
@@ -34,16 +36,26 @@ HANG_S: Final = 10.0
 SINGLE_FAILURE_S: Final = 60.0
 """Failures within this time count as a single failure, because the broker repeats its questions."""
 
-Request: TypeAlias = Callable[[], Awaitable[Reply]]
+Request: TypeAlias = Callable[[SessionView, str, object], Awaitable[Reply]]
+"""Asks the server about a client, a topic and an action."""
+_Question = TypeVar("_Question", bound=tuple[object, ...])
+
+
+def _with_newest(question: _Question, earlier: tuple[_Question, ...]) -> tuple[_Question, ...]:
+    """Return the two newest questions with different topics, which are their first items."""
+    if earlier and earlier[0][0] == question[0]:
+        return question, *earlier[1:]
+    return question, *earlier[:1]
 
 
 class OutageWatch:
-    """Observes the requests to one server."""
+    """Sends and observes the requests to one server."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, request: Request, clock: Clock) -> None:
+        self._request = request
         self._clock = clock
-        self._probes: OrderedDict[str, Request] = OrderedDict()
-        """By topic. The most recently allowed question is first, and failed probes are last."""
+        self._allowed: tuple[tuple[str, object, SessionView], ...] = ()
+        self._last_waiting = SessionView()
         self._probe_lock = asyncio.Lock()
         self._probe_due_s = -inf
         self._worked_s = clock.monotonic()
@@ -57,23 +69,22 @@ class OutageWatch:
         self._silent_since_s = inf
         """Since when requests have been pending without any answer."""
 
-    async def watch(self, topic: str, request: Request) -> Reply:
-        """Send a request about a topic, and note the result."""
-        reply = await self._send(request)
+    async def ask(self, session: SessionView, topic: str, action: object) -> Reply:
+        """Send a request, and note the result."""
+        reply = await self._send(session, topic, action)
         if reply.answer and reply.is_from_server:
             self._worked_s = self._clock.monotonic()
-            self._probes[topic] = request
-            self._probes.move_to_end(topic, last=False)
-            if len(self._probes) > PROBES_MAX:
-                self._probes.popitem()
+            session.allowed_questions = _with_newest((topic, action), session.allowed_questions)
+            self._allowed = _with_newest((topic, action, session), self._allowed)
         return reply
 
-    async def downtime(self) -> Downtime:
-        """Find out whether the server is down. Call this method after a request has failed."""
+    async def downtime(self, session: SessionView, topic: str) -> Downtime:
+        """Find out whether the server is down, after a client's question has failed."""
         worked_s = self._worked_s
+        clients, self._last_waiting = (session, self._last_waiting), session
         async with self._probe_lock:  # all waiting clients share one probe
             if self._worked_s == worked_s and self._clock.monotonic() >= self._probe_due_s:
-                if await self._answers_probe():
+                if await self._answers_probe(clients, topic):
                     self._worked_s = self._clock.monotonic()
                 else:
                     self._extend_outage()
@@ -81,9 +92,9 @@ class OutageWatch:
         return Downtime(round((self._downtime_s - left_s) * 1000), is_down=left_s > 0)
 
     def is_failing(self) -> bool:
-        """Whether the server hangs, or has recently failed and not answered since."""
+        """Whether the server is down or hangs, or has recently failed and not answered since."""
         now_s = self._clock.monotonic()
-        if self._pending and now_s >= self._silent_since_s + HANG_S:
+        if now_s < self._down_until_s or (self._pending and now_s >= self._silent_since_s + HANG_S):
             return True
         if self._failures_s is None:
             return False
@@ -91,12 +102,12 @@ class OutageWatch:
         is_single = last_s - first_s < SINGLE_FAILURE_S
         return now_s < last_s + (SINGLE_FAILURE_MS if is_single else RECENT_MS) / 1000
 
-    async def _send(self, request: Request) -> Reply:
+    async def _send(self, session: SessionView, topic: str, action: object) -> Reply:
         if not self._pending:
             self._silent_since_s = self._clock.monotonic()
         self._pending += 1
         try:
-            reply = await request()
+            reply = await self._request(session, topic, action)
         finally:
             self._pending -= 1
         now_s = self._clock.monotonic()
@@ -108,17 +119,14 @@ class OutageWatch:
             self._failures_s = self._failures_s[0], now_s
         return reply
 
-    async def _answers_probe(self) -> bool:
-        if not self._probes:
-            return False
-        topic, request = next(iter(self._probes.items()))
-        # A subclass may raise an exception about a client that has left.
-        with suppress(Exception):
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                if (await self._send(request)).is_from_server:
-                    return True
-        if topic in self._probes:
-            self._probes.move_to_end(topic)
+    async def _answers_probe(self, clients: Iterable[SessionView], failed_topic: str) -> bool:
+        own = ((*question, client) for client in clients for question in client.allowed_questions)
+        probe = next((one for one in chain(own, self._allowed) if one[0] != failed_topic), None)
+        if probe is not None:
+            topic, action, session = probe
+            with suppress(Exception):  # a subclass may also raise about a client that has left
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
+                    return (await self._send(session, topic, action)).is_from_server
         return False
 
     def _extend_outage(self) -> None:

@@ -216,9 +216,9 @@ class TopicChecks:
         """Whether ``health`` should warn of the server behind an HTTP plugin."""
         return any(watch.is_failing() for watch in self._outages)
 
-    async def downtime(self) -> Downtime:
+    async def downtime(self, view: SessionView, topic: bytes) -> Downtime:
         """Return the outages of the servers behind the HTTP plugins, after a check has failed."""
-        each = [await watch.downtime() for watch in self._outages]
+        each = [await watch.downtime(view, topic.decode()) for watch in self._outages]
         return Downtime(sum(one.total_ms for one in each), any(one.is_down for one in each))
 
     async def ask_subscribe(self, view: SessionView, name: bytes) -> bool | None:

@@ -94,6 +94,8 @@ class SessionView(AmqttSession):
     """The password as it was sent, during authentication."""
     pending_login: PendingLogin | None = None
     """During authentication: what a queue of logins needs to know about the client."""
+    allowed_questions: tuple[tuple[str, object], ...] = ()
+    """The last two topics that an access server has allowed, with their actions (``outages``)."""
     ours: Session | None = None
 
     def __init__(self) -> None:

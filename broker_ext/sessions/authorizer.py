@@ -202,7 +202,7 @@ class Authorizer:
         return verdict
 
     async def _may_wait(self, topic: bytes) -> bool:
-        client, downtime = self._subscriber.client, await self._peer.access_downtime()
+        client, downtime = self._subscriber.client, await self._peer.access_downtime(topic)
         now_ms, grace_s = client.committer.clock.now_ms(), client.parts.settings.denial_grace_s
         return self._undecided.may_wait(topic, now_ms, grace_s, downtime)
 

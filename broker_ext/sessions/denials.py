@@ -412,7 +412,7 @@ class Denials:
                 self._undecided.decided(name)
         if not undecided:
             return False
-        downtime = await client.peer.access_downtime()
+        downtime = await client.peer.access_downtime(undecided[0])
         now_ms, grace_s = client.committer.clock.now_ms(), client.parts.settings.denial_grace_s
         waits = [self._undecided.may_wait(name, now_ms, grace_s, downtime) for name in undecided]
         return any(waits)

@@ -39,7 +39,8 @@ class LocalPeer:
         del topic_filter
         return True
 
-    async def access_downtime(self) -> Downtime:
+    async def access_downtime(self, topic: bytes) -> Downtime:
+        del topic
         return Downtime()
 
     def is_denied(self, topic: bytes) -> bool:

@@ -14,7 +14,7 @@ class SilentHooks:
     def exchange(self, _method, _client_id):
         return None
 
-    async def access_downtime(self):
+    async def access_downtime(self, _topic):
         return Downtime()
 
     def accepted(self, connect, user): ...

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 from aiohttp import web
@@ -9,8 +10,8 @@ from amqtt.contexts import Action
 from amqtt.contrib.http import ResponseMode, TopicAuthHttpPlugin, UserAuthHttpPlugin
 
 from broker_ext.access.errors import LoginRefusedError
+from broker_ext.plugin import consent
 from broker_ext.plugin.access_server import HttpLogins, HttpTopics
-from broker_ext.plugin.consent import TRUST_S
 from broker_ext.plugin.views import SessionView
 from broker_ext.wire import Reason
 from tests.broker_ext.access.deployment import deployed
@@ -19,6 +20,11 @@ from tests.support.clock import ManualClock
 
 RIGHT = "password-of-alice"
 FAILED = "the server has failed"
+
+
+@pytest.fixture(autouse=True)
+def _no_pause(monkeypatch):
+    monkeypatch.setattr(consent, "CONTROL_PAUSE_S", 0)
 
 
 def page():
@@ -132,8 +138,46 @@ async def test_a_page_loses_its_trust_if_a_catch_all_route_replaces_the_check():
     async with logins(lambda one: page() if is_alice(one) else 403) as server:
         await assert_checks_logins(server)
         server.answer = routes()
-        server.clock.advance(ms=int(TRUST_S * 1000))
+        server.clock.advance(ms=int(consent.TRUST_S * 1000))
         assert await server.login("wrong") == [FAILED]
+
+
+async def test_another_page_at_the_path_of_a_trusted_page_is_no_consent():
+    async with logins(lambda one: page() if is_alice(one) else 403) as server:
+        await assert_checks_logins(server)
+        server.answer = lambda _: web.Response(
+            text="<h1>Maintenance</h1>", content_type="text/html"
+        )
+        assert await server.login("wrong") == [FAILED]
+
+
+async def test_a_real_user_has_only_one_failed_login_in_a_week():
+    async with logins(lambda one: page() if is_alice(one) else 403) as server:
+        for _ in range(7):
+            assert await server.login(RIGHT) == [True]
+            server.clock.advance(ms=86_400_000)
+    assert sum(one.username == "alice" and not is_alice(one) for one in server.questions) == 1
+
+
+@pytest.mark.parametrize(("status", "answer", "verdict"), [(403, 200, FAILED), (503, 403, True)])
+async def test_a_rate_limit_does_not_answer_the_control_question(
+    status, answer, verdict, monkeypatch
+):
+    """The limit allows one request between two pauses of the broker."""
+    allowance = [1]
+
+    async def pause(_seconds):
+        allowance.append(1)
+
+    def limited(question):
+        if not allowance:
+            return status
+        allowance.clear()
+        return page() if is_alice(question) or answer == 200 else answer
+
+    monkeypatch.setattr(consent, "asyncio", SimpleNamespace(sleep=pause, Lock=asyncio.Lock))
+    async with logins(limited) as server:
+        assert await server.login(RIGHT) == [verdict]
 
 
 @pytest.mark.parametrize("statuses", [[503], [429], [500], [500, 502]])
@@ -197,7 +241,17 @@ async def test_a_redirect_to_a_403_is_a_denial():
 @pytest.mark.parametrize("mode", ["status", "json"])
 @pytest.mark.parametrize("content_type", ["application/json", "text/html"])
 @pytest.mark.parametrize(
-    "no", ["false", "False\n", '"false"', '{"ok": false}', '{"OK": "False"}', '{"ok": 0}']
+    "no",
+    [
+        "false",
+        "False\n",
+        '"false"',
+        '{"ok": false}',
+        '{"OK": "False"}',
+        '{"ok": 0}',
+        '{"ok": null}',
+        '{"ok": "no"}',
+    ],
 )
 async def test_a_refusal_in_the_body_is_no_consent(mode, content_type, no):
     def answer(question):

@@ -15,6 +15,7 @@ from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext.admin.client import readiness
 from broker_ext.metrics.counters import DropReason
+from broker_ext.plugin import outages
 from broker_ext.sessions import backoff
 from broker_ext.sessions import wills as wills_module
 from broker_ext.wire import Puback, Pubrec
@@ -109,12 +110,19 @@ async def test_publishes_wait_in_order_until_the_server_is_back(http, qos, statu
 
 @pytest.mark.usefixtures("_short_pauses")
 @pytest.mark.parametrize("http", ["json"], indirect=True)
-async def test_health_warns_while_a_publish_waits_beyond_the_grace_period(http, tmp_path):
+async def test_health_warns_while_a_publish_waits_beyond_the_grace_period(
+    http, tmp_path, monkeypatch
+):
     async def warnings():
         health = await asyncio.to_thread(readiness, tmp_path)
         assert health["ready"]
         return [one["state"] for one in health["checks"] if one["name"] == "topics"]
 
+    async def is_healthy():
+        return not await warnings()
+
+    monkeypatch.setattr(outages, "PROBE_PAUSE_S", 0)
+    monkeypatch.setattr(outages, "RECOVERY_S", 0.5)
     http.broker.core.registry.settings = replace(http.broker.core.settings, denial_grace_s=0)
     device = await http.broker.connect(b"device")
     await device.deliver(b"a", b"before")
@@ -125,7 +133,8 @@ async def test_health_warns_while_a_publish_waits_beyond_the_grace_period(http, 
     assert await device.until_ping() == []
     http.status = lambda _: 200
     await device.next(Puback)
-    assert (await warnings(), http.broker.core.metrics.dropped_publish_denied) == ([], 0)
+    assert http.broker.core.metrics.dropped_publish_denied == 0
+    await until(is_healthy)
 
 
 @pytest.mark.parametrize("http", ["json"], indirect=True)

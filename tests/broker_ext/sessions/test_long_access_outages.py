@@ -4,7 +4,7 @@ amqtt's HTTP plugin asks a real server, and the broker runs on a manual clock.
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 
 import pytest
 from amqtt.contexts import Action
@@ -33,15 +33,28 @@ class Deployment:
         self.broker, self.server, self.core = broker, server, broker.core
         self._topics = HttpTopics(plugin, broker.clock)
         self.outages = self._topics.outages
+        self._views = defaultdict(SessionView)
 
-    async def ask(self, topic, action=Action.PUBLISH):
-        return await self._topics.ask(session=SessionView(), topic=topic.decode(), action=action)
+    def _view_of(self, hooks):
+        view = self._views[id(hooks)]
+        view.username = "device" if hooks else "superuser"
+        return view
+
+    async def ask(self, topic, action=Action.PUBLISH, hooks=None):
+        view = self._view_of(hooks)
+        return await self._topics.ask(session=view, topic=topic.decode(), action=action)
+
+    async def downtime(self, topic=b"failed", hooks=None):
+        return await self.outages.downtime(self._view_of(hooks), topic.decode())
 
     def fail(self, condition=lambda _: True, status=503):
         self.server.answer = lambda question: status if condition(question) else 200
 
     def recover(self):
         self.fail(lambda _: False)
+
+    def questions_about(self, topic):
+        return sum(one.topic == topic.decode() for one in self.server.questions)
 
     async def retries(self):
         """Wait until a waiting publisher has asked again, and has handled the answer."""
@@ -85,10 +98,11 @@ async def deployment(monkeypatch, request):
     ):
         it = Deployment(broker, server, plugin)
         broker.slow = broker.core.router.checks_acl = True
-        monkeypatch.setattr(Hooks, "may_publish", lambda _, name: it.ask(name))
-        monkeypatch.setattr(Hooks, "may_subscribe", lambda _, name: it.ask(name, Action.SUBSCRIBE))
-        monkeypatch.setattr(Hooks, "may_receive", lambda _, name: it.ask(name, Action.RECEIVE))
-        monkeypatch.setattr(Hooks, "access_downtime", lambda _: it.outages.downtime())
+        for action in Action:
+            monkeypatch.setattr(
+                Hooks, f"may_{action.value}", lambda one, name, act=action: it.ask(name, act, one)
+            )
+        monkeypatch.setattr(Hooks, "access_downtime", lambda one, name: it.downtime(name, one))
         yield it
 
 
@@ -172,13 +186,40 @@ async def test_a_topic_that_fails_alone_does_not_block_the_only_device(deploymen
     assert deployment.core.metrics.dropped_publish_denied == 1
 
 
-async def test_topics_that_have_begun_to_fail_do_not_stay_probes(deployment):
-    for topic in topics(b"bad", outages.PROBES_MAX):
-        await deployment.ask(topic)
+@pytest.mark.parametrize("topics_of_devices", [[[b"a", b"b"]], [[b"a"], [b"b"]]])
+async def test_a_superuser_that_needs_no_database_does_not_hide_an_outage(
+    deployment, topics_of_devices
+):
+    devices = [await deployment.broker.connect() for _ in topics_of_devices]
+    for device, names in zip(devices, topics_of_devices, strict=True):
+        for name in names:
+            await device.deliver(name, b"before")
+    deployment.fail(lambda question: question.username != "superuser", 500)
+    for device, names in zip(devices, topics_of_devices, strict=True):
+        device.publish(names[0], b"reading", 1)
+    for topic in topics(b"command", 5):
+        await deployment.publisher_waits(HOUR_MS)
+        assert await deployment.ask(topic)
+        assert deployment.outages.is_failing()
+    deployment.recover()
+    for device in devices:
+        await device.next(Puback)
+    assert deployment.core.metrics.dropped_publish_denied == 0
+
+
+@pytest.mark.parametrize("names", [[b"bad/0"], [b"bad/0", b"bad/1", b"bad/2"]])
+async def test_a_kind_of_topic_that_begins_to_fail_blocks_no_device(deployment, names):
+    devices = [await deployment.broker.connect() for _ in names]
+    for device, name in zip(devices, names, strict=True):
+        for topic in (b"good", name, name):
+            await device.deliver(topic, b"")
     deployment.fail(lambda question: question.topic.startswith("bad"), 500)
-    for topic in topics(b"good", 3):
-        await deployment.ask(topic)
-        assert await deployment.outages.downtime() == (0, False)
+    for device, name in zip(devices, names, strict=True):
+        device.publish(name, b"", 1)
+    await until(lambda: min(map(deployment.questions_about, names)) >= 7)
+    deployment.broker.clock.advance(ms=HOUR_MS)
+    for device in devices:
+        await device.next(Puback)
 
 
 async def test_an_outage_does_not_give_a_failing_topic_a_new_grace_period(deployment):
@@ -201,7 +242,7 @@ async def test_a_thousand_waiting_clients_share_one_probe_a_second(deployment):
     await deployment.ask(b"a")
     deployment.fail()
     for _ in range(3):
-        found = await asyncio.gather(*(deployment.outages.downtime() for _ in range(1000)))
+        found = await asyncio.gather(*(deployment.downtime() for _ in range(1000)))
         assert Counter(one.is_down for one in found) == {True: 1000}
         deployment.broker.clock.advance(ms=1000)
     assert len(deployment.server.questions) == 1 + 3
@@ -212,7 +253,7 @@ async def test_a_server_that_hangs_is_down(deployment, monkeypatch):
     await deployment.ask(b"a")
     deployment.server.answer = lambda _: asyncio.Event().wait()
     deployment.broker.clock.advance(ms=HOUR_MS)
-    assert await deployment.outages.downtime() == (HOUR_MS, True)
+    assert await deployment.downtime() == (HOUR_MS, True)
 
 
 # ------------------------------------------------------------------------------ subscribers
