@@ -34,6 +34,8 @@ from storage.system.clock import Clock
 TRUST_S: Final = 3600.0
 """How long one refused control question vouches for a page. A deploy can replace the check with a
 catch-all route, but the server may also count each control question as a failed login."""
+CRASH_TRUST_S: Final = 60.0
+"""The same for control questions that crash the check, which may be a passing failure."""
 CONTROL_PAUSE_S: Final = 1.0
 """The pause before a control question, which a proxy's rate limit could otherwise answer."""
 PAGES_MAX: Final = 4096
@@ -127,9 +129,10 @@ class Consent:
         """Return why a page is no consent, or "" if the page is consent.
 
         Some checks crash at a wrong password or an unknown user. If every control question crashes,
-        the server has treated the real question differently, so the page counts for that question.
+        the server has treated the real question differently, so the page counts for a short time.
         """
         page, identity = approval.page, _identity_of_page(approval)
+        trust_s = CRASH_TRUST_S
         for control in controls(identity in self._trusted_until_s):
             try:
                 reply = await self._ask(control)
@@ -140,10 +143,11 @@ class Consent:
             if reply.failure and reply.status != HTTPStatus.INTERNAL_SERVER_ERROR:
                 return reply.failure
             if reply.is_from_server:
-                if len(self._trusted_until_s) >= PAGES_MAX:
-                    self._trusted_until_s.clear()
-                self._trusted_until_s[identity] = self._clock.monotonic() + TRUST_S
+                trust_s = TRUST_S
                 break
+        if len(self._trusted_until_s) >= PAGES_MAX:
+            self._trusted_until_s.clear()
+        self._trusted_until_s[identity] = self._clock.monotonic() + trust_s
         return ""
 
 

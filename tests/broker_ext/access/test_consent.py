@@ -190,7 +190,10 @@ async def test_a_failed_control_question_does_not_vouch_for_a_login_page(statuse
 async def test_a_check_that_consents_with_a_page_may_crash_at_every_wrong_login():
     async with logins(lambda one: page() if is_alice(one) else 500) as server:
         assert await server.login(RIGHT, "wrong") == [True, FAILED]
+        assert await server.login(*[RIGHT] * 10) == [True] * 10
+        assert len(server.questions) == 2 + 2 + 10  # the two control questions are not repeated
         server.answer = routes()
+        server.clock.advance(ms=int(consent.CRASH_TRUST_S * 1000))
         assert await server.login("wrong") == [FAILED]
 
 
