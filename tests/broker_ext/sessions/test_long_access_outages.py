@@ -150,7 +150,7 @@ async def test_an_overloaded_server_that_allows_a_few_requests_is_still_down(dep
         await deployment.publisher_waits(1000, step_ms=1000)
         lucky = True
         assert await deployment.ask(b"lucky")
-        await deployment.retries()
+        await deployment.publisher_waits(30_000, step_ms=30_000)
         lucky = False
     assert await device.until_ping() == []
     deployment.recover()
