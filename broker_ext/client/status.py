@@ -16,7 +16,7 @@ class Outcome(StrEnum):
     """What happened to a client's session when the client connected."""
 
     RESUMED = "resumed"
-    """The session resumed, and the broker will deliver every queued message."""
+    """The session resumed with every queued message. Shared subscriptions are not checked."""
     UNCHECKED = "unchecked"
     """The session resumed after a restore, so messages may be missing, or arrive again."""
     GAP = "gap"
