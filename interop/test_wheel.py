@@ -21,6 +21,7 @@ RESUME = "interop/test_checked_resume.py"
 FOLLOWERS = "interop/test_followers.py"
 DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
 HOSTED = "interop/test_hosted_programs.py"
+HTTP = "tests/broker_ext/cli/test_http_plugin.py"
 INLINE = "interop/test_inline_manual.py"
 LOGIN = "tests/broker_ext/access/test_login_function.py"
 PATH = "interop/test_path.py"
@@ -28,7 +29,7 @@ TUTORIAL = "interop/test_tutorial.py"
 
 RUN_BY = {
     "README": (7, [TUTORIAL, CLI, INLINE]),
-    "access": (1, [ACCESS]),
+    "access": (2, [ACCESS, HTTP]),
     "acl": (2, [PATH]),
     "amqtt": (1, [INLINE]),
     "attach": (7, [PATH]),
@@ -85,7 +86,10 @@ RUN_BY = {
     "tokens": (1, [ACCESS]),
     "troubleshooting": (2, [f"{DIAGNOSIS}::test_commands_of_the_troubleshooting_page"]),
     "tutorial": (14, [PATH]),
-    "users": (2, [ACCESS, f"{LOGIN}::test_the_program_of_the_manual_keeps_its_function_in_a_test"]),
+    "users": (
+        3,
+        [ACCESS, HTTP, f"{LOGIN}::test_the_program_of_the_manual_keeps_its_function_in_a_test"],
+    ),
     "webhooks": (2, [CLI]),
 }
 """For each page: how many blocks of sh, Python and JavaScript it has, and the tests that run them.
