@@ -163,7 +163,9 @@ async def test_a_withheld_message_reaches_the_member_that_the_last_reload_allows
         await sender.deliver(b"jobs/print", b"job")  # is assigned to north, but not sent yet
         await give_jobs_to(broker, "south")
         north.send(Puback(blocking.packet_id))
-        await until(lambda: broker.core.groups.groups[JOBS].unassigned.withheld)
+        group = broker.core.groups.groups[JOBS]
+        # the end of the lookup checks the message again, which the mistyped ACL would deny to all
+        await until(lambda: group.unassigned.withheld and not group._offline.is_loading)
         for user in readers:
             await give_jobs_to(broker, user)
         members = {"north": north, "south": await broker.login(b"south")}

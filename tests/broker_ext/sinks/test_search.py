@@ -7,6 +7,7 @@ during the pause the sink "searches" its queue for a message that the endpoint a
 """
 
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -140,7 +141,9 @@ async def test_a_search_stops_at_an_answer_about_the_endpoint(answer):
 
 
 @pytest.mark.promise("P17")
-async def test_an_endpoint_that_fails_most_requests_does_not_use_up_the_retries():
+async def test_an_endpoint_that_fails_most_requests_does_not_use_up_the_retries(monkeypatch):
+    # the number of requests depends on the jitter of the retries
+    monkeypatch.setattr("storage.outbox.schedule.random", SimpleNamespace(random=lambda: 0.5))
     async with webhook(workers=1, retry=(1, 2, 4)) as (broker, receiver):
         receiver.decide = lambda _: Answer(502 if len(receiver.requests) % 10 else 204)
         await publish(broker, *[b"reading"] * 30)
