@@ -19,6 +19,7 @@ from broker_ext.admin.updates import SHOWN, CachedAnswer
 from broker_ext.config.settings import AdminSettings, read_settings
 from tests.broker_ext.admin.control_socket import TABLE
 from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.support.certificates import make_certificate
 from tests.support.mqtt import Broker
 from tests.support.waiting import REPLY_TIMEOUT_S
 
@@ -381,6 +382,29 @@ async def test_a_reload_applies_a_new_token_and_ignores_a_short_token(
         operator.listener.reload()
         assert (await operator.call("sessions", token=operator.token))[0] == 401
         assert (await operator.call("sessions", token=fresh))[0] == 200
+
+
+@pytest.mark.parametrize("mistake", ["old key", "half a chain", "empty key"])
+async def test_a_failed_reload_keeps_the_certificate(broker, tmp_path, mistake):
+    async def status_for(trusted):
+        url = f"{operator.listener.url}/health/ready"
+        async with aiohttp.ClientSession() as new, new.get(url, ssl=trusted.client) as response:
+            return response.status
+
+    old, cert, key = make_certificate(tmp_path), tmp_path / "cert.pem", tmp_path / "key.pem"
+    old_key, files = key.read_text(), {"cert_file": old.certfile, "key_file": old.keyfile}
+    async with admin_listener_of(broker, tmp_path, **files) as operator:
+        make_certificate(tmp_path)
+        if mistake == "half a chain":
+            cert.write_text(cert.read_text() + cert.read_text()[:200])
+        else:
+            key.write_text(old_key if mistake == "old key" else "")
+        assert operator.listener.reload()
+        assert await status_for(old) == 200
+
+        renewed = make_certificate(tmp_path)
+        assert not operator.listener.reload()
+        assert await status_for(renewed) == 200
 
 
 @pytest.mark.parametrize(
