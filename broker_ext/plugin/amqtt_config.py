@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import yaml
 from amqtt.broker import DEFAULT_PORTS
@@ -24,8 +24,17 @@ log = logging.getLogger("amqtt_durable")
 SHORT_EXPIRY_S: Final = 100
 """A ``session_expiry_interval`` below this number was probably meant as days or hours."""
 _EVERY_ADDRESS: Final = {"0.0.0.0", "::"}  # noqa: S104 - they are compared, not bound
-_honoured: Final[WeakSet[Any]] = WeakSet()
-"""The brokers whose listeners ``honour_listeners`` has restored."""
+_honoured: Final[WeakKeyDictionary[Any, Mapping[str, object]]] = WeakKeyDictionary()
+"""The listeners' sections that ``honour_listeners`` has restored, for each broker."""
+
+
+class AddedListener(dict[str, Any]):
+    """The section of a listener `default` that was added beside the configured listeners."""
+
+
+def has_added_listener(amqtt_broker: Any) -> bool:
+    """Whether the listener `default` exists only because amqtt needs that listener."""
+    return isinstance(_honoured.get(amqtt_broker, {}).get("default"), AddedListener)
 
 
 def ports(amqtt_broker: Any) -> dict[str, tuple[str | None, int]]:
@@ -54,7 +63,7 @@ def honour_listeners(amqtt_broker: Any, stated: Mapping[str, Mapping[str, Any]])
     and overwrites it with the value of the listener named ``default``. amqtt also does not expand
     ``${NAME}`` in ``bind``.
     """
-    _honoured.add(amqtt_broker)
+    _honoured[amqtt_broker] = stated
     for name, section in stated.items():
         listener = amqtt_broker.listeners_config[name]
         for option, value in section.items():
