@@ -343,3 +343,35 @@ async def test_a_program_may_log_in_at_the_server_with_a_cookie(kind):
         if kind is UserAuthHttpPlugin:
             (await server.plugin.http.get(server.plugin.get_url("/service"))).release()
         await assert_checks_logins(server)
+
+
+# --------------------------------------------------------------------------- missing routes
+
+
+@pytest.mark.parametrize("status", [404, 405])
+@pytest.mark.parametrize("mode", list(ResponseMode))
+async def test_a_missing_route_is_a_denial_that_is_logged_once_an_hour(status, mode, caplog):
+    async with logins(lambda _: status, response_mode=mode) as server:
+        for pause_ms, lines in [(0, 1), (3_599_000, 1), (2000, 2)]:
+            server.clock.advance(ms=pause_ms)
+            assert await server.login(RIGHT, RIGHT) == [False, False]
+            assert caplog.text.count(f"the access server answers {status}") == lines
+    assert "UserAuthHttpPlugin" in caplog.text
+    assert RIGHT not in caplog.text
+
+
+@pytest.mark.parametrize(("status", "lines"), [(403, 0), (404, 1)])
+async def test_the_log_tells_a_missing_route_from_a_forbidden_topic(status, lines, caplog):
+    assert await allowed_topics(lambda _: status) == [False, False]
+    assert caplog.text.count("the access server answers") == lines
+
+
+async def test_a_404_that_a_subclass_accepts_is_not_logged_as_a_denial(caplog):
+    class Guests(UserAuthHttpPlugin):
+        async def _send_request(self, url, payload):
+            async with self.http.post(url, json=payload) as response:
+                return response.status == 404
+
+    async with logins(lambda _: 404, Guests) as server:
+        assert await server.login(RIGHT) == [True]
+    assert "the access server answers" not in caplog.text
