@@ -19,7 +19,7 @@ import pytest
 from broker_ext.bridges.handshake import failure_of
 from broker_ext.config.sinks import BridgeSettings, TlsSettings
 from broker_ext.sinks import bridge as bridge_module
-from broker_ext.wire import Properties, Publish
+from broker_ext.wire import Disconnect, Properties, Publish, Reason
 from broker_ext.wire.properties import Property, encode_properties
 from storage.api.outbox import Failure, State
 from tests.broker_ext.sinks.remote import Remote, scripted
@@ -182,6 +182,34 @@ async def test_qos_2_is_sent_again_to_a_broker_that_lost_the_session(backend: Ba
         remote.cut()
         await done(broker, 2, "up")
         assert remote.payloads() == [b"1", b"2", b"1", b"2"]
+
+
+async def test_after_a_takeover_the_packet_ids_of_the_other_client_cost_no_message():
+    async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
+        remote.decide = lambda _: "keep"
+        await publish(broker, b"1", qos=2)
+        await remote.until(lambda r: r.kept)
+        ((peer, unread),) = remote.kept
+        remote.ids.add(unread.packet_id)
+        remote.decide = lambda _: 0
+        peer.send(Disconnect(Reason.SESSION_TAKEN_OVER))
+        await done(broker, 1, "up")
+        assert remote.payloads() == [b"1"]
+        remote.cut()
+        await remote.until(lambda r: len(r.connects) == 3)
+        assert [one.clean_start for one in remote.connects] == [True, True, False]
+
+
+async def test_a_disconnect_without_a_takeover_repeats_no_qos_2():
+    async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
+        remote.completes = False
+        await publish(broker, b"1", qos=2)
+        await remote.until(lambda r: r.uncompleted)
+        remote.completes = True
+        (peer,) = remote.peers
+        peer.send(Disconnect(Reason.SERVER_SHUTTING_DOWN))
+        await done(broker, 1, "up")
+        assert remote.payloads() == [b"1"]
 
 
 async def test_a_broker_that_restarts_gets_everything(backend: Backend) -> None:
