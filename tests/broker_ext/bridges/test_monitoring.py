@@ -14,7 +14,7 @@ from broker_ext.admin.losses import losses
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.overview import events
 from broker_ext.admin.trace import trace
-from broker_ext.wire import Connack
+from broker_ext.wire import Connack, Puback, Publish, Reason
 from tests.broker_ext.access.deployment import deployed
 from tests.broker_ext.admin.conftest import chromium
 from tests.broker_ext.admin.dashboard import opened
@@ -103,3 +103,18 @@ async def test_the_dashboard_shows_backlog_and_cause(remote, tmp_path, chromium)
             )
     assert (name, address, backlog) == ("up", f"mqtt://127.0.0.1:{remote.port}", "2")
     assert state.endswith("refused: not authorized")
+
+
+async def test_health_names_a_bridge_whose_latest_message_was_rejected(remote, tmp_path):
+    async def health_says(reason):
+        _, health = await Health(edge.core, tmp_path, lambda: True).ready()
+        return {"name": "sinks", "state": "ok", "reason": reason} in health["checks"]
+
+    async with gateway(remote) as edge:
+        end = await remote.accept()
+        await publish(edge, b"out/a", b"bad")
+        end.send(Puback((await end.next(Publish)).packet_id, Reason.NOT_AUTHORIZED))
+        await until(lambda: health_says("the latest message was rejected: up"))
+        await publish(edge, b"out/a", b"good")
+        await end.publishes(1)
+        await until(lambda: health_says("all are delivering"))

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from broker_ext.config.review import OptionReview
 from broker_ext.config.settings import read_settings
 
 GOOD = {"addresses": ["mqtt://hub"], "topics": [{"pattern": "#"}]}
@@ -77,3 +78,19 @@ def test_a_wrong_option_is_named(options, message):
     with pytest.raises(ValueError, match=f"^bridges.up: .*{re.escape(message)}") as raised:
         read(**options)
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("fallback", "tls", "count"),
+    [
+        ("mqtt://b", True, 1),
+        ("ws://b/?secret", True, 1),
+        ("wss://b", True, 0),
+        ("mqtt://b", False, 0),
+    ],
+)
+def test_an_unencrypted_address_beside_tls_causes_a_warning(fallback, tls, count):
+    options = GOOD | {"addresses": ["mqtts://a", fallback], "tls": tls}
+    warnings = str(OptionReview(read_settings({"bridges": {"up": options}}), {}).warnings)
+    assert warnings.count("bridges.up.tls does not apply") == count
+    assert "secret" not in warnings

@@ -95,6 +95,8 @@ def test_a_bridge_is_read() -> None:
         ({**HOOK, "url": "https://[::1"}, "url is not a URL"),
         ({**HOOK, "url": "https://example.org:99999"}, "url is not a URL"),
         ({**HOOK, "body": "xml"}, "body is 'xml'"),
+        ({**HOOK, "headers": {"x": "ü"}}, "header 'x' cannot be sent"),
+        ({**HOOK, "header_files": {"a b": "c"}}, "header 'a b' cannot be sent"),
         ({**HOOK, "headers": {"a b": "c"}}, "header 'a b' cannot be sent"),
         ({**HOOK, "headers": {"x": "a\r\nb: c"}}, "header 'x' cannot be sent"),
         ({**HOOK, "headers": {"Webhook-Id": "1"}}, "is set by the broker"),
@@ -162,3 +164,16 @@ def test_an_unusable_tls_file_is_named_in_the_error(tmp_path: Path) -> None:
             client_context(**asdict(settings))
     assert client_context().check_hostname
     assert not client_context(check_hostname=False).check_hostname
+
+
+@pytest.mark.parametrize(
+    "host", ["mqtts://site:sesame@hub", "site:sesame@hub", "wss://hub/mqtt?token=sesame"]
+)
+def test_a_url_as_host_is_not_shown(host):
+    assert read(BRIDGE | {"host": host}).destination == (
+        "an invalid host (a URL instead of a host name)"
+    )
+
+
+def test_an_ipv6_host_is_shown():
+    assert read(BRIDGE | {"host": "::1"}).destination == "mqtt://[::1]:1883"
