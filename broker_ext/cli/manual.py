@@ -71,6 +71,7 @@ SECTIONS: Final = {
         "sizing",
         "platforms",
         "libraries",
+        "upgrading0x",
     ),
 }
 """The pages of each part of the manual, in the order in which most readers need them."""
