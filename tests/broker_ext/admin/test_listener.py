@@ -384,7 +384,7 @@ async def test_a_reload_applies_a_new_token_and_ignores_a_short_token(
         assert (await operator.call("sessions", token=fresh))[0] == 200
 
 
-@pytest.mark.parametrize("mistake", ["old key", "half a chain", "empty key"])
+@pytest.mark.parametrize("mistake", ["old key", "half a chain", "missing key"])
 async def test_a_failed_reload_keeps_the_certificate(broker, tmp_path, mistake):
     async def status_for(trusted):
         url = f"{operator.listener.url}/health/ready"
@@ -397,9 +397,12 @@ async def test_a_failed_reload_keeps_the_certificate(broker, tmp_path, mistake):
         make_certificate(tmp_path)
         if mistake == "half a chain":
             cert.write_text(cert.read_text() + cert.read_text()[:200])
+        elif mistake == "old key":
+            key.write_text(old_key)
         else:
-            key.write_text(old_key if mistake == "old key" else "")
-        assert operator.listener.reload()
+            key.unlink()
+        (failure,) = operator.listener.reload()
+        assert f"keeps its old certificate and token: {cert}, {key}" in failure
         assert await status_for(old) == 200
 
         renewed = make_certificate(tmp_path)
