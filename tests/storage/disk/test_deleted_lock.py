@@ -1,0 +1,88 @@
+"""A store whose lock file was deleted leaves the directory to the next store."""
+
+import subprocess
+import sys
+
+import pytest
+
+from storage.disk.witness import WitnessFile
+from tests.storage.engine.raw import Files
+from tests.storage.harness import message
+
+pytestmark = [pytest.mark.each_store, pytest.mark.thorough]
+
+SECOND_STORE = """
+import asyncio, sys
+from pathlib import Path
+from storage.disk.witness import WitnessFile
+from tests.storage.engine.raw import Files
+from tests.storage.harness import message
+
+async def main():
+    db = Files(sys.argv[1], Path(sys.argv[2])).database()
+    db.store.witness = WitnessFile(Path(sys.argv[3]), db.store.directory)
+    await db.open()
+    await db.append(message(payload=b"second"))
+    await db.stop()
+
+asyncio.run(main())
+"""
+
+
+async def in_use(files, witness=None):
+    """Return an open store with a message, and with an online consumer in its journal."""
+    db = files.database()
+    db.store.witness = witness
+    await db.open()
+    await db.subscriber(b"device", b"#")
+    await db.append(message(payload=b"first"))
+    return db
+
+
+async def payloads(db):
+    return [entry.payload for entry, _ in (await db.read()).entries]
+
+
+def run_second_store(files, witness_file):
+    """Use another process, because LMDB must not be opened twice in one process."""
+    command = [sys.executable, "-c", SECOND_STORE, files.kind, files.directory, witness_file]
+    subprocess.run(command, check=True)
+
+
+async def test_a_close_keeps_what_a_second_store_has_written(files, tmp_path, caplog):
+    witness_file = tmp_path / "witness.json"
+    db = await in_use(files, WitnessFile(witness_file, files.directory))
+    (files.directory / "lock").unlink()
+    run_second_store(files, witness_file)
+
+    def evidence():
+        markers = list(files.directory.glob("*.marker-*"))
+        return files.sidecar.read_text(), markers, witness_file.read_text()
+
+    before = evidence()
+    await db.store.close()
+    assert evidence() == before
+    assert "stops without writing to the store" in caplog.text
+    assert (await db.reopen()).minted == ""
+    assert await payloads(db) == [b"first", b"second"]
+    await db.stop()
+
+
+async def test_without_a_second_store_the_sessions_resume_as_after_a_kill(files):
+    db = await in_use(files)
+    (files.directory / "lock").unlink()
+    assert (await db.reopen()).minted == ""
+    assert (await db.snapshot(b"device")).subscriptions
+    assert await payloads(db) == [b"first"]
+    await db.stop()
+
+
+async def test_a_close_rescues_the_commits_of_a_deleted_log(tmp_path):
+    files = Files("sqlite", tmp_path / "data")
+    db = await in_use(files)
+    (files.directory / "history.sqlite-wal").unlink()
+    await db.store.close()
+    assert '"head": 1' in files.sidecar.read_text()
+    assert (await db.reopen()).minted == ""
+    assert await payloads(db) == [b"first"]
+    await db.stop()
