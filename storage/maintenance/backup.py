@@ -172,6 +172,8 @@ def back_up(
             if summarize_old is None:
                 raise
             summary, is_checked = summarize_old(copy, kind), False
+        except StoreCorrupt as error:  # name the store, because the copy is about to be deleted
+            raise StoreCorrupt(str(data), error.reason) from error
         else:
             with closing(database):
                 identity, counters = identity_of(database, data)

@@ -271,10 +271,12 @@ async def test_a_schema_that_is_not_ours_is_refused_and_found_by_check(what: str
         connection = sqlite3.connect(files.database)
         connection.executescript(STRANGE[what])
         connection.close()
-        with pytest.raises(StoreCorrupt, match="not an amqtt-durable database: it has a"):
+        is_added = STRANGE[what].startswith("CREATE")
+        reason = "another program has added" if is_added else "not an amqtt-durable database: it"
+        with pytest.raises(StoreCorrupt, match=reason):
             await files.opened()
         found = inspect(files.data)
-        assert "not an amqtt-durable database" in found.violations[0]
+        assert reason in found.violations[0]
 
         backup = files.path / "backup"  # a forged backup with a valid manifest
         backup.mkdir()
@@ -282,7 +284,7 @@ async def test_a_schema_that_is_not_ours_is_refused_and_found_by_check(what: str
         digest = hashlib.sha256(files.database.read_bytes()).hexdigest()
         manifest = Manifest("sqlite", FORMAT, "", "", ENTRIES, 0, 5, 1, digest, 0)
         (backup / MANIFEST).write_text(json.dumps(asdict(manifest)))
-        with pytest.raises(StoreCorrupt, match="not an amqtt-durable database"):
+        with pytest.raises(StoreCorrupt, match=reason):
             restore(backup, files.path / "new", keep_in=None)
         assert list((files.path / "new").glob("history.*")) == []
 
