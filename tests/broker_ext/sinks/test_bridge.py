@@ -200,6 +200,22 @@ async def test_after_a_takeover_the_packet_ids_of_the_other_client_cost_no_messa
         assert [one.clean_start for one in remote.connects] == [True, True, False]
 
 
+@pytest.mark.parametrize(("qos", "terms"), [(1, ()), (2, ((Property.MAXIMUM_QOS, 1),))])
+async def test_with_qos_1_a_takeover_keeps_the_session_of_the_other_client(qos, terms):
+    async with scripted() as remote:
+        remote.terms = Properties(terms)
+        async with running(sinks=to(remote, qos=qos)) as broker:
+            remote.decide = lambda _: "keep"
+            await publish(broker, b"1", qos=2)
+            await remote.until(lambda r: r.kept)
+            ((peer, _),) = remote.kept
+            remote.decide = lambda _: 0
+            peer.send(Disconnect(Reason.SESSION_TAKEN_OVER))
+            await done(broker, 1, "up")
+        assert remote.payloads() == [b"1"]
+        assert [one.clean_start for one in remote.connects] == [True, False]
+
+
 async def test_a_disconnect_without_a_takeover_repeats_no_qos_2():
     async with scripted() as remote, running(sinks=to(remote, qos=2)) as broker:
         remote.completes = False
