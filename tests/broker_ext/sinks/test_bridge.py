@@ -13,9 +13,11 @@ import logging
 import ssl
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from broker_ext.bridges.dialler import Dialler
 from broker_ext.bridges.handshake import failure_of
 from broker_ext.config.sinks import BridgeSettings, TlsSettings
 from broker_ext.sinks import bridge as bridge_module
@@ -433,6 +435,14 @@ async def test_credentials_are_sent_and_the_password_is_not_logged(
         (connect,) = remote.connects
         assert (connect.client_id, connect.username) == (b"bridge-1", b"site")
         assert connect.password == SECRET.encode()
+    assert SECRET not in caplog.text
+
+
+async def test_an_unexpected_error_does_not_log_a_url_in_host(monkeypatch, caplog):
+    monkeypatch.setattr(Dialler, "_dial", mock.AsyncMock(side_effect=RuntimeError("a bug")))
+    async with running(sinks=to(Remote(), host=f"mqtts://site:{SECRET}@hub")):
+        await until(lambda: "has failed" in caplog.text)
+    assert "the connection to an invalid host" in caplog.text
     assert SECRET not in caplog.text
 
 
