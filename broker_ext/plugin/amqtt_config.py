@@ -29,7 +29,7 @@ _honoured: Final[WeakKeyDictionary[Any, Mapping[str, object]]] = WeakKeyDictiona
 
 
 class AddedListener(dict[str, Any]):
-    """The section of a listener `default` that was added beside the configured listeners."""
+    """The section of a listener `default` that neither `listeners` nor `bind` has asked for."""
 
 
 def has_added_listener(amqtt_broker: Any) -> bool:
