@@ -103,3 +103,10 @@ def test_the_package_for_pypi_has_the_urls_of_the_project(monkeypatch):
 def test_only_the_nightly_workflow_searches_new_seeds():
     nightly = yaml.safe_load((ROOT / ".github" / "workflows" / "nightly.yml").read_text("utf-8"))
     assert nightly["jobs"]["seeds"]["if"] == f"github.workflow == '{nightly['name']}'"
+
+
+def test_real_windows_and_macos_can_fail_only_the_nightly_workflow():
+    nightly = yaml.safe_load((ROOT / ".github" / "workflows" / "nightly.yml").read_text("utf-8"))
+    (job,) = [one for one in nightly["jobs"].values() if re.search("(windows|macos)-", str(one))]
+    assert job["if"] == f"github.workflow == '{nightly['name']}'"
+    assert "continue-on-error" not in job
