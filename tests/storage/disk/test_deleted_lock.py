@@ -1,5 +1,6 @@
 """A store whose lock file was deleted leaves the directory to the next store."""
 
+import json
 import subprocess
 import sys
 
@@ -75,6 +76,14 @@ async def test_without_a_second_store_the_sessions_resume_as_after_a_kill(files)
     assert (await db.snapshot(b"device")).subscriptions
     assert await payloads(db) == [b"first"]
     await db.stop()
+
+
+async def test_without_a_second_store_the_witness_gets_the_last_commit(files, tmp_path):
+    witness_file = tmp_path / "witness.json"
+    db = await in_use(files, WitnessFile(witness_file, files.directory))
+    (files.directory / "lock").unlink()
+    await db.stop()
+    assert json.loads(witness_file.read_text())["head"] == 1
 
 
 async def test_a_close_rescues_the_commits_of_a_deleted_log(tmp_path):
