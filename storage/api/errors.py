@@ -38,8 +38,9 @@ from typing import ClassVar, Final
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """Errors of the system when a file cannot grow."""
 REPAIR_ADVICE: Final = "to repair the store, stop the broker and run `amqtt-durable check --repair`"
-LOSSLESS_REPAIR_ADVICE: Final = f"{REPAIR_ADVICE}, which keeps all sessions and messages"
 DAMAGE_FOUND: Final = f"a read has found damaged data; {REPAIR_ADVICE}"
+FOREIGN_ADDITION: Final = "another program has added"
+"""Begins the reason why an intact database is refused. That reason includes its own advice."""
 
 
 class StoreError(Exception):

@@ -1,4 +1,4 @@
-"""The refusal of a table that another program has added names the repair, and no other remedy."""
+"""The refusal of a table that another program has added names a remedy that loses nothing."""
 
 import sqlite3
 from contextlib import closing
@@ -6,6 +6,9 @@ from contextlib import closing
 import pytest
 
 from broker_ext.testing import BackgroundBroker
+from storage.api.errors import StoreCorrupt
+from storage.rows.meta import Applied
+from tests.storage.engine.raw import Files
 from tests.support.device import Device
 from tests.support.processes import run
 
@@ -53,3 +56,17 @@ def test_no_lossless_repair_is_promised_if_a_table_is_missing(data):
         assert ended.code == 1
         assert "a backup" in said
         assert "keeps all" not in said
+
+
+async def test_a_replica_is_not_sent_to_the_repair_and_opens_after_a_drop(data):
+    files, position = Files("sqlite", data), Applied(7, bytes(16))
+    files.alter(position.write)
+    execute(data, "ANALYZE")
+    store = files.start()
+    with pytest.raises(StoreCorrupt, match=r"table 'sqlite_stat1'.*DROP the addition"):
+        await store.open_replica()
+    assert "--repair" not in run("check", "--data", str(data)).out
+    execute(data, "DROP TABLE sqlite_stat1; DROP TABLE IF EXISTS sqlite_stat4")
+    applied, log = await store.open_replica()
+    await store.close()
+    assert (applied, log.head) == (position, 1)
