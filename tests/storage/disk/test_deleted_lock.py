@@ -1,11 +1,14 @@
 """A store whose lock file was deleted leaves the directory to the next store."""
 
 import json
+import shutil
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
+from storage import open_store
 from storage.disk.witness import WitnessFile
 from tests.storage.engine.raw import Files
 from tests.storage.harness import message
@@ -63,7 +66,7 @@ async def test_a_close_keeps_what_a_second_store_has_written(files, tmp_path, ca
     before = evidence()
     await db.store.close()
     assert evidence() == before
-    assert "stops without writing to the store" in caplog.text
+    assert "stops without writing to the database" in caplog.text
     assert (await db.reopen()).minted == ""
     assert await payloads(db) == [b"first", b"second"]
     await db.stop()
@@ -84,6 +87,18 @@ async def test_without_a_second_store_the_witness_gets_the_last_commit(files, tm
     (files.directory / "lock").unlink()
     await db.stop()
     assert json.loads(witness_file.read_text())["head"] == 1
+
+
+async def test_without_a_second_store_a_copy_over_the_directory_is_still_noticed(files, tmp_path):
+    files.start = partial(open_store, files.kind, files.directory, durability="fsync")
+    db = await in_use(files)
+    shutil.copytree(files.directory, tmp_path / "copy")
+    await db.append(message(payload=b"second"))
+    (files.directory / "lock").unlink()
+    await db.store.close()
+    shutil.copytree(tmp_path / "copy", files.directory, dirs_exist_ok=True)
+    assert "restored from a copy" in (await db.reopen()).minted
+    await db.stop()
 
 
 async def test_a_close_rescues_the_commits_of_a_deleted_log(tmp_path):
