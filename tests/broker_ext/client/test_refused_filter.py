@@ -24,9 +24,12 @@ async def remote():
 
 
 def busy_client():
-    """Return a client that reads three packets at a time, as paho does with three PUBLISHes."""
+    """Return a client that reads four packets at a time, as paho does with four PUBLISHes.
+
+    The read that gets a SUBACK thus gets the next two packets, even if it began with the CONNACK.
+    """
     client = Client(CallbackAPIVersion.VERSION2, "follower", protocol=MQTTProtocolVersion.MQTTv5)
-    for _ in range(3):
+    for _ in range(4):
         client.publish("results", qos=1)
     return client
 
