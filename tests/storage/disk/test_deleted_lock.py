@@ -9,6 +9,8 @@ from functools import partial
 import pytest
 
 from storage import open_store
+from storage.api import PutState
+from storage.api.errors import StoreUnavailable
 from storage.disk.witness import WitnessFile
 from tests.storage.engine.raw import Files
 from tests.storage.harness import message
@@ -67,6 +69,18 @@ async def test_a_close_keeps_what_a_second_store_has_written(files, tmp_path, ca
     await db.store.close()
     assert evidence() == before
     assert "stops without writing to the database" in caplog.text
+    assert (await db.reopen()).minted == ""
+    assert await payloads(db) == [b"first", b"second"]
+    await db.stop()
+
+
+async def test_the_very_next_commit_is_refused(files, tmp_path):
+    """A second broker starts in less than the second that passes between checks of other files."""
+    db = await in_use(files)
+    (files.directory / "lock").unlink()
+    run_second_store(files, tmp_path / "witness.json")
+    with pytest.raises(StoreUnavailable, match="lock was deleted or replaced"):
+        await db.write(PutState(b"key", b"value"))
     assert (await db.reopen()).minted == ""
     assert await payloads(db) == [b"first", b"second"]
     await db.stop()
