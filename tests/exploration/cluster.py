@@ -138,6 +138,9 @@ class Disk(DurableStore):
 
     async def close(self) -> None: ...
 
+    def _must_be_in_place(self, now_ms: int) -> None:
+        """This store has no files that somebody could delete."""
+
     def bytes_max(self, _: StoreCounters | LogState) -> int:
         return 1 << 30
 
