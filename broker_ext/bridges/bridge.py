@@ -435,6 +435,7 @@ class Bridge:
         finally:
             self.link = None
             syncing.cancel_nowait()
+        link.sender.free_messages()
         if link.subscriptions.is_complete:
             self._subscribed_at = self.address
             self.session.has_new_filters = False

@@ -189,6 +189,13 @@ class BridgeSender:
         self._client.metrics.drop(DropReason.SLOW_CLIENT, unsent_qos0)
         self._queue.clear()
 
+    def free_messages(self) -> None:
+        """Forget the messages in flight, because an ended link stays in a reference cycle.
+
+        Call this method last: until then, ``has_withheld`` and ``retained_topics`` need them.
+        """
+        self._in_flight.clear()
+
     # ------------------------------------------------------------------------------- PUBLISH
 
     def publish(self, entry: Entry, qos: int, packet_id: int, *, dup: bool, retain: bool) -> None:

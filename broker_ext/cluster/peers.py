@@ -26,6 +26,7 @@ from typing import Final, TypeAlias
 
 from broker_ext.cluster.certificates import issue
 from broker_ext.listeners.acceptor import Acceptor
+from broker_ext.system.tracebacks import drop_tracebacks
 from storage.log.heartbeats import VERSION, Heartbeat
 
 GREETING_S: Final = 5.0
@@ -131,6 +132,7 @@ class PeerListener:
             await handlers[greeting[0]](reader, writer)
         except (OSError, EOFError) as error:  # the calling node reports the error
             log.debug("a connection to the peer listener has ended: %s", error)
+            drop_tracebacks(error)  # a failed handshake would keep asyncio's TLS buffer of 256 kB
         finally:
             if transport is not None:
                 transport.abort()

@@ -42,6 +42,11 @@ COLLECTOR_THRESHOLDS: Final = (100_000, 1, 100)
 
 Steady traffic frees as many objects as it creates, and a few hundred reconnects stay below the
 threshold.
+
+A quiet broker may therefore collect nothing for hours, so a failure that can repeat must leave no
+large buffer in a reference cycle. Free the buffer, or break the cycle (``drop_tracebacks``).
+Collecting more often is no remedy: a full collection takes 0.3 s with 5,000 devices, and frequent
+young collections would promote cycles to a generation that is hardly ever collected.
 """
 
 EXECUTOR_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)

@@ -35,6 +35,7 @@ from tests.broker_ext.sinks.receiver import Answer, Receiver, answering
 from tests.broker_ext.sinks.webhooks import NOW_MS, outgoing, webhook
 from tests.support.certificates import self_signed
 from tests.support.clock import ManualClock
+from tests.support.garbage import collector_off, count_new_buffers
 
 PUBLISH = 3
 
@@ -427,3 +428,21 @@ async def test_tls_is_verified_with_the_given_certificates(tmp_path: Path) -> No
             assert (sent.failure, sent.detail) == (Failure.UNAVAILABLE, "TLS failed")
         async with webhook(url, tls=TlsSettings(ca_file=str(certificate))) as sender:
             assert await sender.send(outgoing()) == SendResult()
+
+
+@pytest.mark.parametrize("has_proxy", [False, True])
+@pytest.mark.parametrize("body", ["json", "raw"])
+async def test_an_unreachable_webhook_frees_the_message_without_the_garbage_collector(
+    body: str, has_proxy: bool
+) -> None:
+    size = 1_000_000
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        async with webhook(url, body=body, proxy=url if has_proxy else "") as sender:
+            with collector_off():
+                message = outgoing(b"x" * size)
+                assert (await sender.send(message)).failure is Failure.UNAVAILABLE
+                assert count_new_buffers(size)
+                del message
+                assert count_new_buffers(size) == 0

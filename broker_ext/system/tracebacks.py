@@ -1,0 +1,13 @@
+"""Frees what a handled exception keeps alive."""
+
+from __future__ import annotations
+
+
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Remove the traceback of an exception, and of each exception that led to it.
+
+    A traceback keeps the local variables of its frames. If a library has stored the exception in
+    one of those variables, that is a reference cycle, which only the garbage collector would free.
+    """
+    while error is not None:
+        error = error.with_traceback(None).__context__
