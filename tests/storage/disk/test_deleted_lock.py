@@ -86,6 +86,19 @@ async def test_the_very_next_commit_is_refused(files, tmp_path):
     await db.stop()
 
 
+async def test_a_moved_directory_is_to_be_put_back(files, tmp_path):
+    """A restart, which is the advice for a missing lock, would begin with an empty store."""
+    db = await in_use(files)
+    moved = files.directory.rename(tmp_path / "moved")
+    with pytest.raises(StoreUnavailable, match=f"{files.file.name} was deleted.*: put it back"):
+        await db.write(PutState(b"key", b"value"))
+    moved.rename(files.directory)
+    await db.append(message(payload=b"second"))
+    assert (await db.reopen()).minted == ""
+    assert await payloads(db) == [b"first", b"second"]
+    await db.stop()
+
+
 async def test_without_a_second_store_the_sessions_resume_as_after_a_kill(files):
     db = await in_use(files)
     (files.directory / "lock").unlink()
