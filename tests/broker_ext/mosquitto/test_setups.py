@@ -202,6 +202,36 @@ def test_a_tls_listener_keeps_its_ciphers(line, ciphers):
     assert "except DHE" in said(found)
 
 
+@pytest.mark.parametrize(
+    ("line", "is_named"),
+    [
+        ("pattern write $fleet/units/%u/readings", True),
+        ("topic readwrite $fleet/#", True),
+        ("topic\t$fleet/#", True),
+        ("topic write $CONTROLLER/a", True),
+        ("topic read $fleet/#", False),
+        ("topic deny $fleet/#", False),
+        ("topic a/$state", False),
+        ("user $fleet", False),
+        ("topic $SYS/#", False),
+        ("pattern write $SYS/broker/connection/%c/state", False),
+        ("topic $share/#", False),
+        ("topic $CONTROL/#", False),
+    ],
+)
+def test_a_line_that_lets_clients_publish_to_a_reserved_topic_is_named(line, is_named):
+    write("acl", f"topic #\n{line}\n")
+    assert ("acl:2: this broker drops" in said(translated(OPEN + "acl_file acl"))) == is_named
+
+
+def test_a_role_that_lets_clients_publish_to_a_reserved_topic_is_named():
+    rules = [(dynsec.SEND, topic) for topic in ("!$off/#", "$fleet/#", "$CONTROL/#")]
+    role = dynsec.role("unit", *rules, (dynsec.RECEIVE, "$news/#"))
+    write("dynsec.json", dynsec.content([dynsec.user(name, "unit") for name in "ab"], [role]))
+    notes = [note for note in translated(OPEN + DYNSEC).notes if "this broker drops" in note]
+    assert [note.partition(": ")[0] for note in notes] == ["role 'unit', '$fleet/#'"]
+
+
 def test_patterns_that_mosquitto_2_1_reads_otherwise_are_named():
     write("acl", "topic a-%c\npattern read a/%u/#\npattern write a-%c/#\npattern %c\n")
     notes = [note for note in translated(OPEN + "acl_file acl").notes if "2.1" in note]
