@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
-from broker_ext.access.tls import check_key_matches
+from broker_ext.access.tls import explain_refused_key
 
 
 def client_context(
@@ -62,7 +62,7 @@ def _load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str) ->
         # without a password OpenSSL would ask the terminal for one
         context.load_cert_chain(cert_file, key_file or None, password="")
     except ssl.SSLError as error:
-        check_key_matches(error, where)
+        explain_refused_key(error, where)
         reason = "expected a certificate and its key, in PEM format and without a pass phrase"
         raise ValueError(f"{where}: {reason}") from None
     except OSError as error:

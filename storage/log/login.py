@@ -72,7 +72,8 @@ def _reading(file: object, content: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:  # the error's text may quote a secret from the file
-        raise StoreUnusable(str(file), f"it cannot be read as {content}") from error
+        cause = f" ({error.reason})" if isinstance(error, ssl.SSLError) and error.reason else ""
+        raise StoreUnusable(str(file), f"it cannot be read as {content}{cause}") from error
 
 
 def _credentials(file: Path) -> dict[str, Any]:
