@@ -360,6 +360,16 @@ async def test_a_missing_route_is_a_denial_that_is_logged_once_an_hour(status, m
     assert RIGHT not in caplog.text
 
 
+@pytest.mark.parametrize("statuses", [(404, 503), (503, 404)])
+async def test_the_warnings_of_a_failure_and_a_missing_route_have_separate_timers(statuses, caplog):
+    async with logins(None) as server:
+        for status in statuses:
+            server.answer = lambda _, status=status: status
+            await server.login(RIGHT)
+    assert caplog.text.count("the access server fails") == 1
+    assert caplog.text.count("the access server answers 404") == 1
+
+
 @pytest.mark.parametrize(("status", "lines"), [(403, 0), (404, 1)])
 async def test_the_log_tells_a_missing_route_from_a_forbidden_topic(status, lines, caplog):
     assert await allowed_topics(lambda _: status) == [False, False]

@@ -1,5 +1,6 @@
 """A database stays marked as in use after its own process has copied the data directory."""
 
+import asyncio
 import errno
 import fcntl
 import os
@@ -64,6 +65,19 @@ async def test_the_locks_after_a_copy_are_those_that_the_database_itself_takes(f
     await db.reopen()
     shutil.copytree(files.directory, tmp_path / "second")
     assert locks_seen_by_another_process(files) == own_locks
+    await db.stop()
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+async def test_a_forked_child_does_not_release_the_locks_of_its_parent(files, tmp_path):
+    db = files.database()
+    await db.open()
+    shutil.copytree(files.directory, tmp_path / "copy")  # only the lasting locks remain
+    child = os.fork()
+    if not child:
+        os._exit(0)
+    assert await asyncio.to_thread(os.waitpid, child, 0) == (child, 0)
+    assert "none" not in locks_seen_by_another_process(files)
     await db.stop()
 
 
