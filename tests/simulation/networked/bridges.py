@@ -160,11 +160,21 @@ class Bridged(Servers):
         if (self.clears_retain or self.forgotten) and not self.is_blocked:
             self.uplink.cut(0)  # the values have to come with the next fetch, and to outlast it
             self.settle()
+        self._await_twin()
         self.end(None, "the bridge may lag")
         self._read_records()
         for name in ("panel", "screen", "display") if self.twin else ("panel", "screen"):
             world.clients[name] = Client(world, name, {"expiry_s": 0})
             world.clients[name].subscribe([("state/#", 1), ("seen/#", 1), ("set/#", 1)])
+
+    def _await_twin(self):
+        """Wait for the second gateway's conflicts, because ``settle`` sees only the uplink.
+
+        A conflict stays open while that gateway retries a value that the hub refuses.
+        """
+        if self.twin and self.twin.is_up:
+            (bridge,) = self.twin.plugin.broker.bridges.bridges
+            self.world.loop.run(BLOCKED_S, lambda: not bridge.parts.remote_values.conflicts)
 
     def _read_records(self):
         edge = self.edge
