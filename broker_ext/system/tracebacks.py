@@ -4,10 +4,11 @@ from __future__ import annotations
 
 
 def drop_tracebacks(error: BaseException | None) -> None:
-    """Remove the traceback of an exception, and of each exception that led to it.
+    """Remove the traceback of an exception, and of its causes.
 
     A traceback keeps the local variables of its frames. If a library has stored the exception in
     one of those variables, that is a reference cycle, which only the garbage collector would free.
+    ``__context__`` is not followed, because that chain can lead to the host program's exception.
     """
     while error is not None:
-        error = error.with_traceback(None).__context__
+        error = error.with_traceback(None).__cause__

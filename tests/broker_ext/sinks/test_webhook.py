@@ -446,3 +446,23 @@ async def test_an_unreachable_webhook_frees_the_message_without_the_garbage_coll
                 assert count_new_buffers(size)
                 del message
                 assert count_new_buffers(size) == 0
+
+
+async def test_an_unreachable_webhook_leaves_the_traceback_of_the_host_program() -> None:
+    """A program that runs its event loop in ``finally`` is still handling its own exception."""
+
+    async def send(url: str) -> SendResult:
+        async with webhook(url) as sender:
+            return await sender.send(outgoing())
+
+    def host(url: str) -> None:
+        try:
+            raise KeyError("sensor")
+        finally:
+            assert asyncio.run(send(url)).failure is Failure.UNAVAILABLE
+
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(KeyError) as crash:
+            await asyncio.to_thread(host, f"http://127.0.0.1:{closed.getsockname()[1]}")
+    assert "host" in [frame.name for frame in crash.traceback]
