@@ -16,10 +16,12 @@ from broker_ext.admin.problems import problems
 from broker_ext.hosting.broker import checked_config
 from broker_ext.plugin import login_function
 from broker_ext.testing import isolated
-from broker_ext.wire import Reason
+from broker_ext.wire import ConnectWill, Reason
 from tests.broker_ext.access.deployment import MTLS, TLS, dial, may_publish, started, users, write
 from tests.support.amqtt_broker import ANONYMOUS
+from tests.support.garbage import collector_off, count_new
 from tests.support.manual import made_by
+from tests.support.mqtt import will
 from tests.support.waiting import until
 
 
@@ -70,6 +72,21 @@ async def test_only_the_function_admits_clients(login):
             "listener 'default' admits users accepted by the login function"
         ]
     await until(lambda: all(one.name != "login" for one in threading.enumerate()))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_function_that_raises_frees_the_will_without_the_garbage_collector(is_async):
+    def fail(_user, _password, _client_id):
+        raise ConnectionError
+
+    async def fail_in_coroutine(*login):
+        fail(*login)
+
+    async with with_login(fail_in_coroutine if is_async else fail) as broker:
+        with collector_off():
+            refusal = await reason(broker, b"alice", will=will(b"gone", bytes(50_000)))
+            assert refusal == Reason.SERVER_UNAVAILABLE
+            await until(lambda: count_new(ConnectWill) == 0, timeout_s=5)
 
 
 @pytest.mark.parametrize("fault", [int, sys.exit, str, len, {}.get])
