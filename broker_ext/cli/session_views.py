@@ -64,7 +64,7 @@ PROBLEMS: Final = {
     "no_acks": ProblemNames("no acks", "not acknowledging messages"),
     "queue_full": ProblemNames("queue full", "losing messages to a full queue"),
     "qos0_backlog": ProblemNames("QoS 0 backlog", "waiting behind stored QoS 0 messages"),
-    "acl_drops": ProblemNames("ACL drops", "losing messages to the ACL"),
+    "acl_drops": ProblemNames("ACL drops", "losing messages to the ACL or on $ topics"),
     "name_ignored": ProblemNames("name ignored", "sending an unverified user name"),
     "login_queue": ProblemNames("login queue", "waiting for a slow login check"),
     "throttled": ProblemNames("throttled", "publishing faster than the rate limit"),

@@ -310,14 +310,18 @@ class Wills:
             elif answer is None and self._ask_later(header, session, outage):
                 return
             else:
-                self.metrics.drop(DropReason.PUBLISH_DENIED)
-                topic, now_ms = will.message.topic, self.committer.clock.now_ms()
-                self.events.problems.denied(will.client_id, "publish its will to", topic, now_ms)
+                self._report_denied(will)
                 outcome = "denied"
             if self.shard is None or outcome != "published":  # else ``published`` deletes it
                 self._delete(header)
             if outage is not None:
                 self._add_event(header, outcome, b"" if will is None else will.message.topic)
+
+    def _report_denied(self, will: Will) -> None:
+        self.metrics.drop(DropReason.PUBLISH_DENIED)
+        topic, problems = will.message.topic, self.events.problems
+        report = problems.reserved if topic.startswith(b"$") else problems.denied
+        report(will.client_id, "publish its will to", topic, self.committer.clock.now_ms())
 
     @property
     def _is_behind(self) -> bool:

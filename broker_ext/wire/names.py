@@ -12,6 +12,9 @@ NAMES_MAX: Final = 65_536
 NAMES_BYTES_MAX: Final = 8 * 1024 * 1024
 """The size limit of the cache. A name may have 65,535 bytes, so a count alone is not enough."""
 
+BRIDGE_STATES: Final = b"$SYS/broker/connection/"
+"""The prefix of the topics to which Mosquitto's bridges send their state and will by default."""
+
 # Integers, because `bytes in bytes` internally raises and clears a TypeError, and is ten times
 # slower.
 _PLUS, _HASH = b"+#"

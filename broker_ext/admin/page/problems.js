@@ -39,7 +39,7 @@ const PROBLEMS = {
   upload_waits: { label: "upload waits", one: "waits to upload a large message", many: "wait to upload large messages" },
   qos0_backlog: { label: "QoS 0 backlog", one: "waits behind stored QoS 0", many: "wait behind stored QoS 0" },
   queue_full: { label: "queue full", one: "loses messages to a full queue", many: "lose messages to a full queue" },
-  acl_drops: { label: "ACL drops", one: "loses messages to the ACL", many: "lose messages to the ACL" },
+  acl_drops: { label: "ACL drops", one: "loses messages to the ACL or on a $ topic", many: "lose messages to the ACL or on $ topics" },
   name_ignored: { label: "name ignored", one: "sends an unverified user name", many: "send unverified user names" },
   no_expiry: { label: "no expiry", one: "sets no session expiry", many: "set no session expiry" },
   refused: { label: "refused logins", one: "shares its id with a refused client", many: "share their ids with refused clients" },

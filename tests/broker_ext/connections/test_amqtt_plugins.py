@@ -8,6 +8,7 @@ import jwt
 import pytest
 from aiohttp import test_utils, web
 
+from broker_ext.admin.problems import problems_of
 from broker_ext.plugin import topic_checks
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
@@ -140,10 +141,12 @@ async def test_the_puback_of_a_shadow_update_says_whether_it_was_applied(tmp_pat
         lamp = await broker.subscriber(b"lamp", update + b"/accepted", user=b"lamp", version=5)
         other = await broker.connect(b"other", user=b"other", version=5)
         assert await answer_to(other, update, b'{"state": {"reported": {"other": 1}}}') == 0x87
-        assert await answer_to(lamp, b"$shadow/nothing") == 0x90
         assert await answer_to(lamp, update, b'{"state": {"reported": {"on": 1}}}') == 0
         (accepted,) = await lamp.payloads(1)
         assert json.loads(accepted)["state"]["reported"] == {"on": 1}
+        assert problems_of(broker.core, b"lamp") == []
+        assert await answer_to(lamp, b"$shadow/nothing") == 0x90
+        assert "reserved" in problems_of(broker.core, b"lamp")[0]["text"]
 
 
 async def test_a_backlog_outlives_a_503_behind_the_http_plugin(tmp_path):

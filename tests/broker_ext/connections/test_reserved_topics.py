@@ -1,0 +1,120 @@
+"""``problems`` and the log name a client whose message or will is dropped for its $ topic."""
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from broker_ext.admin.health import Health
+from broker_ext.admin.problems import problems
+from broker_ext.metrics import problems as tables
+from broker_ext.metrics.problems import RECENT_MS
+from tests.support import amqtt_broker
+from tests.support.mqtt import running, will
+from tests.support.ports import free_port
+from tests.support.waiting import until
+
+AWS = b"$aws/things/pump/shadow/update"
+BRIDGE_STATE = b"$SYS/broker/connection/edge/state"
+
+
+@pytest.fixture
+def warnings(caplog):
+    """Return the warnings that have been logged so far."""
+    return lambda: [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+async def drops(broker):
+    """The text of each client's problem."""
+    rows = (await problems(broker.core))["problems"]
+    assert all(row["kind"] == "acl_drops" for row in rows)
+    return {row["client_id"]: row["text"] for row in rows}
+
+
+@pytest.mark.parametrize("has_plugin", [False, True])
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize("version", [4, 5])
+async def test_a_dropped_message_is_listed_and_logged(warnings, version, qos, has_plugin):
+    async with running() as broker:
+        broker.slow = has_plugin
+        pump = await broker.connect(b"pump", version=version, clean=True)
+        pump.publish(AWS, b"secret", qos)
+        await pump.disconnect()
+        await until(warnings)
+        text = (await drops(broker))["pump"]
+    assert text.startswith(f"1 message dropped. The client may not publish to '{AWS.decode()}'")
+    assert "reserved" in text
+    (warning,) = warnings()
+    assert f"'pump' may not publish to '{AWS.decode()}'" in warning
+    assert "secret" not in warning
+
+
+async def test_a_dropped_will_is_not_blamed_on_an_acl(warnings):
+    async with running() as broker:
+        (await broker.connect(b"pump", will=will(AWS))).abort()
+        await until(warnings)
+        text = (await drops(broker))["pump"]
+    assert f"may not publish its will to '{AWS.decode()}', because topics that begin" in text
+    assert "denied by the ACL" not in text
+    assert "A rule for #" not in text
+
+
+async def test_a_denial_by_the_acl_takes_precedence_while_it_is_current():
+    async with running() as broker:
+        broker.slow = True
+        pump = await broker.connect(b"pump")
+        for topic in (AWS, AWS, b"forbidden", AWS):
+            await pump.deliver(topic, b"1")
+        assert await drops(broker) == {
+            "pump": "1 message denied by the ACL. The client may not publish to 'forbidden'."
+        }
+        broker.clock.advance(ms=RECENT_MS)
+        await pump.deliver(AWS, b"1", b"2")
+        assert (await drops(broker))["pump"].startswith("2 messages dropped.")
+        broker.core.events.problems.clear_denied_publishers()  # a new ACL does not help
+        assert "pump" in await drops(broker)
+        broker.clock.advance(ms=RECENT_MS)
+        assert await drops(broker) == {}
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_the_state_and_will_of_a_mosquitto_bridge_are_no_problem(warnings, version):
+    async with running() as broker:
+        edge = await broker.connect(b"edge", version=version, clean=True, will=will(BRIDGE_STATE))
+        await edge.deliver(BRIDGE_STATE, b"1")
+        before = broker.core.metrics.dropped_publish_denied
+        edge.abort()
+        await until(lambda: broker.core.metrics.dropped_publish_denied > before)
+        assert (await drops(broker), warnings()) == ({}, [])
+
+
+async def test_a_topic_that_a_bridge_sends_out_is_no_problem_except_for_a_will(tmp_path, caplog):
+    topics = [{"pattern": "$aws/things/#", "direction": "out", "qos": 1}]
+    bridges = {"hub": {"addresses": [f"mqtt://127.0.0.1:{free_port()}"], "topics": topics}}
+    async with amqtt_broker.running(tmp_path, options={"bridges": bridges}) as broker:
+        pump = await broker.connect(b"pump", will=will(AWS))
+        await pump.deliver(AWS, b"{}")
+        assert await drops(broker) == {}
+        assert AWS.decode() not in caplog.text
+        pump.abort()
+        await until(lambda: broker.core.metrics.dropped_publish_denied)
+        assert "its will" in (await drops(broker))["pump"]
+
+
+async def test_a_flood_adds_one_warning_and_stays_within_the_table(warnings, monkeypatch):
+    monkeypatch.setattr(tables, "CLIENTS_MAX", 5)
+    async with running() as broker:
+        health = Health(broker.core, Path(), lambda: True)
+        _, before = await health.ready()
+        for number in range(10):
+            pump = await broker.connect(b"pump\n%d" % number)
+            for request in range(20):
+                await pump.deliver(b"$iothub/\n%s/%d" % (b"x" * 1000, request), b"{}")
+        texts = await drops(broker)
+        assert texts.keys() == {f"pump\n{number}" for number in range(5, 10)}
+        (warning,) = warnings()
+        assert all(len(text) < 500 and "\n" not in text for text in (warning, *texts.values()))
+        _, after = await health.ready()
+        assert [one["state"] for one in after["checks"]] == [
+            one["state"] for one in before["checks"]
+        ]
