@@ -44,6 +44,7 @@ async def broker(backend: Backend, receiver: Receiver) -> AsyncIterator[Broker]:
     async with running(backend, sinks=hook(receiver)) as one:
         await publish(one, b"first")
         await done(one, 1)
+        await drained(one)  # ``done`` reads the store, and can see a commit before it is counted
         yield one
 
 
