@@ -59,22 +59,34 @@ async def test_a_dropped_will_is_not_blamed_on_an_acl(warnings):
     assert "A rule for #" not in text
 
 
-async def test_a_denial_by_the_acl_takes_precedence_while_it_is_current():
+async def test_a_client_that_the_acl_also_denies_has_one_row_with_both_causes():
     async with running() as broker:
         broker.slow = True
         pump = await broker.connect(b"pump")
         for topic in (AWS, AWS, b"forbidden", AWS):
             await pump.deliver(topic, b"1")
-        assert await drops(broker) == {
-            "pump": "1 message denied by the ACL. The client may not publish to 'forbidden'."
-        }
-        broker.clock.advance(ms=RECENT_MS)
-        await pump.deliver(AWS, b"1", b"2")
-        assert (await drops(broker))["pump"].startswith("2 messages dropped.")
-        broker.core.events.problems.clear_denied_publishers()  # a new ACL does not help
-        assert "pump" in await drops(broker)
+        report = await problems(broker.core)
+        (row,) = report["problems"]
+        assert report["counts"]["acl_drops"] == 1
+        assert row["text"].startswith(
+            "1 message denied by the ACL. The client may not publish to 'forbidden'. "
+            f"3 messages dropped. The client may not publish to '{AWS.decode()}'"
+        )
+        broker.core.events.problems.clear_denied_publishers()  # a new ACL mends only one cause
+        assert (await drops(broker))["pump"].startswith("3 messages dropped.")
         broker.clock.advance(ms=RECENT_MS)
         assert await drops(broker) == {}
+
+
+async def test_a_fleet_on_reserved_topics_displaces_no_denial_by_the_acl(monkeypatch):
+    monkeypatch.setattr(tables, "CLIENTS_MAX", 5)
+    async with running() as broker:
+        broker.slow = True
+        await (await broker.connect(b"valve")).deliver(b"forbidden", b"1")
+        for number in range(10):
+            await (await broker.connect(b"pump-%d" % number)).deliver(AWS, b"1", b"2")
+        report = await problems(broker.core, limit=2)
+    assert [row["client_id"] for row in report["problems"]] == ["valve", "pump-5"]
 
 
 @pytest.mark.parametrize("version", [4, 5])
