@@ -1,7 +1,9 @@
 """A real Mosquitto is imported, and its clients come back. $DEVICES sizes the fleet."""
 
 import os
+import re
 import select
+import shlex
 import socket
 import ssl
 import subprocess
@@ -14,8 +16,11 @@ from paho.mqtt import client as paho
 
 from interop.support.mosquitto import needs_mosquitto
 from interop.support.mosquitto_import import import_and_serve, mosquitto, port
+from tests.broker_ext.access.deployment import users
 from tests.broker_ext.mosquitto import traffic
+from tests.support.device import Device
 from tests.support.ports import free_port
+from tests.support.processes import run
 from tests.support.remote import Remote
 
 __all__ = ["port"]
@@ -130,3 +135,23 @@ def test_a_secured_fleet_moves_unchanged(port):
             assert device.got == [f"{name} 1", f"{name} 1", f"{name} 2", "broadcast", "last"]
             device.paho.disconnect()
         backend.paho.disconnect()
+
+
+def test_anonymous_sessions_resume_although_mosquitto_has_copied_a_user(port, capsys):
+    """Mosquitto 1.6.11 to 2.0.15 copy the user. With other versions, no client needs the cure."""
+    Path("passwd").write_text(users("boiler"))
+    fleet = [Device(port, name) for name in ("owned", "a", "b", "c")]
+    fleet[0].paho.username_pw_set("boiler", "pw")
+    with mosquitto(port, "allow_anonymous true\npassword_file passwd"):
+        for device in fleet:
+            device.connect().subscribe("all").disconnect()
+        with Device(port, "backend", clean=True) as backend:
+            backend.deliver("all", b"queued")
+
+    with import_and_serve():
+        (cure,) = set(re.findall(r"`amqtt-durable (assign .*?)`", capsys.readouterr().out))
+        assert run(*shlex.split(cure.replace("CLIENT_ID", "b"))).code == 0
+        assert Device(port, "owned").connect_refused()
+        for device in fleet:
+            with device:
+                assert (device.session_present, device.take(1)) == (True, [b"queued"])

@@ -133,6 +133,11 @@ def test_a_cut_inside_any_chunk_is_refused_with_its_offset(real):
             list(MosquittoDatabase(io.BytesIO(real[:size]), "db").chunks())
 
 
+def test_the_refusal_of_a_file_of_mosquitto_1_5_warns_of_its_conversion(real):
+    with pytest.raises(ValueError, match=r"has version 4 .* loses all its sessions"):
+        planned(real[: HEADER_BYTES - 1] + b"\4" + real[HEADER_BYTES:])
+
+
 def test_a_changed_byte_is_read_or_refused_with_an_offset(real):
     chance, errors = random.Random(1), []  # noqa: S311
     for _ in range(500):
