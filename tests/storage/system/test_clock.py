@@ -40,3 +40,17 @@ def test_the_time_of_a_suspend_counts():
     assert (
         float(subprocess.check_output([*suspended, sys.executable, "-c", read])) > before_s + 86_400
     )
+
+
+@pytest.mark.thorough
+@pytest.mark.linux("CLOCK_BOOTTIME")
+def test_a_python_without_the_name_clock_boottime_reads_the_same_clock():
+    """conda-forge's Python 3.11.9 and 3.12.3 lack that name."""
+    read = (
+        "import time; vars(time).pop('CLOCK_BOOTTIME', None);"
+        "from broker_ext import DurableBroker;"
+        "from storage.system.clock import SystemClock; print(SystemClock().monotonic())"
+    )
+    before_s = SystemClock().monotonic()
+    read_s = float(subprocess.check_output([sys.executable, "-c", read]))
+    assert before_s <= read_s <= SystemClock().monotonic()
