@@ -8,6 +8,7 @@ import queue
 import resource
 import signal
 import socket
+import subprocess
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -22,7 +23,7 @@ from broker_ext.admin.client import call
 from broker_ext.wire import Publish, encode
 from tests.support.certificates import make_certificate
 from tests.support.mqtt import CONNACK
-from tests.support.processes import START_S, Serving, executed, run, serving
+from tests.support.processes import COMMAND, START_S, Serving, executed, run, serving
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.thorough
@@ -130,6 +131,27 @@ def test_a_second_broker_on_the_same_data_directory_is_refused(tmp_path: Path, s
         assert broker.signal(signal.SIGTERM) == 0
     with serving(*arguments):
         pass  # the first broker has released the directory
+
+
+def unprivileged(*arguments, out, err):
+    """Start `amqtt-durable` so that file modes apply, even to root."""
+    prefix = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
+    if prefix and subprocess.call(["env", *prefix, "true"]):
+        pytest.skip("root needs setpriv")
+    return subprocess.Popen([*prefix, *COMMAND, *arguments], stdout=out, stderr=err)
+
+
+@pytest.mark.unix_socket
+def test_the_control_socket_of_another_user_is_replaced_only_after_a_kill(tmp_path):
+    """The mode 0 stands in for the other owner."""
+    place, path = ("--data", str(tmp_path), "--bind", "127.0.0.1:0"), tmp_path / "control.sock"
+    with serving(*place):
+        path.chmod(0)
+        before = path.stat()
+        assert run("serve", *place, start=unprivileged).code == 1
+        assert path.stat() == before
+    with serving(*place, start=unprivileged):
+        assert call(tmp_path, "sessions")["sessions"] == []
 
 
 def test_a_port_in_use_is_reported_in_one_line(tmp_path: Path) -> None:
