@@ -9,9 +9,11 @@ from itertools import product
 import pytest
 
 from broker_ext.connections.subscribe import PATTERNS_MAX
+from broker_ext.metrics.log_limits import LINES_MAX
 from broker_ext.wire import ConnectWill, Properties, Puback, Pubrec, has_control_character
 from broker_ext.wire.properties import Property
 from tests.storage.harness import Backend
+from tests.support import amqtt_broker
 from tests.support.mqtt import Broker, running, will
 
 LONG = b"a" * 65
@@ -103,6 +105,35 @@ async def test_wildcard_patterns_per_client_are_limited(broker: Broker) -> None:
     broker.core.router.route(b"a/" * 9 + b"y")
     ((_, looks),) = broker.core.router._places._looks.items()
     assert len(looks) == PATTERNS_MAX
+
+
+@pytest.mark.parametrize("clean", [True, False])
+@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize(
+    ("limit", "filters"),
+    [
+        pytest.param(3, [b"a", b"b", b"c", b"d", b"e"], id="subscriptions"),
+        pytest.param(1000, [b"a/" * n + b"+" for n in range(PATTERNS_MAX + 2)], id="patterns"),
+    ],
+)
+async def test_the_log_names_a_client_at_a_limit(caplog, limit, filters, version, clean):
+    async with running(max_subscriptions=limit, max_topic_levels=200) as broker:
+        client = await broker.connect(b"caller", version=version, clean=clean)
+        await client.subscribe(*filters[:-2])
+        await client.subscribe(filters[0], b"x" * 5000)  # this refusal has another reason
+        assert caplog.messages == []
+        await client.subscribe(filters[0], *filters[-2:])
+    (line,) = caplog.messages
+    assert f"client 'caller' may not subscribe to '{filters[-2].decode()}'" in line
+    assert f"max_subscriptions ({limit})" in line
+
+
+async def test_refused_subscriptions_do_not_flood_the_log(tmp_path, caplog):
+    async with amqtt_broker.running(tmp_path, options={"max_subscriptions": 1}) as broker:
+        client = await broker.connect(b"caller", clean=True)
+        for number in range(3 * LINES_MAX):
+            await client.subscribe(b"replies/%d" % number)
+    assert LINES_MAX <= caplog.text.count("may not subscribe") <= 2 * LINES_MAX  # two minutes
 
 
 def test_control_characters_and_noncharacters_are_those_of_unicode():
