@@ -17,10 +17,8 @@ from tests.support.waiting import REPLY_TIMEOUT_S, until
 
 pytestmark = pytest.mark.thorough
 
-UPGRADE_WITH_BAD_KEY = (
-    b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: !\r\n\r\n"
-)
+UPGRADE = b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+UPGRADE_WITH_BAD_KEY = UPGRADE + b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: !\r\n\r\n"
 
 
 def dial(port):
@@ -82,8 +80,9 @@ async def test_on_a_listener(tmp_path, certificate, client, reason):
     [
         (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "InvalidUpgrade"),
         (UPGRADE_WITH_BAD_KEY, "InvalidHeaderValue"),
+        (UPGRADE + b"\r\n", "InvalidHeader"),
     ],
-    ids=["load balancer", "chained errors"],
+    ids=["load balancer", "error with a cause", "error with a context"],
 )
 async def test_on_a_wss_listener(tmp_path, certificate, caplog, sent, reason):
     def client(port):
