@@ -7,6 +7,7 @@ import pytest
 
 from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems
+from broker_ext.admin.session_changes import forget
 from broker_ext.metrics import problems as tables
 from broker_ext.metrics.problems import RECENT_MS
 from tests.support import amqtt_broker
@@ -98,6 +99,22 @@ async def test_the_state_and_will_of_a_mosquitto_bridge_are_no_problem(warnings,
         edge.abort()
         await until(lambda: broker.core.metrics.dropped_publish_denied > before)
         assert (await drops(broker), warnings()) == ({}, [])
+
+
+@pytest.mark.parametrize("topic", [b"$SYS/pump/state", b"$SYS/broker/connections"])
+async def test_other_sys_topics_are_reported(topic):
+    async with running() as broker:
+        await (await broker.connect(b"pump")).deliver(topic, b"1")
+        assert f"may not publish to '{topic.decode()}'" in (await drops(broker))["pump"]
+
+
+async def test_forget_ends_the_report_of_that_client():
+    async with running() as broker:
+        for name in (b"pump", b"valve"):
+            await (await broker.connect(name)).deliver(AWS, b"1")
+        assert (await drops(broker)).keys() == {"pump", "valve"}
+        await forget(broker.core, client_id="pump")
+        assert (await drops(broker)).keys() == {"valve"}
 
 
 async def test_a_topic_that_a_bridge_sends_out_is_no_problem_except_for_a_will(tmp_path, caplog):
