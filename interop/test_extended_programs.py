@@ -1,0 +1,162 @@
+"""The manual's SQLite programs keep every row when a reader extends them.
+
+Threads that share a connection lose rows only now and then, and mostly on Python 3.12 or newer. So
+these tests also look for the cause: two threads that use the connection at the same time.
+"""
+
+import asyncio
+import re
+import sqlite3
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+
+import aiosqlite
+import pytest
+
+from broker_ext.testing import BackgroundBroker, isolated
+from tests.broker_ext.access.deployment import printed
+from tests.support.device import Device
+from tests.support.waiting import until
+
+FILES = {"receiving": "backend.py", "embedding": "backend.py", "batches": "batches.py"}
+READINGS = 40
+
+
+class WatchedConnection(sqlite3.Connection):
+    """A slow connection that notes a statement during another thread's statement or transaction."""
+
+    has_overlap = False
+    _is_busy = False
+    _last_thread = None
+
+    def execute(self, *arguments):
+        return self._watched(super().execute, *arguments)
+
+    def executemany(self, *arguments):
+        return self._watched(super().executemany, *arguments)
+
+    def _watched(self, method, *arguments):
+        thread = threading.get_ident()
+        if self._is_busy or (self.in_transaction and self._last_thread != thread):
+            self.has_overlap = True
+        self._is_busy, self._last_thread = True, thread
+        try:
+            time.sleep(0.005)
+            return method(*arguments)
+        finally:
+            self._is_busy = False
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    def connect(file, real=sqlite3.connect, **options):
+        if file == "readings.db":
+            options["factory"] = WatchedConnection
+        return real(file, **options)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    Path("broker.yaml").write_text(printed("embedding", "broker.yaml"))
+
+
+def program_of(page):
+    return printed(page, FILES[page])
+
+
+def handler_for_meters(page):
+    handler = re.search(r"@broker\.handler.*?\n\n\n", program_of(page), re.DOTALL)[0]
+    return handler.replace('"readings"', '"meters"').replace("sensors/+", "meters/+")
+
+
+def imported(text):
+    names = {"__name__": "backend"}
+    exec(text, names)  # noqa: S102 - the manual's own program
+    return names
+
+
+def stored_values(file):
+    with closing(sqlite3.connect(file)) as db:
+        return sorted(value for (value,) in db.execute("SELECT value FROM readings"))
+
+
+def check_that_every_row_is_kept(text, *prefixes):
+    """Publish readings under these prefixes, and call the program's ``route`` if there is one."""
+    names = imported(text)
+    with (
+        BackgroundBroker.of(names["broker"]) as running,
+        Device(running.port, "sensor") as sensor,
+        ThreadPoolExecutor() as web_server,
+    ):
+        calls = []
+        for n in range(READINGS):
+            sensor.publish(f"{prefixes[n % len(prefixes)]}/{n}", str(n))
+            if "route" in names:
+                calls.append(web_server.submit(names["route"]))
+        sensor.deliver("the end", b"")
+        running.handlers_idle()
+        assert [call.exception() for call in calls] == [None] * len(calls)
+    names["db"].close()
+    assert not names["db"].has_overlap
+    assert stored_values("readings.db") == list(range(READINGS))
+
+
+@pytest.mark.parametrize("source", FILES)
+@pytest.mark.parametrize("page", FILES)
+def test_a_handler_is_copied_for_a_second_topic(page, source):
+    check_that_every_row_is_kept(program_of(page) + handler_for_meters(source), "sensors", "meters")
+
+
+@pytest.mark.parametrize("page", ["receiving", "embedding"])
+def test_the_handler_gets_concurrency(page):
+    text = program_of(page).replace("reject_on=", "concurrency=10, reject_on=")
+    check_that_every_row_is_kept(text, "sensors")
+
+
+@pytest.mark.parametrize("page", FILES)
+def test_a_web_route_rolls_back_only_its_own_transaction(page):
+    route = """
+from contextlib import suppress
+
+def route():
+    with suppress(KeyError), lock, db:
+        db.execute("BEGIN")
+        db.execute("INSERT INTO readings VALUES ('by hand', 'hall', -1, '')")
+        raise KeyError("a field of the form is missing")
+"""
+    check_that_every_row_is_kept(program_of(page) + route, "sensors")
+
+
+def test_the_set_up_of_the_login_function_leaves_the_handlers_database_alone():
+    login = printed("users", "login.py").partition("broker = ")[0]
+    check_that_every_row_is_kept(program_of("receiving") + login, "sensors")
+
+
+async def test_a_failed_write_of_one_loop_does_not_undo_the_rows_of_another_loop():
+    """The trigger rolls the transaction back, as SQLite does when the database is full."""
+    text = printed("subscribe", "ordered.py")
+    loop = re.search(r" +while batch := .*?message\.ack\(\)\n", text, re.DOTALL)[0]
+    names = imported(f"{text}\nasync def store(messages, db):\n{loop}")
+    broker = names["broker"]
+    with isolated(broker):
+        async with (
+            broker,
+            broker.subscribe("sensors", "sensors/#") as sensors,
+            broker.subscribe("meters", "meters/#") as meters,
+            aiosqlite.connect("ordered.db") as db,
+        ):
+            await db.executescript(
+                f"{names['TABLE']}; CREATE TRIGGER full BEFORE INSERT ON readings"
+                " WHEN new.value = 2 BEGIN SELECT raise(ROLLBACK, 'full'); END"
+            )
+            await broker.publish("sensors/1", "1")
+            await broker.publish("meters/1", "2")
+            sensors_loop = asyncio.create_task(names["store"](sensors, db))
+            with pytest.raises(sqlite3.IntegrityError):
+                await asyncio.create_task(names["store"](meters, db))
+            await until(lambda: stored_values("ordered.db") == [1])
+            sensors_loop.cancel()
+            with suppress(asyncio.CancelledError):
+                await sensors_loop
