@@ -1,17 +1,28 @@
 // A follower for Node.js. Needs `npm install mqtt`.
 // A crash before the position is saved repeats one message.
+//
+// A copy for other topics needs its own FILE, because followers that share a position skip messages.
+// To change FILTER and keep the position, change the filter in FILE too.
 import fs from "node:fs";
 import mqtt from "mqtt";
 
-let saved = fs.existsSync("position.json") ? JSON.parse(fs.readFileSync("position.json")) : null;
+const FILE = "position.json";
+const FILTER = "sensors/#";
+let saved = fs.existsSync(FILE) ? load() : null;
 
 // A publisher may set User Properties with the same names. The broker's value comes first.
 const first = (value) => (Array.isArray(value) ? value[0] : value);
 
+function load() {
+  const { filter = FILTER, ...position } = JSON.parse(fs.readFileSync(FILE));
+  if (String(filter) !== String(FILTER)) fail(`${FILE} belongs to the follower of ${filter}`);
+  return position;
+}
+
 function save({ generation, position }) {
   saved = { "resume-generation": first(generation), "resume-position": first(position) };
-  fs.writeFileSync("position.new", JSON.stringify(saved));
-  fs.renameSync("position.new", "position.json");
+  fs.writeFileSync(`${FILE}.new`, JSON.stringify({ ...saved, filter: FILTER }));
+  fs.renameSync(`${FILE}.new`, FILE);
 }
 
 function fail(reason) {
@@ -26,7 +37,7 @@ const client = mqtt.connect("mqtt://127.0.0.1:1883", {
 });
 client.on("connect", () => {
   const userProperties = saved ?? { "previous-count": "0" };
-  client.subscribe("sensors/#", { qos: 1, rh: 2, properties: { userProperties } });
+  client.subscribe(FILTER, { qos: 1, rh: 2, properties: { userProperties } });
 });
 client.on("packetreceive", ({ cmd, granted, properties }) => {
   const report = properties?.userProperties;

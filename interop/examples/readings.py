@@ -6,6 +6,9 @@
 If the broker has deleted readings that this program needs, the program exits. With --skip-gaps, it
 reports the gap and continues with the oldest stored reading after the gap.
 
+A copy for other topics needs its own NAME, because followers that share a position skip messages.
+To change FILTER and keep the position, run `DELETE FROM followers` before the next start.
+
 It logs in with MQTT_USER and MQTT_PASSWORD of the environment, if they are set. It ends at any
 error of the database: have systemd or Kubernetes start it again. The broker needs
 
@@ -24,15 +27,18 @@ import psycopg
 
 from broker_ext.client import AsyncFollower, HistoryUnavailable, Refused
 
+NAME, FILTER = "readings", "sensors/#"
 BATCH_MESSAGES, BATCH_SECONDS = 1000, 0.5
 TABLES = """
 CREATE TABLE IF NOT EXISTS readings (topic text NOT NULL, payload bytea NOT NULL);
-CREATE TABLE IF NOT EXISTS progress (name text PRIMARY KEY, generation text, position bigint)
+CREATE TABLE IF NOT EXISTS progress (name text PRIMARY KEY, generation text, position bigint);
+CREATE TABLE IF NOT EXISTS followers (name text PRIMARY KEY, filter text)
 """
-LOAD = "SELECT generation, position FROM progress WHERE name = 'readings'"
-SKIP = "UPDATE progress SET position = %s WHERE name = 'readings'"
+REGISTER = "INSERT INTO followers VALUES (%s, %s) ON CONFLICT DO NOTHING"
+LOAD = "SELECT generation, position FROM progress WHERE name = %s"
+SKIP = "UPDATE progress SET position = %s WHERE name = %s"
 SAVE = """
-INSERT INTO progress VALUES ('readings', %s, %s)
+INSERT INTO progress VALUES (%s, %s, %s)
 ON CONFLICT (name) DO UPDATE SET generation = excluded.generation, position = excluded.position
 """
 
@@ -53,28 +59,37 @@ async def store(db, batch, position):
         async with cursor.copy("COPY readings (topic, payload) FROM STDIN") as copy:
             for message in batch:
                 await copy.write_row((message.topic, message.payload))
-        await cursor.execute(SAVE, position)
+        await cursor.execute(SAVE, [NAME, *position])
 
 
 async def follow(db, port):
     # with shards, the client id of a follower begins with "follower"
-    client = mqtt.Client(
-        mqtt.CallbackAPIVersion.VERSION2, "follower-readings", protocol=mqtt.MQTTv5
-    )
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, f"follower-{NAME}", protocol=mqtt.MQTTv5)
     client.username_pw_set(os.environ.get("MQTT_USER"), os.environ.get("MQTT_PASSWORD"))
-    saved = await (await db.execute(LOAD)).fetchone()
-    follower = AsyncFollower("sensors/#", "127.0.0.1", port, position=saved, client=client)
+    saved = await (await db.execute(LOAD, [NAME])).fetchone()
+    follower = AsyncFollower(FILTER, "127.0.0.1", port, position=saved, client=client)
     async with follower as messages:
         await store(db, [], messages.position)  # from here on nothing is missed
         while True:
             await store(db, await next_batch(messages), messages.position)
 
 
+async def register(db):
+    """Create the tables, and keep this follower from using the position of another filter."""
+    async with db.transaction():
+        await db.execute("SELECT pg_advisory_xact_lock(hashtext('tables'))")  # one at a time
+        await db.execute(TABLES)
+        await db.execute(REGISTER, [NAME, str(FILTER)])
+        found = await db.execute("SELECT filter FROM followers WHERE name = %s", [NAME])
+        if await found.fetchone() != (str(FILTER),):
+            raise ValueError(f"NAME {NAME} belongs to a follower with another filter")
+
+
 async def main(port, database):
     async with await psycopg.AsyncConnection.connect(database, autocommit=True) as db:
-        # A second copy waits here. After a kill, the lock also waits for the old copy's commit.
-        await db.execute("SELECT pg_advisory_lock(hashtext('readings'))")
-        await db.execute(TABLES)
+        await register(db)
+        # A standby waits here. After a kill, the lock also waits for the old process's commit.
+        await db.execute("SELECT pg_advisory_lock(hashtext(%s))", [NAME])
         while True:
             try:
                 await follow(db, port)
@@ -82,7 +97,8 @@ async def main(port, database):
                 if "--skip-gaps" not in sys.argv:
                     raise
                 print(f"skipping deleted readings: {gap}", file=sys.stderr)
-                await db.execute(SKIP, [int(gap.details["floor"])])  # the last deleted reading
+                last_deleted = int(gap.details["floor"])
+                await db.execute(SKIP, [last_deleted, NAME])
                 await asyncio.sleep(0.1)
 
 

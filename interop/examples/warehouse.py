@@ -3,6 +3,9 @@
 Each message and its position are saved in one transaction. The plugin stores the messages that are
 published after its first start. QoS 0 messages are stored only while the plugin runs.
 
+A copy for other topics needs its own NUMBER, because followers that share a position skip messages.
+To change FILTER and keep the position, run `DELETE FROM followers` before the next start.
+
     plugins:
       warehouse.Warehouse: {database: warehouse.db}
       broker_ext.DurableSessionPlugin: {history_filters: ["sensors/#"], retain_for: 7d}
@@ -20,10 +23,15 @@ TABLES = """
     PRAGMA journal_mode = WAL;
     CREATE TABLE IF NOT EXISTS readings (topic TEXT, payload BLOB);
     CREATE TABLE IF NOT EXISTS position (id INTEGER PRIMARY KEY, generation TEXT, offset INTEGER);
+    CREATE TABLE IF NOT EXISTS followers (id INTEGER PRIMARY KEY, filter TEXT);
 """
+LOAD = "SELECT generation, offset, filter FROM position JOIN followers USING (id) WHERE id = ?"
+SAVE = "UPDATE position SET (generation, offset) = (?, ?) WHERE id = ?"
 
 
 class Warehouse(BasePlugin):
+    NUMBER, FILTER = 1, "sensors/#"
+
     @dataclass
     class Config:
         database: str
@@ -42,19 +50,25 @@ class Warehouse(BasePlugin):
             # messages may be gone, or the disk is full: somebody has to know
             self.context.logger.exception("the warehouse does not go on")
 
+    async def load(self, db, now):
+        """Return the saved position, which is `now` at the first start."""
+        await db.executescript(TABLES)
+        first = (self.NUMBER, *astuple(now))
+        await db.execute("INSERT OR IGNORE INTO position VALUES (?, ?, ?)", first)
+        follower = (self.NUMBER, self.FILTER)
+        await db.execute("INSERT OR IGNORE INTO followers VALUES (?, ?)", follower)
+        await db.commit()
+        ((generation, offset, topic_filter),) = await db.execute_fetchall(LOAD, [self.NUMBER])
+        if topic_filter != self.FILTER:
+            raise ValueError(f"NUMBER {self.NUMBER} belongs to the follower of {topic_filter}")
+        return Position(generation, offset)
+
     async def fill(self, db):
         history = DurableSessionPlugin.of(self.context).history
-        await db.executescript(TABLES)
-        await db.execute(
-            "INSERT OR IGNORE INTO position VALUES (1, ?, ?)", astuple(history.position)
-        )
-        await db.commit()
-        (last,) = await db.execute_fetchall("SELECT generation, offset FROM position")
-        async with history.subscribe(["sensors/#"], resume=Position(*last), qos0=True) as messages:
+        saved = await self.load(db, history.position)
+        async with history.subscribe([self.FILTER], resume=saved, qos0=True) as messages:
             async for message in messages:
                 reading = (message.topic, message.payload)
                 await db.execute("INSERT INTO readings VALUES (?, ?)", reading)
-                await db.execute(
-                    "UPDATE position SET (generation, offset) = (?, ?)", astuple(message.position)
-                )
+                await db.execute(SAVE, (*astuple(message.position), self.NUMBER))
                 await db.commit()

@@ -134,3 +134,37 @@ def test_programs_that_follow_the_history(folder: Path) -> None:
             publisher.deliver("sensors/1", b"two")
         printed = {"sensors/1 two", "mail: on fire"}
         wait_until(lambda: printed <= set(broker.log.read_text().splitlines()))
+
+
+def test_the_plugins_of_the_page_followers_report_exceptions_and_the_worker_goes_on(folder):
+    dashboard, mail = blocks("followers", "python")[1:]
+    (folder / "dashboard.py").write_text(dashboard.replace("print(", "float(text); print("))
+    (folder / "mail.py").write_text(
+        mail.replace('worker("mail")', 'worker("mail", retry_delays_ms=(1,))')
+        + """
+class FailingOnce(Mail):
+    async def work(self):
+        self.worker.claim = self.fail_once(self.worker.claim, StoreUnavailable("disk full"))
+        self.send = self.fail_once(self.send, ConnectionError("no mail server"))
+        await super().work()
+
+    def fail_once(self, function, *errors):
+        errors = list(errors)
+
+        async def call(*arguments, **options):
+            if errors:
+                raise errors.pop()
+            return await function(*arguments, **options)
+
+        return call
+"""
+    )
+    plugins = yaml.safe_load(blocks("followers", "yaml")[0])["plugins"]
+    plugins |= {"dashboard.Dashboard": {}, "mail.FailingOnce": {}}
+    plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
+    with BrokerProcess(folder, plugins) as broker:
+        broker.start()
+        with Device(broker.port, "publisher", clean=True) as publisher:
+            publisher.deliver("sensors/1", b"n/a")
+        texts = "the dashboard has stopped", "no mail server", "mail: on fire"
+        wait_until(lambda: all(text in broker.log.read_text() for text in texts))
