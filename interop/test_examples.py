@@ -2,33 +2,39 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
+import socket
 import sqlite3
-import subprocess
 import sys
 import textwrap
 import urllib.error
 import urllib.request
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 import yaml
+from standardwebhooks import Webhook
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
+from interop.portable import is_listening
 from interop.support.clients import client
 from tests.support.certificates import make_certificate
 from tests.support.ports import free_port
-from tests.support.processes import executed, serving
+from tests.support.processes import background, executed, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.campaign
 
 EXAMPLES: Final = Path(__file__).parent / "examples"
+SECRET: Final = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"  # noqa: S105
 USERS: Final = """\
 alice:$7$101$Jje/2SAr5WJN6jZA$0VzzCrA37c5PtaWv3TbUnegMHEZQN9JSnKOcMb2/85EUnb4NiJqexCP2JWF6JoLO7nAU3QPgkfBZ+bD7Tqi+zQ==
 bob:$7$101$GCZe26ASYj5Cx/aw$+ZmtRgQ5mgPXmkKb4qR8g8xqj2+YSvCjE6g1P/5aGBmXy/vpDGg7WiiWFqxZvJBnvNFxb2i+K1FTC1OHsHMt4g==
@@ -85,13 +91,20 @@ def test_the_warehouse_has_each_message_once_whenever_the_broker_is_killed() -> 
     assert rows("warehouse.db", "SELECT payload FROM readings") == sent
 
 
-def test_the_webhook_receiver_accepts_only_signed_requests() -> None:
+@contextmanager
+def webhook_receiver():
+    """Run the example, and provide its port."""
     port = free_port()
     program = Path("webhook_receiver.py")
     program.write_text(program.read_text().replace("8000", str(port)))
-    Path("webhook.secret").write_text("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n")
-    receiver = subprocess.Popen([sys.executable, program, "webhook.secret"])
-    try:
+    Path("webhook.secret").write_text(f"{SECRET}\n")
+    with background([sys.executable, program, "webhook.secret"]):
+        wait_until(lambda: is_listening(port))
+        yield port
+
+
+def test_the_webhook_receiver_accepts_only_signed_requests() -> None:
+    with webhook_receiver() as port:
         with serve(printed("webhook_receiver.py", **{"8000": str(port)})) as broker:
             with client(broker.port) as sensor:
                 sensor.publish("alerts/1", "on fire", qos=1).wait_for_publish(TIMEOUT_S)
@@ -99,9 +112,27 @@ def test_the_webhook_receiver_accepts_only_signed_requests() -> None:
         assert rows("alerts.db", "SELECT topic, payload FROM alerts") == [("alerts/1", "on fire")]
         with pytest.raises(urllib.error.HTTPError, match="403"):
             urllib.request.urlopen(f"http://127.0.0.1:{port}", data=b"{}")
-    finally:
-        receiver.kill()
-        receiver.wait()
+
+
+def test_the_webhook_receiver_stores_parallel_requests_beside_a_silent_connection():
+    def post(number):
+        body, now = json.dumps({"topic": "alerts/1", "payload": str(number)}), datetime.now(UTC)
+        headers = {
+            "Webhook-Id": str(number),
+            "Webhook-Timestamp": str(int(now.timestamp())),
+            "Webhook-Signature": Webhook(SECRET).sign(str(number), now, body),
+        }
+        request = urllib.request.Request(f"http://127.0.0.1:{port}", body.encode(), headers)
+        with urllib.request.urlopen(request, timeout=10) as response:  # noqa: S310
+            return response.status
+
+    with (
+        webhook_receiver() as port,
+        socket.create_connection(("127.0.0.1", port)),
+        ThreadPoolExecutor(4) as senders,
+    ):
+        assert list(senders.map(post, range(200))) == [204] * 200
+    assert rows("alerts.db", "SELECT count(*) FROM alerts") == [(200,)]
 
 
 def test_secure_yaml_enforces_its_logins_and_acl(folder: Path) -> None:
