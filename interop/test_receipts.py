@@ -23,6 +23,7 @@ from paho.mqtt.properties import Properties
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
+from broker_ext.client import Commander
 from interop.support.fleet import FleetDevice, running
 from tests.support.ports import free_port
 from tests.support.processes import Serving, serving
@@ -202,6 +203,15 @@ def test_the_example_runs_as_printed(serve, tmp_path):
         command = example(tmp_path, broker.port, "dev-1", "dev-2")
         printed = subprocess.check_output(command, text=True, timeout=TIMEOUT_S)
     assert printed == "dev-1 delivered\ndev-2 dropped (no_subscriber)\n"
+
+
+def test_the_example_leaves_the_commands_of_another_program_in_the_journal(serve, tmp_path):
+    with serve() as broker, Commander(tmp_path / "commands.db", port=broker.port) as other:
+        other.send("dev-1", "open", id="order-17")
+        command = example(tmp_path, broker.port, "dev-2")
+        printed = subprocess.check_output(command, text=True, timeout=TIMEOUT_S)
+        assert printed == "dev-2 dropped (no_subscriber)\n"
+        assert [command.id for command in other.commands()] == ["order-17"]
 
 
 def test_the_example_resumes_after_it_and_the_broker_are_killed(serve, tmp_path):
