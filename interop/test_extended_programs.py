@@ -129,6 +129,37 @@ def route():
     check_that_every_row_is_kept(program_of(page) + route, "sensors")
 
 
+@pytest.mark.parametrize("page", FILES)
+def test_a_row_that_violates_an_added_constraint_is_reported(page, caplog):
+    """SQLite stores NaN as NULL."""
+    text = program_of(page).replace("room, value, time", "room, value NOT NULL, time")
+    names = imported(text.replace("wait_on=", "retry=[], wait_on="))
+    with BackgroundBroker.of(names["broker"]) as running:
+        running.publish("sensors/1", "nan")
+        running.publish("sensors/1", "1")
+        running.handlers_idle()
+    names["db"].close()
+    assert stored_values("readings.db") == [1]
+    assert "IntegrityError for a message to 'sensors/1'" in caplog.text
+
+
+def test_the_resource_waits_for_a_running_call_before_it_closes_the_connection():
+    """Closing a connection that another thread is using can crash Python."""
+
+    def slow_call():
+        time.sleep(0.5)
+        try:
+            return names["db"].execute("SELECT 1").fetchall()
+        finally:
+            names["lock"].release()
+
+    names = imported(program_of("embedding"))
+    with ThreadPoolExecutor() as threads, BackgroundBroker.of(names["broker"]):
+        names["lock"].acquire()
+        call = threads.submit(slow_call)
+    assert call.result() == [(1,)]
+
+
 def test_the_set_up_of_the_login_function_leaves_the_handlers_database_alone():
     login = printed("users", "login.py").partition("broker = ")[0]
     check_that_every_row_is_kept(program_of("receiving") + login, "sensors")
