@@ -7,7 +7,7 @@ If the broker has deleted readings that this program needs, the program exits. W
 reports the gap and continues with the oldest stored reading after the gap.
 
 A copy for other topics needs its own NAME, because followers that share a position skip messages.
-To change FILTER and keep the position, run `DELETE FROM followers` before the next start.
+To change FILTER and keep the position, first delete the row of NAME in the table `followers`.
 
 It logs in with MQTT_USER and MQTT_PASSWORD of the environment, if they are set. It ends at any
 error of the database: have systemd or Kubernetes start it again. The broker needs

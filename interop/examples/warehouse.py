@@ -4,7 +4,7 @@ Each message and its position are saved in one transaction. The plugin stores th
 published after its first start. QoS 0 messages are stored only while the plugin runs.
 
 A copy for other topics needs its own NUMBER, because followers that share a position skip messages.
-To change FILTER and keep the position, run `DELETE FROM followers` before the next start.
+To change FILTER and keep the position, first delete the row of NUMBER in the table `followers`.
 
     plugins:
       warehouse.Warehouse: {database: warehouse.db}
