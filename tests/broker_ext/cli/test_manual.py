@@ -120,15 +120,19 @@ async def test_the_authentication_method_example_accepts_only_its_token() -> Non
     assert await exchange.proceed(b"please") is None
 
 
+def broker_with_followers(folder: Path, *followers: str) -> BrokerProcess:
+    plugins = yaml.safe_load(blocks("followers", "yaml")[0])["plugins"]
+    plugins["broker_ext.DurableSessionPlugin"]["data"] = "data"
+    plugins |= {follower: {} for follower in followers}
+    plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
+    return BrokerProcess(folder, plugins)
+
+
 def test_programs_that_follow_the_history(folder: Path) -> None:
     for module, program in (("dashboard", "Dashboard"), ("mail", "Mail")):
         text = next(text for text in blocks("followers", "python") if f"class {program}(" in text)
         (folder / f"{module}.py").write_text(text)
-    plugins = yaml.safe_load(blocks("followers", "yaml")[0])["plugins"]
-    plugins["broker_ext.DurableSessionPlugin"]["data"] = "data"
-    plugins |= {"dashboard.Dashboard": {}, "mail.Mail": {}}
-    plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
-    with BrokerProcess(folder, plugins) as broker:
+    with broker_with_followers(folder, "dashboard.Dashboard", "mail.Mail") as broker:
         broker.start()
         with Device(broker.port, "publisher", clean=True) as publisher:
             publisher.deliver("sensors/1", b"two")
@@ -159,10 +163,7 @@ class FailingOnce(Mail):
         return call
 """
     )
-    plugins = yaml.safe_load(blocks("followers", "yaml")[0])["plugins"]
-    plugins |= {"dashboard.Dashboard": {}, "mail.FailingOnce": {}}
-    plugins["amqtt.plugins.authentication.AnonymousAuthPlugin"] = {"allow_anonymous": True}
-    with BrokerProcess(folder, plugins) as broker:
+    with broker_with_followers(folder, "dashboard.Dashboard", "mail.FailingOnce") as broker:
         broker.start()
         with Device(broker.port, "publisher", clean=True) as publisher:
             publisher.deliver("sensors/1", b"n/a")
