@@ -10,10 +10,9 @@ import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 
-import aiosqlite
 import pytest
 
 from broker_ext.testing import BackgroundBroker, isolated
@@ -53,7 +52,7 @@ class WatchedConnection(sqlite3.Connection):
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     def connect(file, real=sqlite3.connect, **options):
-        if file == "readings.db":
+        if file in ("readings.db", "ordered.db"):
             options["factory"] = WatchedConnection
         return real(file, **options)
 
@@ -165,29 +164,43 @@ def test_the_set_up_of_the_login_function_leaves_the_handlers_database_alone():
     check_that_every_row_is_kept(program_of("receiving") + login, "sensors")
 
 
-async def test_a_failed_write_of_one_loop_does_not_undo_the_rows_of_another_loop():
-    """The trigger rolls the transaction back, as SQLite does when the database is full."""
+@asynccontextmanager
+async def loops(schema_change, **payloads):
+    """Queue payloads under these prefixes, and yield a copy of the page's loop for each prefix."""
     text = printed("subscribe", "ordered.py")
     loop = re.search(r" +while batch := .*?message\.ack\(\)\n", text, re.DOTALL)[0]
-    names = imported(f"{text}\nasync def store(messages, db):\n{loop}")
-    broker = names["broker"]
-    with isolated(broker):
-        async with (
-            broker,
-            broker.subscribe("sensors", "sensors/#") as sensors,
-            broker.subscribe("meters", "meters/#") as meters,
-            aiosqlite.connect("ordered.db") as db,
-        ):
-            await db.executescript(
-                f"{names['TABLE']}; CREATE TRIGGER full BEFORE INSERT ON readings"
-                " WHEN new.value = 2 BEGIN SELECT raise(ROLLBACK, 'full'); END"
-            )
-            await broker.publish("sensors/1", "1")
-            await broker.publish("meters/1", "2")
-            sensors_loop = asyncio.create_task(names["store"](sensors, db))
-            with pytest.raises(sqlite3.IntegrityError):
-                await asyncio.create_task(names["store"](meters, db))
-            await until(lambda: stored_values("ordered.db") == [1])
-            sensors_loop.cancel()
-            with suppress(asyncio.CancelledError):
-                await sensors_loop
+    names = imported(f"{text}\nasync def loop(messages):\n{loop}")
+    broker, coroutines = names["broker"], []
+    with isolated(broker), closing(names["db"]) as db:
+        db.executescript(schema_change)
+        async with broker, AsyncExitStack() as stack:
+            for prefix, values in payloads.items():
+                messages = await stack.enter_async_context(broker.subscribe(prefix, f"{prefix}/#"))
+                for value in values:
+                    await broker.publish(f"{prefix}/1", value)
+                coroutines.append(names["loop"](messages))
+            tasks = [asyncio.create_task(one) for one in coroutines]
+            yield tasks
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+    assert not db.has_overlap
+
+
+async def test_a_failed_write_of_one_loop_acknowledges_nothing_and_leaves_another_loop_alone():
+    """The trigger rolls the transaction back, as SQLite does when the database is full."""
+    trigger = """
+        CREATE TRIGGER full BEFORE INSERT ON readings WHEN new.value = 4
+        BEGIN SELECT raise(ROLLBACK, 'full'); END
+    """
+    async with loops(trigger, sensors=["1", "2"], meters=["3", "4"]) as (_, meters):
+        await until(meters.done)
+        assert isinstance(meters.exception(), sqlite3.IntegrityError)
+        await until(lambda: stored_values("ordered.db") == [1, 2])
+
+
+async def test_a_loop_continues_after_a_row_that_violates_an_added_constraint():
+    table = "DROP TABLE readings; CREATE TABLE readings (id PRIMARY KEY, topic, value NOT NULL)"
+    async with loops(table, sensors=["1", "nan", "2"]) as (sensors,):
+        await until(lambda: stored_values("ordered.db") == [1, 2])
+        assert not sensors.done()
