@@ -4,7 +4,7 @@ import json
 import shutil
 import sqlite3
 import sys
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import psycopg
@@ -14,6 +14,7 @@ from broker_ext.client import Follower
 from interop.mqtt5.mqttjs_device import MQTTJS
 from interop.support.checked_resume import publish, running
 from interop.support.postgresql import postgresql
+from interop.support.sqlite import rows
 from tests.broker_ext.access.deployment import printed
 from tests.support.npm import NotInstalled, install
 from tests.support.processes import background
@@ -28,12 +29,6 @@ FILTERS = ["sensors/#", "meters/#"]
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def sqlite_rows(file, query):
-    with closing(sqlite3.connect(file)) as db, suppress(sqlite3.OperationalError):
-        return db.execute(query).fetchall()
-    return []
 
 
 class Program:
@@ -73,7 +68,7 @@ class Sqlite(Program):
     own_position = "follow(1,", "follow(2,"
 
     def rows(self, query):
-        return sqlite_rows("readings.db", query)
+        return rows("readings.db", query)
 
     def save_as_in_1_0_9(self, position):
         with closing(sqlite3.connect("readings.db")) as db, db:
@@ -192,7 +187,7 @@ def test_a_copy_of_the_warehouse_is_refused_until_it_has_its_own_position(tmp_pa
 
     def wait_for(table, column, *values):
         query = f"SELECT {column} FROM {table} ORDER BY 1"  # noqa: S608
-        wait_until(lambda: sqlite_rows("warehouse.db", query) == [(value,) for value in values])
+        wait_until(lambda: rows("warehouse.db", query) == [(value,) for value in values])
 
     shutil.copy(EXAMPLES / "warehouse.py", tmp_path)
     with serving("warehouse"):

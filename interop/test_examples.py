@@ -7,13 +7,12 @@ import os
 import re
 import shutil
 import socket
-import sqlite3
 import sys
 import textwrap
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -26,6 +25,7 @@ from typer.testing import CliRunner
 from broker_ext.cli import app
 from interop.portable import is_listening
 from interop.support.clients import client
+from interop.support.sqlite import rows
 from tests.support.certificates import make_certificate
 from tests.support.ports import free_port
 from tests.support.processes import background, executed, serving
@@ -68,12 +68,6 @@ def serve(plugins: dict[str, Any]) -> Any:
     Path("broker.yaml").write_text(yaml.safe_dump({"plugins": plugins}))
     at = ("--config", "broker.yaml", "--data", "data", "--bind", "127.0.0.1:0")
     return serving(*at, start=executed)
-
-
-def rows(database: str, query: str) -> list[Any]:
-    with closing(sqlite3.connect(database)) as db, suppress(sqlite3.OperationalError):
-        return db.execute(query).fetchall()
-    return []
 
 
 def test_the_warehouse_has_each_message_once_whenever_the_broker_is_killed() -> None:
