@@ -113,11 +113,13 @@ class HandlerCalls:
     def may_be_reissued(self, begin, end):
         return any(one.at > begin and one.since < end for one in self.answers("outbox_reissue"))
 
+    def is_kicked(self, begin, end):
+        kicks = self.answers("kick", client_id=self.client_id)
+        return any(one.at > begin and one.since < end for one in kicks)
+
     def may_have_reopened(self, begin, end):
         """Whether the handler's session may have ended between two times, in a running broker."""
-        time, kicks = self._evidence.time, self.answers("kick", client_id=self.client_id)
-        is_kicked = any(one.at > begin and one.since < end for one in kicks)
-        return is_kicked or time.has_fault(begin - GRACE_S, end)
+        return self.is_kicked(begin, end) or self._evidence.time.has_fault(begin - GRACE_S, end)
 
     def is_settled(self, call, until):
         """Whether a call has settled its message, and nothing may have undone that by a time."""

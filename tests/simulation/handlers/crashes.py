@@ -52,9 +52,17 @@ def _with_crashes_before(calls):
         in_a_row = in_a_row + 1 if call.has_crashed else 0
 
 
+def _may_be_uncounted(evidence, handler, call):
+    """Whether a call has crashed after a kick in the same run of the program."""
+    at = call.got.at
+    follows_kick = call.has_crashed and handler.is_kicked(at - call.uptime_s, at)
+    return evidence.grants(exemptions.CRASH_UNCOUNTED if follows_kick else None)
+
+
 def _postponed(evidence, handler, calls):
     key = calls[0].got.key
-    for call, in_a_row in _with_crashes_before(calls):
+    counted = (one for one in calls if not _may_be_uncounted(evidence, handler, one))
+    for call, in_a_row in _with_crashes_before(counted):
         if in_a_row >= CRASHES_MAX:
             yield handler.finding(
                 "crash-loop", f"{key} has ended {in_a_row} processes", call.got.at
@@ -81,6 +89,8 @@ def _swept(evidence, handler, calls):
         awaits_retry = call.meaning == "failed" and failures <= len(handler.traits["retry"])
         if not awaits_retry or handler.may_be_forgotten(call):
             continue
+        if following is None and _may_be_trimmed(evidence, handler):
+            continue
         called = following.got.at if following else time.last
         for up in (one.at for one in time.ups if time.next_down(call.ended) < one.at < called):
             idle = first_free(handler.busy, up, GRACE_S)
@@ -88,6 +98,12 @@ def _swept(evidence, handler, calls):
             is_late = idle < min(called, time.next_down(up)) and not time.has_fault(up - 1, idle)
             if is_late and not _may_end_sweep(evidence, handler, up):
                 yield handler.finding("not-swept", f"{got.key} is not tried after the start", idle)
+
+
+def _may_be_trimmed(evidence, handler):
+    """A mistyped filter turns a retry into a dead letter without a call, and a limit deletes it."""
+    may_be_deleted = handler.was_mistyped(inf) and any(evidence.time.values("max_dead_letters"))
+    return evidence.grants(exemptions.LETTERS_TRIMMED if may_be_deleted else None)
 
 
 def _may_end_sweep(evidence, handler, at):

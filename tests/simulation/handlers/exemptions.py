@@ -10,6 +10,21 @@ KEPT_FIRST = cite(
     "broker_ext/inline/keeping.py",
     "from which they come first after the next start",
 )
+KEPT_BEHIND_RETRY = cite(
+    "kept QoS 0 behind a retry",
+    "broker_ext/inline/kept.py",
+    "messages end at the first claim that returns another message",
+)
+EXPIRES_IN_WAIT = cite(
+    "expired behind an old call",
+    "attach",
+    "A message that expires during that wait is still handled",
+)
+CRASH_UNCOUNTED = cite(
+    "crash beside a redelivery",
+    "broker_ext/handlers/runner.py",
+    "Only the redelivery counts crashes",
+)
 CALLS_OVERLAP = cite("calls overlap", "attach", "A slow call and its repetition can overlap")
 RUNS_TWICE = cite("call after its answer", "handlers", "The function itself can run twice.")
 IN_FLIGHT_STAYS = cite(

@@ -44,6 +44,8 @@ def handlers_of(plan):
     handlers = {name: TRAITS | traits for name, traits in plan.handlers.items()}
     if any(traits["output"] for traits in handlers.values()):
         handlers[COLLECTOR] = TRAITS | {"filters": ["out/#"]}
+    for traits in handlers.values():
+        traits["overloads_at_once"] = "broker_ext.sessions.sender.OVERLOAD_CHECKS" in plan.constants
     return handlers
 
 

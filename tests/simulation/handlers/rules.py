@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import combinations, pairwise
 from math import inf
 
-from tests.simulation.facts import Called
+from tests.simulation.facts import Called, CallEnded
 from tests.simulation.handlers import crashes, exemptions, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import COLLECTOR
@@ -70,7 +70,8 @@ def _attributes(evidence, handler):
         if got.publisher != message.publisher:
             yield handler.finding("wrong-publisher", f"{message} is from {got.publisher!r}", got.at)
         expired = message.routed + evidence.lifetime_s(message)[1]
-        if got.at > expired + TRANSIT_S and not handler.may_be_reissued(message.sent, got.at):
+        is_late = got.at > expired + TRANSIT_S and not handler.may_be_reissued(message.sent, got.at)
+        if is_late and not _has_waited_for_old_call(evidence, got, expired):
             yield handler.finding("expired", f"{message} has expired", got.at)
         if got.key != first.key:
             yield handler.finding("wrong-id", f"{message} has the id of {first.key}", got.at)
@@ -78,6 +79,14 @@ def _attributes(evidence, handler):
         message, ids, at = evidence.messages[key], {one.got.id for one in calls}, calls[-1].got.at
         if len(ids) > message.copies:
             yield handler.finding("wrong-id", f"{message} has {len(ids)} ids", at)
+
+
+def _has_waited_for_old_call(evidence, got, expired):
+    """Whether a call begins at the end of a call whose broker was killed before the expiry."""
+    ended = {one.call for one in evidence.of(CallEnded) if 0 < got.at - one.at < TRANSIT_S}
+    old = (one for one in evidence.of(Called) if one.call in ended)
+    has_waited = any(_is_killed_since(evidence, one, expired) for one in old)
+    return evidence.grants(exemptions.EXPIRES_IN_WAIT if has_waited else None)
 
 
 # ------------------------------------------------------------------------------------ conservation
@@ -224,9 +233,13 @@ def _concurrent(evidence, handler):
 
 def _outlasts_broker(evidence, call, at):
     """Whether a call that still runs at a time was made by a broker that has been killed since."""
-    kills = (one.at for one in evidence.time.downs if one.how == "killed")
-    is_killed = any(call.got.at - TRANSIT_S < killed < at for killed in kills)
+    is_killed = _is_killed_since(evidence, call.got, at)
     return evidence.grants(exemptions.CALLS_OVERLAP if is_killed else None)
+
+
+def _is_killed_since(evidence, got, until):
+    kills = (one.at for one in evidence.time.downs if one.how == "killed")
+    return any(got.at - TRANSIT_S < killed < until for killed in kills)
 
 
 def _arrived_before(earlier, later):
@@ -236,9 +249,14 @@ def _arrived_before(earlier, later):
 
 
 def _qos0_backlog(handler, messages):
-    """The keys of the QoS 0 messages that waited over a second, or behind such a message."""
+    """The keys of the QoS 0 messages that waited over a second, or behind such a message.
+
+    If one stall check proves an overload, a shorter wait is enough: an earlier message may have
+    started the timer.
+    """
+    wait_s = 0 if handler.traits["overloads_at_once"] else 1
     calls = [(one, handler.by_key[one.key][0].got.at) for one in messages if not one.qos]
-    late = [called for one, called in calls if called > one.sent + 1]
+    late = [called for one, called in calls if called > one.sent + wait_s]
     return {one.key for one, called in calls if any(one.sent < at <= called for at in late)}
 
 
@@ -267,6 +285,21 @@ def _may_come_first(evidence, handler, earlier, later):
     return evidence.grants(exemptions.KEPT_FIRST if is_kept else None)
 
 
+def _is_kept_behind_retry(evidence, handler, message):
+    """After a kick or a crash, a kept QoS 0 message can wait behind a retry, and be overtaken."""
+    time, called = evidence.time, handler.by_key[message.key][-1].got.at
+    is_disturbed = handler.is_kicked(message.sent, called) or time.crashes(message.sent, called)
+    if message.qos or not is_disturbed:
+        return False
+    is_behind = any(
+        call.meaning in ("failed", "rejected")
+        and time.next_down(message.sent) < retry.got.at < called
+        for calls in handler.by_id.values()
+        for call, retry in pairwise(calls)
+    )
+    return evidence.grants(exemptions.KEPT_BEHIND_RETRY if is_behind else None)
+
+
 def _sequence(handler, earlier, later):
     highest = max((one.got for one in handler.by_key[earlier.key]), key=lambda got: got.sequence)
     lowest = min((one.got for one in handler.by_key[later.key]), key=lambda got: got.sequence)
@@ -290,6 +323,8 @@ def _order(evidence, handler, earlier, later):
         return
     is_kept = not earlier.qos and any(one.has_crashed for one in old[:-1])  # only if attached
     if evidence.grants(exemptions.CHANGED_PLACES if is_kept else None):
+        return
+    if _is_kept_behind_retry(evidence, handler, earlier):
         return
     evidence.reached["order by topic"] += not is_serial
     evidence.reached["order after a wait"] += old[0].meaning == "waits"
