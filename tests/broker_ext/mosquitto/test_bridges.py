@@ -140,6 +140,23 @@ def test_a_bridge_with_cleansession_gets_a_note_that_messages_are_now_queued():
 
 
 @pytest.mark.parametrize(
+    ("queues", "rest", "qos", "is_noted"),
+    [
+        ("true", "", 0, True),
+        ("true", "out 0", 0, True),
+        ("true", "both 0", 0, True),
+        ("true", "in 0", 0, False),
+        ("true", "out 1", 1, False),
+        ("false", "out 0", 0, False),
+    ],
+)
+def test_a_pattern_that_no_longer_queues_gets_a_note_and_keeps_its_qos(queues, rest, qos, is_noted):
+    found = translated(f"{OPEN}queue_qos0_messages {queues}\n{UP}topic alarms/# {rest}")
+    assert ("bridge up: a pattern with `qos: 0`" in said(found)) == is_noted
+    assert found.options["bridges"]["up"]["topics"][-1]["qos"] == qos
+
+
+@pytest.mark.parametrize(
     "line",
     ["topic", "topic a up", "topic a out 3", "topic a/#/b", "address a:b", "restart_timeout x"],
 )
