@@ -68,11 +68,19 @@ def test_a_bad_password_line_is_named_but_not_quoted(line):
         b"pattern a/%u+",
         b"topic read a # news",
         b"user zo\xeb",
+        b"topic deny safe/code\0",
+        b"pattern deny safe/\0code",
+        b"user guest\0",
     ],
 )
 def test_a_bad_acl_line_is_named(line):
     with pytest.raises(ValueError, match=r"^acl:2: "):
         read_acl(write("acl", b"user alice\n" + line))
+
+
+def test_a_nul_in_a_comment_or_a_password_file_is_no_error():
+    assert read_acl(write("acl", "# exported\0\npattern read #\n")).patterns
+    assert "alice" in PasswordFile(write("passwd", users("alice", "guest\0")), Hashes()).users
 
 
 def test_an_empty_acl_file_is_refused():
