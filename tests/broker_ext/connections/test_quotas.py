@@ -128,6 +128,16 @@ async def test_the_log_names_a_client_at_a_limit(caplog, limit, filters, version
     assert f"max_subscriptions ({limit})" in line
 
 
+async def test_the_line_of_a_refused_subscription_is_short(caplog):
+    """``max_topic_bytes`` does not limit the name of a group."""
+    async with running(max_subscriptions=1) as broker:
+        client = await broker.connect(b"c" * 1000, clean=True)
+        await client.subscribe(b"a", b"$share/%s/b" % (b"g" * 65_000))
+    (line,) = caplog.messages
+    assert "may not subscribe to '$share/ggg" in line
+    assert len(line) < 1000
+
+
 async def test_refused_subscriptions_do_not_flood_the_log(tmp_path, caplog):
     async with amqtt_broker.running(tmp_path, options={"max_subscriptions": 1}) as broker:
         client = await broker.connect(b"caller", clean=True)
