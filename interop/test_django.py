@@ -1,11 +1,11 @@
 """The manual's Django command and view, as printed except for the port, with real PostgreSQL."""
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from interop.support.django_project import COMMAND, MANAGE, create_project
 from interop.support.postgresql import postgresql
 from tests.broker_ext.access.deployment import printed, write
 from tests.broker_ext.hosting.programs import listening_port
@@ -16,24 +16,6 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
 
-SETTINGS = """
-SECRET_KEY = "test"
-USE_TZ = True
-INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "fleet"]
-PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-DATABASES = dict(default=dict(
-    ENGINE="django.db.backends.postgresql", NAME="postgres", USER="tester", HOST={host!r},
-    CONN_MAX_AGE=600, CONN_HEALTH_CHECKS=True,
-))
-"""
-SET_UP = """
-from django.contrib.auth.models import Group, User
-from django.core.management import call_command
-
-call_command("migrate", run_syncdb=True)
-User.objects.create_user("sensor", password="pw").groups.add(Group.objects.create(name="devices"))
-User.objects.create_user("customer", password="pw")
-"""
 POST = """
 from django.contrib.auth.models import User
 from django.test import RequestFactory
@@ -43,16 +25,7 @@ request = RequestFactory().post("/", {"state": "on"})
 request.user = User(is_superuser=True)
 print(switch(request, "sensor").status_code)
 """
-MANAGE = sys.executable, "-m", "django"
 SERVER_UNAVAILABLE = 0x88
-
-
-def create_project(database):
-    Path("fleet/management/commands").mkdir(parents=True)
-    for file in ("fleet/models.py", "fleet/views.py", "fleet/management/commands/mqtt.py"):
-        write(file, printed("frameworks", file).replace("1883", "0"))
-    write("settings.py", SETTINGS.format(host=database.address.partition("host=")[2]))
-    subprocess.run([*MANAGE, "shell", "-c", SET_UP], check=True)
 
 
 def post_to_the_view():
@@ -112,7 +85,7 @@ def test_a_device_stays_connected_and_gets_commands_while_the_attached_command_i
     sensor.paho.username_pw_set("sensor", "pw")
     with postgresql() as database:
         create_project(database)
-        command = Path("fleet/management/commands/mqtt.py")
+        command = Path(COMMAND)
         command.write_text(command.read_text().replace('bind="127.0.0.1:0"', "attach=True"))
         with serving(*files), background([*MANAGE, "mqtt"], stderr=subprocess.PIPE) as first:
             assert any(b"attached to the broker" in line for line in first.stderr)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
@@ -13,19 +12,19 @@ import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 import yaml
-from standardwebhooks import Webhook
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from interop.portable import is_listening
 from interop.support.clients import client
 from interop.support.sqlite import rows
+from interop.support.webhook import SECRET, post_alert
 from tests.support.certificates import make_certificate
 from tests.support.ports import free_port
 from tests.support.processes import background, executed, serving
@@ -34,7 +33,6 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 pytestmark = pytest.mark.campaign
 
 EXAMPLES: Final = Path(__file__).parent / "examples"
-SECRET: Final = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"  # noqa: S105
 USERS: Final = """\
 alice:$7$101$Jje/2SAr5WJN6jZA$0VzzCrA37c5PtaWv3TbUnegMHEZQN9JSnKOcMb2/85EUnb4NiJqexCP2JWF6JoLO7nAU3QPgkfBZ+bD7Tqi+zQ==
 bob:$7$101$GCZe26ASYj5Cx/aw$+ZmtRgQ5mgPXmkKb4qR8g8xqj2+YSvCjE6g1P/5aGBmXy/vpDGg7WiiWFqxZvJBnvNFxb2i+K1FTC1OHsHMt4g==
@@ -109,23 +107,12 @@ def test_the_webhook_receiver_accepts_only_signed_requests() -> None:
 
 
 def test_the_webhook_receiver_stores_parallel_requests_beside_a_silent_connection():
-    def post(number):
-        body, now = json.dumps({"topic": "alerts/1", "payload": str(number)}), datetime.now(UTC)
-        headers = {
-            "Webhook-Id": str(number),
-            "Webhook-Timestamp": str(int(now.timestamp())),
-            "Webhook-Signature": Webhook(SECRET).sign(str(number), now, body),
-        }
-        request = urllib.request.Request(f"http://127.0.0.1:{port}", body.encode(), headers)
-        with urllib.request.urlopen(request, timeout=10) as response:  # noqa: S310
-            return response.status
-
     with (
         webhook_receiver() as port,
         socket.create_connection(("127.0.0.1", port)),
         ThreadPoolExecutor(4) as senders,
     ):
-        assert list(senders.map(post, range(200))) == [204] * 200
+        assert list(senders.map(partial(post_alert, port), range(200))) == [204] * 200
     assert rows("alerts.db", "SELECT count(*) FROM alerts") == [(200,)]
 
 

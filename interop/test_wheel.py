@@ -102,7 +102,10 @@ MANUAL_TESTS = sorted({test for _, named in RUN_BY.values() for test in named})
 
 
 def test_each_block_of_the_manual_has_a_test():
-    """A new block needs a test that runs it as printed. Then count it in RUN_BY."""
+    """A new block needs a test that runs it as printed. Then count it in RUN_BY.
+
+    A new program also needs a row in test_troubles.py or test_login_recipes.py.
+    """
     pages = [ROOT / "README.md", *(ROOT / "broker_ext" / "docs").glob("*.md")]
     fence = re.compile(r"^ *```(?:sh|bash|console|python|js)$", re.MULTILINE)
     found = Counter(page.stem for page in pages for _ in fence.findall(page.read_text()))

@@ -36,10 +36,19 @@ class PostgreSql:
     def crash(self) -> None:
         self._run("pg_ctl", "stop", "--wait", "--mode=immediate")
 
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        self.crash()
+        try:
+            yield
+        finally:
+            self.start()
+
     def rows(self, query: str) -> list[Any]:
         """Return the result of a query, which is empty while its table is missing."""
         with psycopg.connect(self.address) as db, suppress(psycopg.errors.UndefinedTable):
-            return db.execute(query).fetchall()
+            cursor = db.execute(query)
+            return cursor.fetchall() if cursor.description else []
         return []
 
     def _run(self, program: str, *arguments: str) -> None:
