@@ -11,11 +11,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from broker_ext.testing import BackgroundBroker, isolated
+from interop.support.sqlite import rows
+from interop.support.webhook import SECRET, post_alert
 from tests.broker_ext.access.deployment import printed
 from tests.support.device import Device
 from tests.support.waiting import until
@@ -52,7 +55,7 @@ class WatchedConnection(sqlite3.Connection):
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     def connect(file, real=sqlite3.connect, **options):
-        if file in ("readings.db", "ordered.db"):
+        if file in ("readings.db", "ordered.db", "alerts.db"):
             options["factory"] = WatchedConnection
         return real(file, **options)
 
@@ -132,7 +135,7 @@ def route():
 def test_a_row_that_violates_an_added_constraint_is_reported(page, caplog):
     """SQLite stores NaN as NULL."""
     text = program_of(page).replace("room, value, time", "room, value NOT NULL, time")
-    names = imported(text.replace("wait_on=", "retry=[], wait_on="))
+    names = imported(text)
     with BackgroundBroker.of(names["broker"]) as running:
         running.publish("sensors/1", "nan")
         running.publish("sensors/1", "1")
@@ -140,6 +143,41 @@ def test_a_row_that_violates_an_added_constraint_is_reported(page, caplog):
     names["db"].close()
     assert stored_values("readings.db") == [1]
     assert "IntegrityError for a message to 'sensors/1'" in caplog.text
+
+
+def test_a_list_with_one_violation_keeps_its_good_rows_and_answers_each_once():
+    text = program_of("batches").replace("room, value, time", "room, value NOT NULL, time")
+    names = imported(text)
+    good = [n for n in range(READINGS) if n != 25]
+    with BackgroundBroker.of(names["broker"]) as running, Device(running.port, "heater") as heater:
+        heater.subscribe("cmd/#")
+        with names["lock"]:  # so that the readings arrive in a list
+            for n in range(READINGS):
+                running.publish(f"sensors/{n}", str(n) if n in good else "nan")
+        running.handlers_idle()
+        heater.texts(len(good))
+    names["db"].close()
+    assert stored_values("readings.db") == good
+    assert [answer.topic for answer in heater.received] == [f"cmd/{n}" for n in good]
+
+
+def test_the_threads_of_the_webhook_receiver_take_turns(monkeypatch):
+    Path("secret").write_text(SECRET)
+    monkeypatch.setattr("sys.argv", ["webhook_receiver.py", "secret"])
+    names = imported((Path(__file__).with_name("examples") / "webhook_receiver.py").read_text())
+    with (
+        names["ThreadingHTTPServer"](("127.0.0.1", 0), names["Receiver"]) as server,
+        ThreadPoolExecutor(5) as threads,
+    ):
+        threads.submit(server.serve_forever, 0.01)
+        try:
+            statuses = list(threads.map(partial(post_alert, server.server_port), range(READINGS)))
+        finally:
+            server.shutdown()
+    names["db"].close()
+    assert not names["db"].has_overlap
+    assert statuses == [204] * READINGS
+    assert rows("alerts.db", "SELECT count(*) FROM alerts") == [(READINGS,)]
 
 
 def test_the_resource_waits_for_a_running_call_before_it_closes_the_connection():

@@ -58,28 +58,49 @@ def test_each_reading_is_stored_once_across_kills_of_backend_broker_and_database
         assert len(database.rows("SELECT DISTINCT xmin::text FROM readings")) < len(sent) / 10
 
 
+def overflow(broker, folder):
+    """Publish 600 readings, of which `max_messages: 200` deletes the oldest."""
+
+    def history():
+        return json.loads(command("history", "--json", "--data", f"{folder}/amqtt-durable-data"))
+
+    for first in range(0, 600, 20):
+        publish(broker, *(b"%d" % n for n in range(first, first + 20)))
+    wait_until(lambda: history()["messages"] <= 200)  # limits are enforced periodically
+    broker.kill()
+    broker.start()
+
+
 @pytest.mark.nightly
 def test_after_a_gap_the_example_exits_or_continues_with_the_oldest_stored_reading(tmp_path):
     def stored():
         return sorted(int(payload) for (payload,) in database.rows("SELECT payload FROM readings"))
 
-    def history():
-        return json.loads(command("history", "--json", "--data", f"{tmp_path}/amqtt-durable-data"))
-
     with postgresql() as database, running(tmp_path, max_messages=200) as broker:
         with example(broker.port, database):
             wait_until(lambda: database.rows("SELECT * FROM progress"))
-        for first in range(0, 600, 20):
-            publish(broker, *(b"%d" % n for n in range(first, first + 20)))
-        wait_until(lambda: history()["messages"] <= 200)  # limits are enforced periodically
-        broker.kill()
-        broker.start()
+        overflow(broker, tmp_path)
         with example(broker.port, database) as backend:
             assert backend.wait(TIMEOUT_S) != 0
         with example(broker.port, database, "--skip-gaps"):
             wait_until(lambda: 599 in stored())
         assert 0 < stored()[0] <= 500
         assert stored() == list(range(stored()[0], 600))
+
+
+def test_skipping_a_gap_leaves_the_position_of_a_second_follower_alone(tmp_path, capfd):
+    def position_of(name):
+        return dict(database.rows("SELECT name, position FROM progress")).get(name)
+
+    with postgresql() as database, running(tmp_path, max_messages=200) as broker:
+        with example(broker.port, database):
+            wait_until(lambda: position_of("readings") is not None)
+        database.rows("INSERT INTO progress SELECT 'meters', generation, 1 FROM progress")
+        overflow(broker, tmp_path)
+        with example(broker.port, database, "--skip-gaps"):
+            wait_until(lambda: position_of("readings") >= 600)
+        assert "skipping" in capfd.readouterr().err
+        assert position_of("meters") == 1
 
 
 def test_readings_received_just_before_a_gap_are_stored(tmp_path, capfd):

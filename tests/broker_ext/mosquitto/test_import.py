@@ -97,6 +97,12 @@ def test_a_message_for_many_sessions_is_stored_once():
     assert (plan.queued, len(entries), in_flight) == (100, 1, [])
 
 
+@pytest.mark.parametrize("topic_filter", [b"a/\xff", b"a/\0b"])
+def test_a_subscription_whose_filter_is_not_text_is_refused(topic_filter):
+    with pytest.raises(ValueError, match="damaged at offset"):
+        planned(database(client(b"pump"), subscribed(b"pump", topic_filter)))
+
+
 def test_expired_state_is_left_out_and_the_rest_keeps_its_deadline():
     plan, entries, _ = planned(
         database(
