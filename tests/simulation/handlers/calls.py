@@ -6,7 +6,7 @@ from collections import defaultdict
 from math import inf
 from typing import NamedTuple
 
-from tests.simulation.facts import Called, CallEnded, Replayed, Started
+from tests.simulation.facts import Called, CallEnded, LossTold, Replayed, Started
 from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
@@ -64,12 +64,18 @@ class HandlerCalls:
         spans = ((one.got.at, one.ended) for one in self.calls)
         self.replayed = [one for one in evidence.of(Replayed) if one.handler == name]
         replaying = ((one.at, one.at + traits["call_s"]) for one in self.replayed)
-        self.busy = sorted([*spans, *replaying, *evidence.time.troubles])
+        self.busy = sorted([*spans, *replaying, *self._waits_of_on_loss(), *evidence.time.troubles])
         self.letters = {}
         for answer in self.answers("outbox_dead_letters", queue=self.client_id, limit=PAGE):
             if answer.status == 200:
                 rows = answer.result["dead_letters"]
                 self.letters = {row["offset"]: row for row in rows if row["qos"]}
+
+    def _waits_of_on_loss(self):
+        """Messages wait while `on_loss` raises an exception of `wait_on`."""
+        waits = "ConnectionError" in self.traits["wait_on"]
+        calls = (one for one in self._evidence.of(LossTold) if one.handler == self.name)
+        return [(one.at, one.at) for one in calls if waits and not one.has_returned]
 
     def _call(self, got):
         uptime_s = got.at - max(one.at for one in self._evidence.of(Started) if one.at < got.at)
