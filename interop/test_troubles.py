@@ -179,6 +179,18 @@ def test_a_device_that_the_broker_refuses_says_so(deployment, kind):
     wait_until(lambda: "refused" in deployment.log())
 
 
+@pytest.mark.parametrize("kind", [programs.Heater, programs.PahoDevice])
+def test_a_device_that_exits_at_a_temporary_fault_gets_its_commands_again(deployment, kind):
+    program = kind(deployment).started()
+    deployment.write("reader.py", "import os\ndef parse(payload): os._exit(1)")
+    kill(program.process)
+    program.send([1, 2])
+    assert program.launch().wait(TIMEOUT_S) == 1
+    program.install()
+    program.restart()
+    wait_until(lambda: program.has([1, 2]))
+
+
 def test_bad_message_for_the_flask_panel(deployment):
     deployment.write("program.py", printed("frameworks", "panel.py"))
     deployment.python("program.py")
