@@ -13,6 +13,8 @@ CRASHES_MAX = 5
 UPTIME_S = {3: MINUTE_S, 4: HOUR_S}
 """How long the process has to be up before a call, after this many crashes in a row."""
 ROUNDING_S = 0.002
+REPLY_S = 0.0005
+"""The reply of an attached program reaches the broker within this time."""
 STATES = ("postponed for a minute", "postponed for an hour", "swept")
 
 
@@ -24,12 +26,18 @@ def findings(evidence, handler):
             yield from _swept(evidence, handler, calls)
 
 
-def may_be_postponed(calls):
+def may_be_postponed(evidence, calls):
     """Whether enough crashes have interrupted the calls of a message to move it to the outbox.
 
     Each crash during a redelivery counts, even if the function has not seen the message before.
+    So does a crash of an attached program whose reply is still on its way to the broker.
     """
-    return sum(one.has_crashed and one.got.dup for one in calls) >= min(UPTIME_S) - 1
+    crashed = (
+        one
+        for one in calls
+        if one.has_crashed or evidence.time.crashes(one.ended, one.ended + REPLY_S)
+    )
+    return sum(one.got.dup for one in crashed) >= min(UPTIME_S) - 1
 
 
 def may_be_blamed(calls):

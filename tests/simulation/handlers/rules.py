@@ -317,7 +317,8 @@ def _order(evidence, handler, earlier, later):
     if not (is_serial or (handler.traits["by_topic"] and earlier.topic == later.topic)):
         return
     old, new = handler.by_key[earlier.key], handler.by_key[later.key]
-    if any(one.meaning in ("failed", "rejected") for one in old) or crashes.may_be_postponed(old):
+    has_failed = any(one.meaning in ("failed", "rejected") for one in old)
+    if has_failed or crashes.may_be_postponed(evidence, old):
         return
     if evidence.time.restores or handler.may_be_reissued(earlier.sent, old[-1].got.at):
         return
