@@ -8,7 +8,6 @@ program stores its values in a database, or prints them.
 
 import json
 import re
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -86,6 +85,8 @@ class Program:
     def __init__(self, deployment):
         self.deployment = deployment
         self.process = None
+        # Each paho client keeps two descriptors until it is collected, and paho fails above 1,023.
+        self._sensor = Device(deployment.port, "sensor", clean=True)
 
     def install(self, *, is_constrained=False):
         text = self.text()
@@ -132,12 +133,10 @@ class Program:
         if self.password:
             client.username_pw_set("sensor", self.password)
 
-    @contextmanager
     def sensor(self):
-        device = Device(self.deployment.port, "sensor", clean=True)
-        self.log_in(device.paho)
-        with device:
-            yield device
+        """Return the device that publishes, which is online during a ``with`` block."""
+        self.log_in(self._sensor.paho)
+        return self._sensor
 
     def send(self, values):
         with self.sensor() as sensor:
