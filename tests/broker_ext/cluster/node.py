@@ -31,7 +31,7 @@ def main() -> None:
     points.make_small(int(window))
     _arm(Path(data) / "die")
     clock.time = SimpleNamespace(  # type: ignore[assignment]
-        time=lambda: time.time() + int(ahead_s), monotonic=time.monotonic
+        time=lambda: time.time() + int(ahead_s), monotonic=time.monotonic, sleep=time.sleep
     )
     where = ["--data", data, "--bind", f"{HOST}:{port}", "--store", store, *options]
     app(["serve", *where, "--cluster", servers, "--name", name])
