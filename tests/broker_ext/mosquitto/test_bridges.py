@@ -136,7 +136,9 @@ def test_an_unsupported_bridge_directive_is_listed(line, stops):
 
 
 def test_a_bridge_with_cleansession_gets_a_note_that_messages_are_now_queued():
-    assert "bridge up: messages are now queued" in said(translated(OPEN + UP + "cleansession true"))
+    notes = said(translated(OPEN + UP + "cleansession true"))
+    assert "bridge up: messages are now queued while the link is down, if" in notes
+    assert "they and their pattern have QoS 1 or 2" in notes
 
 
 @pytest.mark.parametrize(
