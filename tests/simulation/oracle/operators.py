@@ -121,11 +121,17 @@ def _posted(evidence, outcomes):
 
 
 def _due_at_endpoint(evidence, message):
-    """Return when a message must have been posted: soon after the next successful post."""
+    """Return when a message must have been posted: soon after the next successful post.
+
+    A message behind a backlog first waits until each older message has been tried.
+    """
     changes = [one.at for one in evidence.of(Answering)]
+    first_posts = {post.key.decode(): post.at for post in reversed(evidence.posts)}
+    older = (one for one in evidence.messages.values() if one.sent < message.sent)
+    next_from = max([message.accepted, *(first_posts.get(one.key, 0) for one in older)])
     for post in evidence.posts:
         due = evidence.time.by(post.at)
         is_steady = not any(post.at - GRACE_S / 4 < at < due for at in changes)
-        if post.outcome == "accepted" and post.at > message.accepted and is_steady:
+        if post.outcome == "accepted" and post.at >= next_from and is_steady:
             return due
     return evidence.time.ended

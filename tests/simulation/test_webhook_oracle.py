@@ -1,0 +1,39 @@
+"""The oracle lets `max_age` delete a webhook's message only if a backlog has held the message up.
+
+No broker runs. Ten messages are acknowledged together, and the endpoint never gets the last one.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from broker_ext.wire import Connack, Connect, Puback, Publish
+from tests.simulation.facts import Ended, Facts, Got, Posted, Sent, Up
+from tests.simulation.oracle import find_violations
+
+LINK = 0
+
+
+def broken_rules(options, post_s):
+    now = 0.0
+    facts = Facts(lambda: now)
+    facts.add(Up, {"sinks": {"hook": {"filters": ["t"]}}, **options})
+    facts.add(Sent, LINK, Connect(4, b"publisher", True))
+    facts.add(Got, LINK, Connack(False, 0))
+    for number in range(1, 11):
+        facts.add(Sent, LINK, Publish(2, b"t", number, b"m%d" % number))
+        facts.add(Got, LINK, Puback(number))
+    for number in range(1, 10):
+        now += post_s
+        facts.add(Posted, b"m%d" % number, "accepted")
+    now += 30
+    facts.add(Ended)
+    return [finding.rule for finding in find_violations(facts)]
+
+
+@pytest.mark.parametrize(
+    ("options", "post_s", "rules"),
+    [({"max_age": 5}, 1, []), ({"max_age": 5}, 0.1, ["lost"]), ({}, 1, ["lost"])],
+)
+def test_a_missing_message_is_lost_unless_the_backlog_outlasts_max_age(options, post_s, rules):
+    assert broken_rules(options, post_s) == rules
