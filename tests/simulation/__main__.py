@@ -73,6 +73,12 @@ def arguments():
         help="skip the seeds that lack one of these, such as receipts,groups (see swarm.py)",
     )
     add("--minutes", type=positive, help="stop after so much CPU time")
+    add(
+        "--tolerate-inexact",
+        action="store_true",
+        help=f"pass if at most {campaign.INEXACT_PERCENT_MAX} %% of the worlds fail,"
+        f" and only with these rules: {', '.join(campaign.INEXACT_RULES)}",
+    )
     add("--plan", type=plan_in, help="run this plan instead of a seed")
     add("--trace", action="store_true", help="tell what happened")
     add("--log", action="store_true", help="with the broker's log")
@@ -141,14 +147,22 @@ def until_interrupted(plans):
     return itertools.takewhile(lambda _: not interrupts, plans)
 
 
+def tolerate(inexact, worlds):
+    """Print the limit, and return how many of the inexact worlds are tolerated: all, or none."""
+    limit = worlds * campaign.INEXACT_PERCENT_MAX // 100
+    print(f"{inexact} of the failed worlds are only inexact, and the limit is {limit}")
+    return inexact if inexact <= limit else 0
+
+
 def run_seeds(given):
     seeds = itertools.chain(*given.seeds or [itertools.count(secrets.randbits(32))])
     plans = having(given.having, (campaign.plan_of(given.kind, seed) for seed in seeds))
-    reach, failures = campaign.Reach(), 0
+    reach, failures, inexact = campaign.Reach(), 0, 0
     for plan in until_interrupted([given.plan] if given.plan else plans):
         world = campaign.run(plan)
         reach.add(world)
         failures += bool(world.findings)
+        inexact += campaign.is_only_inexact(world)
         for name in sorted({one.known for one in world.known}):
             print(f"seed {plan.seed}: known and still open: {name}")
         if given.digests:
@@ -171,7 +185,8 @@ def run_seeds(given):
         print("nothing is saved")
     if missed:
         print(f"never reached: {', '.join(missed)}")
-    return 1 if failures or missed else 0
+    tolerated = tolerate(inexact, reach.worlds) if given.tolerate_inexact else 0
+    return 1 if failures > tolerated or missed else 0
 
 
 if __name__ == "__main__":

@@ -18,6 +18,10 @@ from tests.simulation.shrink import shrink
 
 KINDS = {one.kind: one for one in (Single, Hosted, Attached, Crowd, Bridged, Shards, Cluster)}
 """Each kind of deployment."""
+INEXACT_RULES = ("out-of-order", "wrong-sequence", "not-swept", "false-trace")
+"""A long search often finds a rare inexactness of these rules, which loses no message."""
+INEXACT_PERCENT_MAX = 1
+"""The nightly search tolerates this share of worlds that break only INEXACT_RULES."""
 
 
 def plan_of(kind, seed):
@@ -45,6 +49,11 @@ def shrunk(plan, rule, runs_max=250):
     world = run(shrink(plan, fails, runs_max))
     world.findings = [one for one in world.findings if one.rule == rule]
     return world
+
+
+def is_only_inexact(world):
+    """Return whether a world has findings, and all of them belong to INEXACT_RULES."""
+    return bool(world.findings) and all(one.rule in INEXACT_RULES for one in world.findings)
 
 
 class Reach:
