@@ -15,9 +15,11 @@ def _calls_of(finding, evidence):
 
 
 def _qos0_raises_sequence(finding, evidence):
-    """QoS 0 that overtakes on a faulty disk raises the ``sequence`` of the overtaken messages.
+    """QoS 0 that overtakes QoS 1 messages raises the ``sequence`` of the overtaken messages.
 
-    After a crash, the redeliveries among those messages get their own, lower numbers.
+    After a restart, the remaining QoS 1 messages get their own, lower numbers. The fault needs
+    no faulty disk and no crash: a burst with 100 QoS 0 messages between two values, and a normal
+    stop, are enough. This function recognizes only the case of the plan, which has both.
     """
     return finding.rule == "wrong-sequence" and any(
         not one.qos

@@ -286,11 +286,10 @@ def _may_come_first(evidence, handler, earlier, later):
 
 
 def _is_kept_behind_retry(evidence, handler, message):
-    """After a kick or a crash, a kept QoS 0 message can wait behind a retry, and be overtaken."""
-    time, called = evidence.time, handler.by_key[message.key][-1].got.at
-    is_disturbed = handler.is_kicked(message.sent, called) or time.crashes(message.sent, called)
-    if message.qos or not is_disturbed:
+    """A kept QoS 0 message can wait behind a retry or a reissue, and be overtaken."""
+    if message.qos:
         return False
+    time, called = evidence.time, handler.by_key[message.key][-1].got.at
     is_behind = any(
         call.meaning in ("failed", "rejected")
         and time.next_down(message.sent) < retry.got.at < called
