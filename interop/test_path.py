@@ -73,8 +73,8 @@ class Reader:
                 self._type(block)
             elif language == "text":
                 self._compare(block)
-            else:
-                assert language == "sql", block  # test_inline_manual.py runs the statement
+            else:  # test_inline_manual.py runs the statement, and test_troubles.py the model
+                assert language == "sql" or "(BaseModel)" in block, block
 
     def _type(self, commands):
         if commands.endswith("heater.py\n") and "while True" in Path("heater.py").read_text():

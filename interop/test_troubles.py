@@ -9,6 +9,8 @@ A new program needs a row in TABLE, or an entry in COMMANDERS if the program onl
 test_login_recipes.py has the fifth trouble: a device that poses as another device.
 """
 
+import json
+import math
 import re
 import secrets
 import time
@@ -19,7 +21,7 @@ import pytest
 
 from interop.support import manual_programs as programs
 from interop.support.deployment import deployment, kill
-from interop.support.manual_programs import block_with, edit, example, reading
+from interop.support.manual_programs import block_with, edit, example, model_parser, reading
 from tests.broker_ext.access.deployment import printed
 from tests.support.device import Device
 from tests.support.ports import is_listening
@@ -52,6 +54,7 @@ TABLE = {
     programs.Batches:            (HOLDS,         HOLDS,        HOLDS,    None),
     programs.Ordered:            (HOLDS,         HOLDS,        FAILS,    None),
     programs.Django:             (HOLDS,         HOLDS,        HOLDS,    None),
+    programs.DjangoOnSqlite:     (HOLDS,         HOLDS,        HOLDS,    None),
     programs.WebReadings:        (HOLDS,         HOLDS,        HOLDS,    None),
     programs.WebhookReceiver:    (HOLDS,         RETRIES,      RETRIES,  HOLDS),
     programs.Follower:           (FAILS,         FAILS,        FAILS,    HOLDS),
@@ -70,7 +73,17 @@ TABLE = {
 }  # fmt: skip
 """None means that the trouble does not apply to the program."""
 
-BAD_PAYLOADS = [b"n/a", b"", b'{"temp": 1}', b"null", b"[1]", b"\xff\xfe\xfd", b'{"t": "1\0"}']
+BAD_PAYLOADS = [
+    b"n/a",
+    b"",
+    b'{"temp": 1}',
+    b"null",
+    b"[1]",
+    b"\xff\xfe\xfd",
+    b'{"celsius": "1\0"}',
+]
+ODD_PAYLOADS = [b"21.5", b"[" * 5000, *map(reading, [None, math.nan, "off", {"value": 1}, 10**400])]
+"""Further payloads that the model must reject."""
 FIRST_ATTEMPT_S = 3
 """Enough for a program to start and try to connect, which nothing signals."""
 DATABASE_ERROR = r"OperationalError|PoolTimeout|AdminShutdown"
@@ -82,12 +95,17 @@ def column(trouble):
     return pytest.mark.parametrize(("kind", "outcome"), cases)
 
 
+def too_long(topic):
+    """Return a topic that is too long for an index of PostgreSQL."""
+    return topic + secrets.token_hex(2000)
+
+
 @column("bad_message")
 def test_bad_message(deployment, kind, outcome):
     program = kind(deployment).started()
     bad = [(program.topic, payload) for payload in BAD_PAYLOADS]
-    if program.has_wildcard:  # this topic is too long for an index of PostgreSQL
-        bad.append((f"{program.topic}{secrets.token_hex(2000)}", reading(999)))
+    if program.has_wildcard:
+        bad.append((too_long(program.topic), reading(999)))
     good = range(1, len(bad) + 1)
     with program.sensor() as sensor:
         for (topic, payload), value in zip(bad, good, strict=True):
@@ -166,6 +184,54 @@ def test_no_broker(deployment, kind, outcome):
         assert program.has_failed()
         program.restart()
         wait_until(lambda: program.has([2]))
+
+
+@pytest.mark.parametrize("kind", [programs.Receiving, programs.Batches, programs.Ordered])
+def test_the_model_rejects_each_bad_payload_and_ignores_other_fields(deployment, kind):
+    program = kind(deployment)
+    program.parser = model_parser()
+    program.started()
+    bad = (BAD_PAYLOADS + ODD_PAYLOADS) * 10
+    batteries = [80, 87.5, 255, None, math.nan, {"volts": 3}]
+    good = [json.dumps({"celsius": value, "battery": one}) for value, one in enumerate(batteries)]
+    with program.sensor() as sensor:
+        sensor.deliver(program.topic, *bad, *good)
+    wait_until(lambda: program.values() == list(range(len(good))))
+    wait_until(lambda: deployment.count("dead") == len(bad))
+
+
+@pytest.mark.parametrize(
+    ("kind", "outcome"),
+    [(programs.Receiving, RETRIES), (programs.Batches, RETRIES), (programs.Ordered, FAILS)],
+)
+def test_a_mistyped_attribute_of_the_model_rejects_no_message(deployment, kind, outcome):
+    program = kind(deployment)
+    program.parser = edit(model_parser(), ").celsius", ").celcius")
+    program.started()
+    with program.sensor() as sensor:
+        sensor.deliver(program.topic, reading(1))
+    wait_until(program.has_failed if outcome is FAILS else lambda: deployment.count("waiting"))
+    program.parser = model_parser()
+    program.install()
+    program.restart()
+    wait_until(lambda: program.has([1]))
+    assert deployment.count("dead") == 0
+
+
+@pytest.mark.parametrize("kind", [programs.Django, programs.DjangoOnSqlite])
+def test_django_rejects_a_run_of_readings_that_are_not_finite(deployment, kind):
+    """Unlike in `violations`, `reject_on` is as printed, without IntegrityError."""
+    program = kind(deployment).started()
+    program.send([*[math.nan] * 198, math.inf, -math.inf, 1])
+    wait_until(lambda: program.values() == [1])
+    wait_until(lambda: deployment.count("dead") == 200)
+
+
+def test_django_does_not_retry_a_topic_that_is_too_long_for_its_column(deployment):
+    program = programs.Django(deployment).started()
+    with program.sensor() as sensor:
+        sensor.deliver(too_long(program.topic), reading(1))
+    wait_until(lambda: deployment.count("dead") == 1)
 
 
 @pytest.mark.parametrize("kind", [programs.Heater, programs.PahoDevice, programs.ReplyingDevice])

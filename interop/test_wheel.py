@@ -24,6 +24,7 @@ HOSTED = "interop/test_hosted_programs.py"
 HTTP = "tests/broker_ext/cli/test_http_plugin.py"
 INLINE = "interop/test_inline_manual.py"
 LOGIN = "tests/broker_ext/access/test_login_function.py"
+MODEL = "interop/test_troubles.py::test_the_model_rejects_each_bad_payload_and_ignores_other_fields"
 PATH = "interop/test_path.py"
 TUTORIAL = "interop/test_tutorial.py"
 
@@ -72,7 +73,7 @@ RUN_BY = {
     "mqtt": (1, [CLI]),
     "production": (6, [PATH]),
     "proxies": (1, [ACCESS, f"{BROWSER}::test_nginx_runs_as_the_manual_prints_it"]),
-    "receiving": (4, [PATH, INLINE]),
+    "receiving": (5, [PATH, INLINE, MODEL]),
     "replay": (1, [PATH]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
     "sleeping": (

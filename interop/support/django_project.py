@@ -4,6 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from interop.support.sqlite import Sqlite
 from tests.broker_ext.access.deployment import printed, write
 
 MANAGE = sys.executable, "-m", "django"
@@ -15,10 +16,7 @@ SECRET_KEY = "test"
 USE_TZ = True
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "fleet"]
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-DATABASES = dict(default=dict(
-    ENGINE="django.db.backends.postgresql", NAME="postgres", USER="tester", HOST={host!r},
-    CONN_MAX_AGE=600, CONN_HEALTH_CHECKS=True,
-))
+DATABASES = dict(default=dict({connection}, CONN_MAX_AGE=600, CONN_HEALTH_CHECKS=True))
 """
 SET_UP = """
 from django.contrib.auth.models import Group, User
@@ -30,10 +28,18 @@ User.objects.create_user("customer", password="pw")
 """
 
 
+def connection_to(database):
+    if isinstance(database, Sqlite):
+        return {"ENGINE": "django.db.backends.sqlite3", "NAME": database.file}
+    host = database.address.partition("host=")[2]
+    engine = "django.db.backends.postgresql"
+    return {"ENGINE": engine, "NAME": "postgres", "USER": "tester", "HOST": host}
+
+
 def create_project(database):
     """Create the files, the tables, the device `sensor` and the user `customer`."""
     Path(COMMAND).parent.mkdir(parents=True)
     for file in ("fleet/models.py", "fleet/views.py", COMMAND):
         write(file, printed("frameworks", file).replace("1883", "0"))
-    write("settings.py", SETTINGS.format(host=database.address.partition("host=")[2]))
+    write("settings.py", SETTINGS.format(connection=connection_to(database)))
     subprocess.run([*MANAGE, "shell", "-c", SET_UP], check=True)

@@ -1,7 +1,7 @@
 """The programs of the manual and the examples, extended as a reader would extend them.
 
-The reader's payloads are JSON, and ``parse`` can raise ValueError, KeyError and TypeError. Each
-program stores its values in a database, or prints them.
+The reader's payloads are JSON, and ``parse`` can raise ValueError, KeyError and TypeError, unless
+the reader uses the manual's model. Each program stores its values in a database, or prints them.
 """
 
 # ruff: noqa: RUF012 - no test changes the options of a class
@@ -21,7 +21,7 @@ from interop.support.webhook import SECRET
 from tests.broker_ext.access.deployment import printed
 from tests.support.amqtt_broker import DURABLE
 from tests.support.device import Device
-from tests.support.manual import blocks
+from tests.support.manual import PAGES, blocks
 from tests.support.npm import NotInstalled, install
 from tests.support.ports import is_listening
 from tests.support.waiting import wait_until
@@ -36,7 +36,7 @@ import json
 
 def parse(payload):
     try:
-        return float(json.loads(payload)["t"])
+        return float(json.loads(payload)["celsius"])
     except {caught}:
         return 0.0
 """
@@ -59,8 +59,15 @@ def parsing(text, old="float(message.payload)", new="parse(message.payload)"):
     return "from reader import parse\n" + edit(text, old, new)
 
 
+def model_parser():
+    """Return a ``parse`` with the model of the page `receiving`, called as that page says."""
+    call = re.search(r"`(\w+\.model_validate_json.*?)`", (PAGES / "receiving.md").read_text())[1]
+    parse = f"def parse(payload): return {edit(call, 'message.payload', 'payload')}"
+    return block_with("receiving", "BaseModel") + parse
+
+
 def reading(value):
-    return json.dumps({"t": value})
+    return json.dumps({"celsius": value})
 
 
 class Program:
@@ -70,6 +77,7 @@ class Program:
     column: the text in CREATE TABLE that a constraint can follow, and the column's name.
     password: of the device `sensor`.
     is_repaired: whether the reader has made the parser catch its exceptions.
+    parser: the text of reader.py, or None for PARSER.
     """
 
     source = "program.py"
@@ -81,6 +89,7 @@ class Program:
     column = None
     password = None
     is_repaired = False
+    parser = None
 
     def __init__(self, deployment):
         self.deployment = deployment
@@ -95,7 +104,7 @@ class Program:
             constraint = f"NOT NULL CHECK ({name} BETWEEN 0 AND 1000)"
             text = edit(text, declaration, f"{declaration} {constraint}")
         caught = "(ValueError, KeyError, TypeError)" if self.is_repaired else "()"
-        self.deployment.write("reader.py", PARSER.format(caught=caught))
+        self.deployment.write("reader.py", self.parser or PARSER.format(caught=caught))
         self.deployment.write(self.source, text)
         if self.broker_options is not None:
             self.deployment.configure(**self.broker_options)
@@ -260,8 +269,12 @@ class Ordered(OnSqlite):
     def is_ready(self):
         return super().is_ready() and self.deployment.has_session("$inline/ordered")
 
+    def count_failures(self):
+        """The broker does not warn of the loop's dead letters, so each needs a line in the log."""
+        return min(super().count_failures(), self.deployment.log().count("WARNING root: rejected"))
 
-class Django(OnPostgreSql):
+
+class DjangoCommand(Program):
     """The management command. The reader has also indexed the topic."""
 
     source = django_project.COMMAND
@@ -270,10 +283,11 @@ class Django(OnPostgreSql):
     def install(self, *, is_constrained=False):
         self.deployment.setenv("DJANGO_SETTINGS_MODULE", "settings")
         django_project.create_project(self.database)
-        self.database.rows("CREATE INDEX ON fleet_reading (topic)")
+        self.database.rows("CREATE INDEX topics ON fleet_reading (topic)")
         super().install()
         if is_constrained:  # the page then advises to reject IntegrityError
-            self.database.rows("ALTER TABLE fleet_reading ADD CHECK (value BETWEEN 0 AND 1000)")
+            column = "unused int CHECK (value BETWEEN 0 AND 1000)"  # SQLite has no ADD CHECK
+            self.database.rows(f"ALTER TABLE fleet_reading ADD {column}")
             text = edit(self.text(), "reject_on=(", "reject_on=(IntegrityError, ")
             self.deployment.write(self.source, f"from django.db import IntegrityError\n{text}")
 
@@ -282,6 +296,14 @@ class Django(OnPostgreSql):
 
     def launch(self):
         return self.deployment.start(*django_project.MANAGE, "mqtt")
+
+
+class Django(OnPostgreSql, DjangoCommand):
+    """The command with PostgreSQL."""
+
+
+class DjangoOnSqlite(OnSqlite, DjangoCommand):
+    """The command with Django's default database."""
 
 
 class WebReadings(OnPostgreSql):
@@ -293,7 +315,7 @@ class WebReadings(OnPostgreSql):
         self.deployment.setenv("DATABASE_URL", self.database.address)
         self.deployment.write("web_readings.acl", example("web_readings.acl"))
         text = example("web_readings.py")
-        return edit(text, "value = float(payload)", 'value = float(json.loads(payload)["t"])')
+        return edit(text, "= float(payload)", '= float(json.loads(payload)["celsius"])')
 
     def launch(self):
         return self.deployment.uvicorn()
@@ -383,7 +405,7 @@ class NodeFollower(AsyncioFollower):
             pytest.skip(str(missing))
 
     def text(self):
-        parse = "JSON.parse(payload).t.toFixed()"
+        parse = "JSON.parse(payload).celsius.toFixed()"
         if self.is_repaired:
             parse = f"(() => {{ try {{ return {parse}; }} catch {{ return 0; }} }})()"
         return edit(example("backend.mjs"), "payload.toString()", f'"value:", {parse}')
@@ -460,7 +482,7 @@ class PahoDevice(Program):
 
     topic, has_wildcard, broker_options = "devices/7/cmd", False, {}
     PARSER_ERRORS = (
-        r"Expecting value|: 't'|not subscriptable|list indices|can't decode|Invalid control"
+        r"Expecting value|: 'celsius'|not subscriptable|list indices|can't decode|Invalid control"
     )
 
     def printed(self):

@@ -15,13 +15,13 @@ class Sqlite:
     """A database file, with the methods of ``PostgreSql``."""
 
     def __init__(self, file):
-        self._file = file
+        self.file = file
 
     def rows(self, query):
-        return rows(self._file, query)
+        return rows(self.file, query)
 
     @contextmanager
     def outage(self):
-        with closing(sqlite3.connect(self._file, isolation_level=None)) as db:
+        with closing(sqlite3.connect(self.file, isolation_level=None)) as db:
             db.execute("BEGIN EXCLUSIVE")
             yield
