@@ -115,7 +115,7 @@ def test_each_block_of_the_manual_has_a_test():
 
 @pytest.mark.campaign
 @pytest.mark.timeout(1200)
-def test_the_manual_runs_from_a_wheel(tmp_path):
+def test_the_manual_runs_from_a_wheel(tmp_path, capfd):
     """The wheel gets an environment of its own, which borrows the dependencies of this one. The
     tests run in a copy of the checkout that has no source."""
     environment, copy = tmp_path / "venv", tmp_path / "copy"
@@ -139,6 +139,8 @@ def test_the_manual_runs_from_a_wheel(tmp_path):
     check_types(python, tmp_path)
     run = [python, "-m", "pytest", "-n0", *MANUAL_TESTS]
     subprocess.run(run, cwd=copy, check=True)
+    for skipped in re.findall(r"^SKIPPED .*", capfd.readouterr().out, re.MULTILINE):
+        warnings.warn(skipped, stacklevel=1)  # pytest hides the output of a test that passes
 
 
 def check_types(python, folder):
