@@ -83,6 +83,31 @@ def test_a_nul_in_a_comment_or_a_password_file_is_no_error():
     assert "alice" in PasswordFile(write("passwd", users("alice", "guest\0")), Hashes()).users
 
 
+@pytest.mark.parametrize("code", [0xA0, 0xAD, 0x2009, 0x200B, 0x200E, 0x202F, 0x3000, 0xFEFF, 0xC])
+@pytest.mark.parametrize("line", ["topic deny{}vault/#", "pattern\tdeny {}vault/#", "user {}bob"])
+def test_an_invisible_character_in_an_acl_line_gets_a_warning(caplog, line, code):
+    read_acl(write("acl", "topic #\n\n" + line.format(chr(code))))
+    (warning,) = caplog.records
+    assert warning.levelname == "WARNING"
+    assert warning.message.startswith(f"acl:3: the invisible character U+{code:04X} ")
+
+
+def test_an_ordinary_acl_file_gets_no_warning(caplog):
+    names = ["küche/温度", "living room", "می\u200cشود", "👩\u200d🔧"]
+    rules = "".join(f"\ufefftopic\tread\t{name}\r\n" for name in names)
+    acl = read_acl(write("acl", f"# note\xa0: all\r\n{rules}"))
+    assert list(acl.users[b""]) == [name.encode() for name in names]
+    assert not caplog.records
+
+
+def test_rules_with_no_break_spaces_apply_and_only_the_first_get_a_warning(caplog):
+    rules = "".join(f"topic write hall\xa0A/{number}\n" for number in range(50))
+    may = read_acl(write("acl", rules)).of(b"", b"sensor")
+    assert may.may_publish("hall\xa0A/49".encode())
+    assert not may.may_publish(b"hall A/49")
+    assert [int(text.split(":")[1]) for text in caplog.messages] == list(range(1, 11))
+
+
 def test_an_empty_acl_file_is_refused():
     with pytest.raises(ValueError, match="has no rules"):
         read_acl(write("acl", ""))
