@@ -158,6 +158,17 @@ def test_a_pattern_that_no_longer_queues_gets_a_note_and_keeps_its_qos(queues, r
     assert found.options["bridges"]["up"]["topics"][-1]["qos"] == qos
 
 
+@pytest.mark.parametrize("prefixes", ["", '""', "yard/", '"" site/', "yard/ site/"])
+def test_an_empty_qos_is_0(prefixes):
+    empty = translated(f'{OPEN}{UP}topic a/# in "" {prefixes}')
+    assert empty.options == translated(f"{OPEN}{UP}topic a/# in 0 {prefixes}").options
+
+
+def test_a_prefix_in_place_of_the_qos_is_refused():
+    with pytest.raises(ValueError, match="must be PATTERN"):
+        translated(f"{OPEN}{UP}topic a/# in yard/ site/")
+
+
 @pytest.mark.parametrize(
     "line",
     ["topic", "topic a up", "topic a out 3", "topic a/#/b", "address a:b", "restart_timeout x"],
