@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker_ext.connections.subscribe import ROW_MIN
+from broker_ext.connections.subscribe import ROW_TAIL
 from broker_ext.sessions.subscriptions import FILTERS_AT_ONCE
 from broker_ext.wire import (
     Properties,
@@ -27,6 +27,8 @@ pytestmark = pytest.mark.promise("P8")
 
 FIRST = b"first"
 GRANTED = b"\x01"
+TAIL = [1] * ROW_TAIL
+"""The commits of the last packets of a row."""
 
 
 def topics(count):
@@ -102,37 +104,35 @@ async def until_suback(client, packet_id):
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_all_packets_of_a_long_row_but_the_last_share_a_commit(broker, version):
+async def test_all_packets_of_a_long_row_but_its_tail_share_a_commit(broker, version):
     client = await broker.connect(b"c", version=version)
     assert await answers(client, row_of(topics(100))) == [GRANTED] * 100
-    assert commits(broker.store) == [99, 1]
+    assert commits(broker.store) == [100 - ROW_TAIL, *TAIL]
     assert await stored(broker) == set(topics(100))
 
 
 async def test_a_row_with_retained_messages_shares_commits_at_each_reconnect(broker):
-    await retain(broker, topics(100))
+    await retain(broker, topics(300))
     for _ in range(2):
         client = await broker.connect(b"c")
         before = broker.core.committer.batches
-        client.send(*row_of(topics(100)))
-        received = await until_suback(client, 100)
-        received += [one.topic for one in await client.publishes(100 - len(received))]
-        assert received == topics(100)
-        assert broker.core.committer.batches - before < 50
+        client.send(*row_of(topics(300)))
+        received = await until_suback(client, 300)
+        received += [one.topic for one in await client.publishes(300 - len(received))]
+        assert received == topics(300)
+        assert broker.core.committer.batches - before < 100
         await client.disconnect()
 
 
-@pytest.mark.parametrize(
-    ("count", "expected"), [(ROW_MIN - 1, [1] * (ROW_MIN - 1)), (ROW_MIN, [ROW_MIN - 1, 1])]
-)
-async def test_a_shorter_row_is_saved_one_by_one(broker, count, expected):
+@pytest.mark.parametrize(("count", "first"), [(10, 1), (32, 1), (33, 2)])
+async def test_a_short_row_is_saved_one_by_one(broker, count, first):
     await answers(await broker.connect(b"c"), row_of(topics(count)))
-    assert commits(broker.store) == expected
+    assert commits(broker.store) == [first] + [1] * (count - first)
 
 
 async def test_other_packets_do_not_make_a_short_row_long(broker):
     client = await broker.connect(b"c")
-    (await queue(client, [*row_of(topics(10)), *[Publish(0, b"x", 0, b"")] * ROW_MIN])).release()
+    (await queue(client, [*row_of(topics(10)), *[Publish(0, b"x", 0, b"")] * 40])).release()
     await until_suback(client, 10)
     assert commits(broker.store) == [1] * 10
 
@@ -142,7 +142,7 @@ async def test_another_packet_ends_the_row_and_keeps_its_place(broker):
     (await queue(client, [*row[:40], Unsubscribe(99, (b"t/0", b"t/40")), *row[40:]])).release()
     kinds = [type(await client.any()) for _ in range(81)]
     assert kinds == [Suback] * 40 + [Unsuback] + [Suback] * 40
-    assert commits(broker.store) == [39, 1, 39, 1]
+    assert commits(broker.store) == [40 - ROW_TAIL, *TAIL] * 2
     assert await stored(broker) == set(topics(80)) - {b"t/0"}
 
 
@@ -156,9 +156,9 @@ async def test_a_change_has_no_more_filters_than_the_window_or_one_step(
     async with running(max_inflight=1000) as broker:
         limit = Properties(((Property.RECEIVE_MAXIMUM, window),))
         client = await broker.connect(b"c", version=5, properties=limit)
-        names = topics(60 * each)
-        row = [subscribing(n + 1, *names[n * each : (n + 1) * each]) for n in range(60)]
-        assert await answers(client, row) == [GRANTED * each] * 60
+        names = topics(90 * each)
+        row = [subscribing(n + 1, *names[n * each : (n + 1) * each]) for n in range(90)]
+        assert await answers(client, row) == [GRANTED * each] * 90
         assert commits(broker.store)[:2] == first_commits
 
 
@@ -173,8 +173,8 @@ async def test_a_change_has_no_more_filters_than_the_window_or_one_step(
 async def test_a_special_packet_is_saved_alone(broker, packet):
     client, row = await broker.connect(b"c", version=5), row_of(topics(50))
     assert await answers(client, [*row[:10], packet, *row[10:]]) == [GRANTED] * 51
-    *others, alone, rest, last = commits(broker.store)
-    assert (others[0], alone, rest, last) == (10, 1, 39, 1)
+    assert commits(broker.store)[0] == 10
+    assert commits(broker.store)[-ROW_TAIL - 2 :] == [1, 40 - ROW_TAIL, *TAIL]
 
 
 @pytest.mark.parametrize("at", [0, 10])
@@ -192,7 +192,7 @@ async def test_a_repeated_filter_begins_a_new_change_and_gets_its_retained_messa
     client, names = await broker.connect(b"c"), topics(50)
     (await queue(client, row_of([*names[:10], b"t/3", *names[10:]]))).release()
     assert await until_suback(client, 51) == [b"t/3", b"t/3"]
-    assert commits(broker.store) == [10, 40, 1]
+    assert commits(broker.store) == [10, 41 - ROW_TAIL, *TAIL]
 
 
 async def test_with_a_topic_plugin_no_suback_waits_for_a_later_filter(broker):
@@ -227,6 +227,19 @@ async def test_a_device_that_sleeps_after_its_last_suback_has_most_settings(filt
         assert len(await until_suback(device, filters)) >= 0.7 * filters * each
 
 
+async def test_a_long_row_leaves_time_for_a_window_that_was_full_to_drain(broker):
+    """The client acknowledges late, because it is busy with the SUBACKs of the shared commits."""
+    await retain(broker, topics(300))
+    client = await broker.connect(b"c")
+    (await queue(client, row_of(topics(300)))).release()
+    early = []
+    while type(packet := await client.any()) is Publish or packet.packet_id < 250:
+        if type(packet) is Publish:
+            early.append(Puback(packet.packet_id))
+    client.send(*early)
+    assert len(early) + len(await until_suback(client, 300)) >= 290
+
+
 # ------------------------------------------------------------------------- each packet's answer
 
 
@@ -236,7 +249,7 @@ async def test_each_packet_gets_its_own_codes(broker):
     row[4] = subscribing(5, b"e", qos=0)
     mixed = bytes([2, Reason.NOT_AUTHORIZED, Reason.TOPIC_FILTER_INVALID, 2])
     assert await answers(client, row) == [GRANTED] * 3 + [mixed, b"\0"] + [GRANTED] * 35
-    assert commits(broker.store) == [40, 1]
+    assert commits(broker.store) == [41 - ROW_TAIL, *TAIL]
 
 
 async def test_each_packet_keeps_its_subscription_identifier(broker):
@@ -245,7 +258,7 @@ async def test_each_packet_keeps_its_subscription_identifier(broker):
         identifier = Properties(((Property.SUBSCRIPTION_IDENTIFIER, 100 + at),))
         row[at] = row[at]._replace(properties=identifier)
     await answers(client, row)
-    assert commits(broker.store) == [39, 1]
+    assert commits(broker.store) == [40 - ROW_TAIL, *TAIL]
     source = await publisher(broker)
     for at, name in enumerate(topics(40)):
         await source.deliver(name, b"")
@@ -256,8 +269,8 @@ async def test_each_packet_keeps_its_subscription_identifier(broker):
 
 async def test_a_limit_within_the_row_refuses_only_the_later_packets(caplog):
     async with running(max_subscriptions=21) as broker:  # FIRST counts, too
-        codes = await answers(await broker.connect(b"c", version=5), row_of(topics(40)))
-        assert codes == [GRANTED] * 20 + [bytes([Reason.QUOTA_EXCEEDED])] * 20
+        codes = await answers(await broker.connect(b"c", version=5), row_of(topics(70)))
+        assert codes == [GRANTED] * 20 + [bytes([Reason.QUOTA_EXCEEDED])] * 50
         assert commits(broker.store) == [20]
         assert await stored(broker) == set(topics(20))
         assert "may not subscribe to 't/20'" in caplog.text
@@ -289,13 +302,13 @@ async def test_plugins_get_an_event_for_each_granted_filter(tmp_path, monkeypatc
 async def test_a_failed_commit_refuses_its_packets_together_and_undoes_no_earlier_change():
     async with running(max_inflight=20) as broker:
         client = await broker.connect(b"c")
-        gate = await queue(client, row_of(topics(60)))
+        gate = await queue(client, row_of(topics(80)))
         await client.quiet()
         broker.store.fail_submit(StoreFull("no space"))
         gate.release()
-        codes = [(await client.next(Suback)).reasons for _ in range(60)]
+        codes = [(await client.next(Suback)).reasons for _ in range(80)]
         assert codes[:40] == [GRANTED] * 20 + [b"\x80"] * 20  # the rest races with the retry
-        granted = {name for name, code in zip(topics(60), codes, strict=True) if code == GRANTED}
+        granted = {name for name, code in zip(topics(80), codes, strict=True) if code == GRANTED}
         assert await stored(broker) == granted
         await (await publisher(broker)).deliver(b"t/20", b"for nobody")
         assert await broker.history() == []
