@@ -11,7 +11,8 @@ import pytest
 
 from broker_ext.handlers.monitor import LOOP_MS
 from broker_ext.listeners.acceptor import SHORTAGE_S
-from broker_ext.metrics.problems import GAP_MS, RECENT_MS, SINGLE_FAILURE_MS
+from broker_ext.metrics.problem_tables import RECENT_MS
+from broker_ext.metrics.problems import GAP_MS, SINGLE_FAILURE_MS
 from interop.support.prometheus import check_firing, shipped_rules
 
 pytestmark = pytest.mark.campaign

@@ -20,7 +20,7 @@ from broker_ext.admin.listener import AdminListener
 from broker_ext.admin.operations import Operations
 from broker_ext.config.settings import AdminSettings
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.metrics.problems import ProblemKind
+from broker_ext.metrics.problem_kinds import ProblemKind
 from interop.support.prometheus import FIRING, check_alerts, require, scrape
 from tests.broker_ext.admin.conftest import chromium
 from tests.broker_ext.admin.control_socket import command

@@ -14,7 +14,7 @@ from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
-from broker_ext.metrics.problems import RANKS, ClientProblem, ProblemKind
+from broker_ext.metrics.problem_kinds import RANKS, ClientProblem, ProblemKind
 from broker_ext.sessions.follower import follower_position
 
 PUBLISHERS_MAX: Final = 5

@@ -16,7 +16,8 @@ from typing import Final
 
 import msgspec
 
-from broker_ext.metrics.problems import ClientProblems, ProblemKind
+from broker_ext.metrics.problem_kinds import ProblemKind
+from broker_ext.metrics.problems import ClientProblems
 from storage.disk.ownership import open_own, open_regular
 from storage.system.clock import Clock
 

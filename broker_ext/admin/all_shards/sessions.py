@@ -20,7 +20,7 @@ from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.arguments import number_of
 from broker_ext.admin.problems import heaviest
 from broker_ext.admin.session_list import ONLINE, STORED, URGENT
-from broker_ext.metrics.problems import ProblemKind
+from broker_ext.metrics.problem_kinds import ProblemKind
 
 _PARTS: Final = (URGENT, STORED, ONLINE)
 _KINDS: Final = tuple(ProblemKind)

@@ -5,10 +5,10 @@ import socket
 
 import pytest
 from amqtt.errors import BrokerError
+from broker_ext.config.protections import RECORD, remember_protections, review_options
 
 from broker_ext import DurableBroker
 from broker_ext.cluster.node_options import options_of
-from broker_ext.config.protections import RECORD, remember_protections, review_options
 from broker_ext.config.settings import read_settings
 from broker_ext.config.yaml_file import our_options, read_config
 

@@ -8,8 +8,8 @@ import pytest
 from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems
 from broker_ext.admin.session_changes import forget
-from broker_ext.metrics import problems as tables
-from broker_ext.metrics.problems import RECENT_MS
+from broker_ext.metrics import problem_tables as tables
+from broker_ext.metrics.problem_tables import RECENT_MS
 from tests.support import amqtt_broker
 from tests.support.mqtt import running, will
 from tests.support.ports import free_port

@@ -5,7 +5,7 @@ import pytest
 from broker_ext import DurableBroker
 from broker_ext.admin.health import Health
 from broker_ext.metrics.events import Events
-from broker_ext.metrics.problems import ProblemKind
+from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.metrics.restarts import RUNNING_FILE, mark_running, mark_stopping
 from tests.support.clock import ManualClock
 
