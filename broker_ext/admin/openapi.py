@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias, get_type_hints
+from typing import Any, TypeAlias, get_type_hints
 
 import msgspec
 
@@ -13,8 +13,6 @@ from broker_ext.admin.declaration import Declaration
 from broker_ext.admin.responses import Failed
 
 Schema: TypeAlias = dict[str, Any]
-
-_TOKEN: Final[list[dict[str, list[str]]]] = [{"token": []}]
 
 
 def description(operations: Mapping[str, Declaration], version: str) -> dict[str, Any]:
@@ -27,6 +25,7 @@ def description(operations: Mapping[str, Declaration], version: str) -> dict[str
     return {
         "openapi": "3.1.0",
         "info": {"title": "amqtt-durable", "version": version},
+        "security": [{"token": []}],
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": schemas,
@@ -46,8 +45,6 @@ def _operation(name: str, declared: Declaration, result: Schema, failed: Schema)
         "operationId": name,
         "summary": " ".join(summary.split()),
         "description": more,
-        # reads need no token on loopback
-        "security": _TOKEN if declared.needs_token else [{}, *_TOKEN],
         "requestBody": {"required": bool(arguments["required"]), "content": _json(arguments)},
         "responses": {
             "200": {"description": "Success", "content": _json(succeeded)},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,7 +15,7 @@ from broker_ext.access.passwords import PasswordFile
 from broker_ext.admin.catalog import OPERATIONS
 from broker_ext.admin.health import Health
 from broker_ext.admin.listener import AdminListener
-from broker_ext.admin.operations import Operations
+from broker_ext.admin.operations import Caller, Operations
 from broker_ext.admin.users import UserFiles
 from broker_ext.config.settings import AdminSettings
 from tests.broker_ext.access.deployment import users, write
@@ -48,25 +49,35 @@ ARGUMENTS = {
 
 
 class Operator:
-    """An HTTP client of the admin API. A request sends ``token`` only if the test passes it."""
+    """An HTTP client of the admin API. Its methods send the token, unless given ``token=""``."""
 
     def __init__(self, listener: AdminListener, session: aiohttp.ClientSession, token: str) -> None:
         self.listener = listener
         self.session = session
         self.token = token
 
-    async def ask(
-        self, method: str, path: str, *, token: str = "", given: Any = None, **headers: str
-    ) -> tuple[int, Any]:
-        if token:
+    def request(
+        self, method: str, path: str, *, token: str | None = None, given: Any = None, **headers: str
+    ) -> Any:
+        """Return aiohttp's request, to await or to use as a context manager."""
+        if token := self.token if token is None else token:
             headers["Authorization"] = f"Bearer {token}"
-        async with self.session.request(
-            method, self.listener.url + path, json=given, headers=headers
-        ) as answer:
+        return self.session.request(method, self.listener.url + path, json=given, headers=headers)
+
+    async def ask(self, method: str, path: str, **options: Any) -> tuple[int, Any]:
+        async with self.request(method, path, **options) as answer:
             return answer.status, await answer.json()
 
-    async def call(self, name: str, *, token: str = "", **arguments: Any) -> tuple[int, Any]:
+    async def call(
+        self, name: str, *, token: str | None = None, **arguments: Any
+    ) -> tuple[int, Any]:
         return await self.ask("POST", f"/api/{name}", token=token, given=arguments)
+
+
+async def call_read_only(broker: Broker, name: str, **arguments: Any) -> tuple[int, Any]:
+    """Call an operation as through a control port whose token other users can read."""
+    caller = Caller("test", may_write=False)
+    return await Operations(broker.core).answer(name, json.dumps(arguments).encode(), caller)
 
 
 def user_files(folder):

@@ -58,14 +58,14 @@ async def test_a_session_moves_while_the_broker_is_stopped(tmp_path):
 async def test_nothing_moves_without_a_clear_choice_and_the_token(broker, tmp_path):
     await (await broker.subscriber(b"b", b"t", user=b"bob")).disconnect()
     async with admin_listener_of(broker, tmp_path) as operator, controlled(broker, tmp_path):
-        assert (await operator.call("assign", user="alice", client_id="b"))[0] == 401
+        assert (await operator.call("assign", token="", user="alice", client_id="b"))[0] == 401
         for given in (
             {"user": "alice"},
             {"user": "alice", "client_id": "b", "all_sessions": True},
             {"user": "\0", "client_id": "b"},
             {"user": "x" * 65_536, "client_id": "b"},
         ):
-            assert (await operator.call("assign", token=operator.token, **given))[0] == 400
+            assert (await operator.call("assign", **given))[0] == 400
         assert (await command(tmp_path, "assign", "--to", "alice")).exit_code == 2
         assert (await command(tmp_path, "assign", "nobody", "--to", "alice")).exit_code == 1
     assert await broker.store.owner(b"b") == b"bob"

@@ -83,9 +83,9 @@ async def test_the_sessions_move_only_to_a_node_that_can_take_over(
         assert (await operator.call("cluster"))[0] == 409
         unfit = STANDBY._replace(node="site-3", trouble="the disk is full")
         cluster = broker.core.cluster = FakeCluster(OWNER, STANDBY, unfit)
-        assert (await operator.call("cluster_move", node="site-2"))[0] == 401
+        assert (await operator.call("cluster_move", token="", node="site-2"))[0] == 401
         for node, wanted in (("site-1", 200), ("site-3", 409), ("site-4", 404), ("site-2", 200)):
             assert not cluster.moved
-            status, _ = await operator.call("cluster_move", token=operator.token, node=node)
+            status, _ = await operator.call("cluster_move", node=node)
             assert status == wanted
         assert cluster.moved == "site-2"

@@ -2,13 +2,14 @@
 
 import asyncio
 from base64 import b64decode
+from functools import partial
 
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from broker_ext.admin import messages
 from tests.broker_ext.access.deployment import deployed
-from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.admin.http_api import admin_listener_of, call_read_only
 
 
 async def test_a_payload_needs_the_token_and_is_truncated(broker, tmp_path, monkeypatch):
@@ -24,13 +25,13 @@ async def test_a_payload_needs_the_token_and_is_truncated(broker, tmp_path, monk
             ("retained_show", {"topic": "state"}, {"topic": "#"}, b"on", 2),
             ("message_show", {"offset": topic["offsets"][1]}, {"offset": 3}, b"\xff\x00a", 4),
         ):
-            assert (await operator.call(name, **given))[0] == 401
-            shown = (await operator.call(name, token=operator.token, **given))[1]["result"]
+            assert (await operator.call(name, token="", **given))[0] == 401
+            shown = (await operator.call(name, **given))[1]["result"]
             assert (b64decode(shown["payload"]), shown["payload_bytes"]) == (payload, size)
-            assert (await operator.call(name, token=operator.token, **missing))[0] == 404
+            assert (await operator.call(name, **missing))[0] == 404
 
 
-async def test_the_body_of_a_webhooks_response_needs_the_token(tmp_path):
+async def test_a_read_only_caller_sees_no_payload_and_no_body_of_a_webhooks_response(tmp_path):
     async def reject(request):
         return web.Response(status=422, text="invalid: " + (await request.json())["payload"])
 
@@ -45,8 +46,14 @@ async def test_the_body_of_a_webhooks_response_needs_the_token(tmp_path):
             await (await broker.connect(b"door")).deliver(b"door", b"pin")
             while not await broker.core.store.outbox.dead_letters(b"hook"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-            for token, said in ("", "HTTP 422"), (operator.token, "HTTP 422: invalid: pin"):
-                _, page = await operator.call("outbox_dead_letters", token=token, queue="hook")
+            for call, said in (
+                (partial(call_read_only, broker), "HTTP 422"),
+                (operator.call, "HTTP 422: invalid: pin"),
+            ):
+                _, page = await call("outbox_dead_letters", queue="hook")
                 (letter,) = page["result"]["dead_letters"]
-                _, shown = await operator.call("outbox_show", token=token, message_id=letter["id"])
+                _, shown = await call("outbox_show", message_id=letter["id"])
                 assert letter["said"] == shown["result"]["said"] == said
+            assert (await call_read_only(broker, "outbox_show", message_id=1, payload=True))[
+                0
+            ] == 401

@@ -1,9 +1,11 @@
 """The text of a waiting handler's exception may quote the payload, so the text needs the token."""
 
+from functools import partial
+
 import pytest
 
 from tests.broker_ext.admin.control_socket import command, controlled
-from tests.broker_ext.admin.http_api import admin_listener_of
+from tests.broker_ext.admin.http_api import admin_listener_of, call_read_only
 from tests.broker_ext.inline.programs import Readings, add, idle, look, problems, publish
 from tests.support.waiting import until
 
@@ -43,10 +45,15 @@ async def test_outbox_backlog_prints_the_topic_and_the_text_while_the_handler_wa
 
 @pytest.mark.promise("P13")
 @pytest.mark.usefixtures("database")
-async def test_only_the_type_is_shown_without_the_token_and_in_the_log(broker, tmp_path, caplog):
+async def test_only_the_type_is_shown_to_a_read_only_caller_and_in_the_log(
+    broker, tmp_path, caplog
+):
     async with admin_listener_of(broker, tmp_path) as operator:
-        for token, said in (({"token": operator.token}, SAID), ({}, "ConnectionError")):
-            (queue,) = (await operator.call("outbox_backlog", **token))[1]["result"]
+        for call, said in (
+            (operator.call, SAID),
+            (partial(call_read_only, broker), "ConnectionError"),
+        ):
+            (queue,) = (await call("outbox_backlog"))[1]["result"]
             assert (queue["handler"]["waits_for"], queue["handler"]["said"]) == ("s/7", said)
     log = "\n".join(
         record.getMessage() for when in ("setup", "call") for record in caplog.get_records(when)

@@ -82,6 +82,11 @@ class Fleet:
     heard: list[ShardState]
     view: AllShards
 
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers that send the admin token."""
+        return {"Authorization": f"Bearer {(self.data / 'admin.token').read_text().strip()}"}
+
     def home(self, client_id: bytes) -> Broker:
         return self.brokers[home_of(client_id, COUNT)]
 

@@ -311,15 +311,14 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
         "shard_give_up": {"shard": down},
         "message_show": {"offset": 1, "shard": fleet.brokers.index(fleet.home(b"offline"))},
     }
-    token = (fleet.data / "admin.token").read_text().strip()
     async with aiohttp.ClientSession(fleet.view.url) as session:
+        assert (await session.post("/api/sessions")).status == 401
+        session.headers.update(fleet.headers)
         document = await (await session.get("/openapi.json")).json()
         components = document["components"]
         for schema in components["schemas"].values():
             schema["additionalProperties"] = False
         assert document["paths"].keys() == {f"/api/{name}" for name in OPERATIONS}
-        assert (await session.post("/api/kick", json=arguments["kick"])).status == 401
-        session.headers["Authorization"] = f"Bearer {token}"
         for name in OPERATIONS:
             operation, given = document["paths"][f"/api/{name}"]["post"], arguments.get(name, {})
             response = await session.post(f"/api/{name}", json=given)
