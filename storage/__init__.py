@@ -9,44 +9,12 @@ from __future__ import annotations
 import shutil
 import tempfile
 import weakref
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
-    from storage.api import Batch, Opened, Position, Store
-    from storage.api.errors import StoreError, StoreUnavailable, StoreUnusable
     from storage.disk.store import DurableStore
     from storage.encryption.keys import Keyring
-
-__all__ = [
-    "Batch",
-    "Opened",
-    "Position",
-    "Store",
-    "StoreError",
-    "StoreUnavailable",
-    "StoreUnusable",
-    "open_store",
-]
-
-_MODULES = {
-    "storage.api": ("Batch", "Opened", "Position", "Store"),
-    "storage.api.errors": ("StoreError", "StoreUnavailable", "StoreUnusable"),
-    "storage.disk.store": ("DurableStore",),
-    "storage.encryption.keys": ("Keyring",),
-}
-
-
-def _import_on_first_use(name: str) -> object:
-    for module, names in _MODULES.items():
-        if name in names:
-            return getattr(import_module(module), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-if not TYPE_CHECKING:  # or a type checker would accept any name
-    __getattr__ = _import_on_first_use
 
 
 def open_store(

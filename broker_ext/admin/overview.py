@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import heapq
 from collections import defaultdict
+from dataclasses import fields
 from typing import Final, cast
 
-from broker_ext.admin import compat, responses
+from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
@@ -30,8 +31,11 @@ async def figures(broker: Broker) -> responses.Statistics:
     owners = broker.registry.owners.values()
     durable = sum(session.durable for session in owners)
     log = await broker.store.log()
+    counted = {one.name: getattr(broker.metrics, one.name) for one in fields(broker.metrics)}
     return {
-        "counts": compat.counts(broker),
+        "counts": responses.Counts(
+            **counted, logged=broker.committer.head - broker.opened.log.head
+        ),
         "connections": len(broker.connection_set.connections),
         "sessions_connected": {"durable": durable, "transient": len(owners) - durable},
         "history": {

@@ -14,12 +14,11 @@ the copy of a stopped replica never counts as complete.
 from __future__ import annotations
 
 import time
-from http import HTTPStatus
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from broker_ext.admin.client import call
-from broker_ext.admin.errors import CannotOperate, NoBroker, OperationRefused
+from broker_ext.admin.errors import CannotOperate, NoBroker
 from broker_ext.shards.directory import has_log
 from storage.commit.policy import UNAWAITED_S
 from storage.maintenance.backup import Summary
@@ -66,8 +65,6 @@ def catch_up_replica(data: Path) -> LogEnd:
     except NoBroker:
         return LogEnd(None, "the end of the log is unknown because this node is not running")
     except CannotOperate as error:
-        if _is_unknown_operation(error):
-            return LogEnd(None, "this node runs an older release, which cannot verify a backup")
         return LogEnd(None, str(error))
 
 
@@ -80,11 +77,5 @@ def catch_up_shard(shard: Path) -> str:
         # checks replicas.
         return "the shard is not running" if has_log(shard.absolute().parent) else ""
     except CannotOperate as error:
-        if _is_unknown_operation(error):
-            return "the shard runs an older release, which cannot verify a backup"
         return str(error)
     return ""
-
-
-def _is_unknown_operation(error: CannotOperate) -> bool:
-    return isinstance(error, OperationRefused) and error.code == HTTPStatus.NOT_FOUND

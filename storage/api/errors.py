@@ -340,18 +340,9 @@ class StoreOfOtherVersion(StoreUnusable):
         return type(self), (self.path, self.found, self.known)
 
 
-StoreTooNew = StoreOfOtherVersion
-"""The name of ``StoreOfOtherVersion`` in the first release."""
-
-
 class StoreCorrupt(StoreUnusable):
     """The database is damaged, or was not created by amqtt-durable."""
 
 
 class ReplicaMismatch(StoreUnusable):
     """The store does not match the cluster log that it should replicate."""
-
-
-# the names that earlier releases exported
-Ousted = LeadershipLost
-CopyUnfit = ReplicaMismatch

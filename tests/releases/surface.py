@@ -133,11 +133,10 @@ async def _operations(deployment):
         ("outbox_purge", {"done_kept_ms": 10**9, "dead_kept_ms": 10**9, "queue": "hook"}),
     ]
     for name, arguments in calls:
-        for path in (f"/api/{name}", f"/{name}"):
-            status, text = await deployment.request("POST", path, arguments)
-            if status == 200:
-                yield f"route POST {path}"
-                for argument in arguments:
-                    yield f"argument {name} {argument}"
-                for line in keys(f"answer {name} ", json.loads(text)):
-                    yield line
+        status, text = await deployment.request("POST", f"/api/{name}", arguments)
+        if status == 200:
+            yield f"route POST /api/{name}"
+            for argument in arguments:
+                yield f"argument {name} {argument}"
+            for line in keys(f"answer {name} ", json.loads(text)):
+                yield line

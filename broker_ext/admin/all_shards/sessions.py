@@ -144,7 +144,7 @@ async def problems(shards: ShardSet, given: Result) -> Any:
         places.append((turns[row["kind"]], _KINDS.index(row["kind"]), row))
         turns[row["kind"]] += 1
     chosen = sorted(sorted(places)[:limit], key=lambda place: place[1])
-    # during an upgrade, an older shard knows fewer kinds and reports no followers
+    # during an upgrade, an older shard may know fewer kinds
     counts = {
         kind.value: sum(own.get(kind, 0) for own in reports.each("counts")) for kind in _KINDS
     }
@@ -155,8 +155,6 @@ async def problems(shards: ShardSet, given: Result) -> Any:
             "more": sum(counts.values()) > limit,
             "publishers": heaviest([row for own in reports.each("publishers") for row in own]),
             "publishers_since_ms": min(reports.each("publishers_since_ms")),
-            "followers": [
-                row for own in reports.results.values() for row in own.get("followers", ())
-            ],
+            "followers": [row for own in reports.each("followers") for row in own],
         }
     )
