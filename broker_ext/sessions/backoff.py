@@ -7,24 +7,15 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from storage.system.backoff import Backoff
+
 RECHECK_MS_MIN: Final = 1000
 RECHECK_MS_MAX: Final = 30_000
 
 
-class Backoff:
-    """The pause between two checks, which doubles so that a fleet does not flood a failing server.
-
-    pause_ms: the current pause.
-    """
-
-    __slots__ = ("pause_ms",)
-
-    def __init__(self) -> None:
-        self.pause_ms = RECHECK_MS_MIN
-
-    def lengthen(self) -> None:
-        """Double the pause, up to RECHECK_MS_MAX."""
-        self.pause_ms = min(2 * self.pause_ms, RECHECK_MS_MAX)
+def recheck_backoff() -> Backoff[int]:
+    """Return the pauses between the checks of one question, in milliseconds."""
+    return Backoff(RECHECK_MS_MIN, RECHECK_MS_MAX)
 
 
 class Downtime(NamedTuple):

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, Literal
 
+from storage.system.backoff import Backoff
 from storage.system.tasks import spawn
 
 PAUSE_S_MIN: Final = 0.1
@@ -123,7 +124,7 @@ class ChildProcess:
         dispensable. A crash counts as a failure, but SIGKILL and SIGTERM do not.
         """
         loop = asyncio.get_running_loop()
-        pause_s = PAUSE_S_MIN
+        backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         while not self._stopping.is_set():
             begun_s = loop.time()
             code = await self._run()
@@ -135,14 +136,14 @@ class ChildProcess:
                     raise ChildFailed(f"{self.name}: {reason}")
                 self.has_tried.set()
             if loop.time() - begun_s > STEADY_S:
-                pause_s = PAUSE_S_MIN
+                backoff.reset()
+            pause_s = backoff.take()
             level = logging.INFO
             if code not in (0, RESTART):
                 level, self.failure, self.restarts = logging.ERROR, reason, self.restarts + 1
             log.log(level, "%s starts again in %.1f s: %s", self.name, pause_s, reason)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
-            pause_s = min(2 * pause_s, PAUSE_S_MAX)
 
     async def _run(self) -> int:
         """Run the program once, and return its exit code; a signal is negative."""
