@@ -5,11 +5,12 @@ Byte order marks, CRLF and spaces around a line are ignored, and comments may ha
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+import webencodings
 
 FILE_BYTES_MAX: Final = 64 << 20
 """About 500,000 lines of a password file."""
@@ -46,12 +47,11 @@ def _decoded(file: Path) -> str:
         raise ValueError(f"{file}: {error.strerror}") from None
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(f"{file}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
-    if not data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-8-sig", "surrogateescape")
     try:
-        return data.decode("utf-16").removeprefix("\ufeff")
-    except UnicodeDecodeError as error:
+        text: str = webencodings.decode(data, "utf-8", "surrogateescape")[0]
+    except UnicodeDecodeError as error:  # truncated UTF-16
         raise _not_utf8(file, data.count(b"\n", 0, error.start) + 1) from None
+    return text.lstrip("\ufeff")  # converting a file can add a second byte order mark
 
 
 def read_lines(file: Path, *, has_trailing_comments: bool = False) -> Iterator[tuple[int, str]]:

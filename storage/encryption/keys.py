@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import codecs
 import os
 import re
 import secrets
@@ -29,6 +28,8 @@ import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
+
+import webencodings
 
 from storage.api.errors import KeysUnusable
 from storage.system.files import make_directory, write_file
@@ -115,9 +116,8 @@ def _read(file: Path) -> tuple[str, Keyring]:
         raise KeysUnusable(str(file), error.strerror or "it cannot be read") from error
     if len(raw) > FILE_BYTES_MAX:
         raise KeysUnusable(str(file), f"it has more than {FILE_BYTES_MAX} bytes")
-    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = raw.decode("utf-16" if is_wide else "utf-8-sig")
+        text = webencodings.decode(raw, "utf-8", "strict")[0]
     except UnicodeDecodeError:
         raise KeysUnusable(str(file), "it is not UTF-8 text") from None
     keys = _parse(text, str(file))
