@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from broker_ext.config.cluster import ClusterSettings, host_and_port, shard_log_name
+from broker_ext.config.cluster import ClusterSettings, shard_log_name
 from broker_ext.config.settings import read_settings
+from broker_ext.config.validation import BindAddress, split_address
 from broker_ext.hosting.configuration import our_plugin
 from broker_ext.shards.directory import shard_directory
 
@@ -37,8 +38,8 @@ def shard_config(
 
 def _node_of_shard(cluster: ClusterSettings, index: int) -> dict[str, str]:
     """Return the cluster options that differ for each shard: the log name and the peer port."""
-    host, port = host_and_port(cluster.address)
+    host, port = split_address(cluster.address, 0)
     options = {"log_name": shard_log_name(cluster.log_name, index)}
     if port:
-        options["address"] = f"{host}:{port + index}"
+        options["address"] = str(BindAddress(host, port + index))
     return options
