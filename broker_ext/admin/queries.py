@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 
 from broker_ext.admin.sessions import KICKED
 from broker_ext.broker import Broker
 from broker_ext.connections.connection import Connection
 from broker_ext.wire import valid_filter
 from storage.system.tasks import running_loop
+from storage.system.timeline import utc
 from storage.topics.filters import is_shared, is_wild, matches
 
 
@@ -46,7 +47,7 @@ def connected_clients(broker: Broker) -> dict[str, ConnectedClient]:
         client_id.decode(): ConnectedClient(
             user=session.user.decode(errors="replace") or None,
             address=session.peer.peername,
-            since=datetime.fromtimestamp(date_of(session.peer.since_ms) / 1000, UTC),
+            since=utc(date_of(session.peer.since_ms)),
             is_persistent=session.expiry_s != 0,
         )
         for client_id, session in broker.registry.owners.copy().items()

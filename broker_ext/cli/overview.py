@@ -16,7 +16,6 @@ from broker_ext.admin.client import ANSWER_S, call, pages
 from broker_ext.cli.checks import check_lines, shown_by_losses, unhealthy_checks
 from broker_ext.cli.options import DataOption, JsonOption, LimitOption
 from broker_ext.cli.printing import (
-    date,
     event_line,
     history_line,
     listing,
@@ -28,6 +27,7 @@ from broker_ext.cli.printing import (
 )
 from broker_ext.cli.tables import print_wrapped
 from broker_ext.config.data_directory import DEFAULT_DATA
+from storage.system.timeline import date_text
 
 app = typer.Typer()
 
@@ -102,7 +102,7 @@ def retained(
 
 
 def _retained(one: dict[str, Any]) -> tuple[str, ...]:
-    expires = date(one["expires_ms"]) if one["expires_ms"] else "-"
+    expires = date_text(one["expires_ms"]) if one["expires_ms"] else "-"
     counts = str(one["qos"]), str(one["payload_bytes"])
     return (readable(one["topic"]), *counts, readable(one["origin"]), expires)
 

@@ -9,9 +9,10 @@ import typer
 
 from broker_ext.admin.client import call
 from broker_ext.cli.options import DataOption, JsonOption
-from broker_ext.cli.printing import escaped, lasting, print_json, readable, size
+from broker_ext.cli.printing import escaped, print_json, readable, size
 from broker_ext.cli.tables import print_table, print_wrapped
 from broker_ext.config.data_directory import DEFAULT_DATA
+from broker_ext.metrics.durations import duration_text
 
 app = typer.Typer()
 
@@ -77,7 +78,7 @@ def cells(row: dict[str, Any]) -> tuple[str, ...]:
         row["state"],
         f"{row['connections']:,}" if is_running else "-",
         f"{row['load']:.0%}" if is_running else "-",
-        f"{row['lag']:,} ({lasting(row['lag_s'] * 1000)})" if row["lag"] else "0",
+        f"{row['lag']:,} ({duration_text(row['lag_s'])})" if row["lag"] else "0",
         readable(row["node"]) or "-",
     )
 

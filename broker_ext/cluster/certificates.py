@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from storage.system.clock import SystemClock
+from storage.system.timeline import utc
 
 VALID: Final = timedelta(days=3650)
 CLOCK_SKEW: Final = timedelta(days=1)
@@ -52,7 +53,7 @@ def issue(name: str, ca: CertifiedKey | None = None, hosts: Sequence[str] = ()) 
     key = ec.generate_private_key(ec.SECP256R1())
     signer = key if ca is None else ca.key
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    now = datetime.fromtimestamp(SystemClock().now_ms() / 1000, UTC)
+    now = utc(SystemClock().now_ms())
     builder = x509.CertificateBuilder(
         issuer_name=subject if ca is None else ca.certificate.subject,
         subject_name=subject,

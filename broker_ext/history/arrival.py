@@ -7,10 +7,10 @@ for that time, so ``Entry`` does not carry it. Only consumers that report the ti
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 
 from storage.api import Entry
-from storage.system.timeline import Timeline
+from storage.system.timeline import Timeline, utc
 
 
 class DatedEntry(Entry):
@@ -44,4 +44,4 @@ def arrived_ms(entry: Entry) -> int:
 
 def arrival_date(entry: Entry, timeline: Timeline) -> datetime:
     """Return the time of arrival of a dated entry by the wall clock, in UTC."""
-    return datetime.fromtimestamp(timeline.date_of(arrived_ms(entry)) / 1000, UTC)
+    return utc(timeline.date_of(arrived_ms(entry)))

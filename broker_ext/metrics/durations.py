@@ -1,11 +1,20 @@
-"""Formats the durations in the texts of events."""
+"""Formats durations and other amounts, for events, logs and commands."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Final
+
+TIMES: Final = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
+
+
+def in_units(amount: float, units: Sequence[tuple[str, int]]) -> str:
+    """Format an amount in the largest unit that fits, with at most one decimal."""
+    unit, one = next((pair for pair in units if amount >= pair[1]), units[-1])
+    count = amount / one
+    return f"{count:.1f} {unit}" if count < 10 and count % 1 >= 0.05 else f"{count:.0f} {unit}"
+
 
 def duration_text(seconds: float) -> str:
-    """Return a rounded duration, such as "36 h"."""
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.1f} s"
+    """Return a rounded duration, such as "1.5 h"."""
+    return in_units(seconds, TIMES)

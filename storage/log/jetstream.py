@@ -15,7 +15,6 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
@@ -39,6 +38,7 @@ from storage.log.stream import (
     record_bytes_max,
 )
 from storage.system.tasks import abandon
+from storage.system.timeline import utc
 
 T = TypeVar("T")
 
@@ -277,7 +277,7 @@ class JetStream:
 
     async def trim(self, below: int, before_ms: int) -> None:
         """Delete the records below a number that are older than a time. Raises StoreUnavailable."""
-        since = datetime.fromtimestamp(max(before_ms, 0) / 1000, UTC).isoformat()
+        since = utc(max(before_ms, 0)).isoformat()
         if young := await self._ask(self._subjects.get, {"start_time": since}):
             below = min(below, young["message"]["seq"])
         if below > (await self.ends()).first:

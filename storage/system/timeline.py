@@ -149,15 +149,24 @@ class Timeline(NamedTuple):
         return max(date_ms - self.shifts[0].by_ms, 1)
 
 
+def utc(date_ms: int) -> datetime:
+    """Return a date as a ``datetime`` in UTC."""
+    return datetime.fromtimestamp(date_ms / 1000, UTC)
+
+
+def date_text(date: int | datetime) -> str:
+    """Format a date for people, such as 2026-05-17 08:30:00 UTC. A number is in milliseconds."""
+    return f"{date if isinstance(date, datetime) else utc(date):%Y-%m-%d %H:%M:%S} UTC"
+
+
 def iso_date(date_ms: int) -> str:
     """Format a date exactly and as one word, such as 2026-05-17T08:30:00.000Z."""
-    seconds, ms = divmod(date_ms, 1000)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+    return f"{utc(date_ms):%Y-%m-%dT%H:%M:%S}.{date_ms % 1000:03}Z"
 
 
 def iso_second(date_ms: int) -> str:
     """Format a date as one word, rounded down to a second, such as 2026-05-17T08:30:00Z."""
-    return f"{datetime.fromtimestamp(date_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return f"{utc(date_ms):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def _rounded(shift_ms: int) -> int:

@@ -9,10 +9,10 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from rich.console import Group
-from rich.table import Table
 from rich.text import Text
 
 from broker_ext.cli.demo.receiver import WebhookFacts
+from broker_ext.cli.tables import Table, terminal_width
 
 
 class Reading(NamedTuple):
@@ -93,21 +93,18 @@ def judge(published: Mapping[str, int], got: Iterable[Reading]) -> dict[int, Fac
 
 def shown(run: Run, title: str) -> Group:
     """Return the result for the terminal: a table of counts, and whether the promises were kept."""
-    table = Table(title=title, title_justify="left", title_style="bold")
-    table.add_column("readings")
-    for qos in run.by_qos:
-        table.add_column(f"QoS {qos}", justify="right")
-    for label, field, never in (
-        ("published by the sensors", "published", ()),
-        ("delivered to the gateway", "delivered", ()),
-        ("lost", "lost", (1, 2)),
-        ("delivered again (QoS 1 allows it)", "repeated", (2,)),
-        ("out of order", "out_of_order", (1, 2)),
-    ):
-        counts = [(qos, getattr(facts, field)) for qos, facts in run.by_qos.items()]
-        table.add_row(
-            label, *(Text(f"{n:,}", "bold red" if n and qos in never else "") for qos, n in counts)
+    rows = [
+        [label, *(f"{getattr(facts, field):,}" for facts in run.by_qos.values())]
+        for label, field in (
+            ("published by the sensors", "published"),
+            ("delivered to the gateway", "delivered"),
+            ("lost", "lost"),
+            ("delivered again (QoS 1 allows it)", "repeated"),
+            ("out of order", "out_of_order"),
         )
+    ]
+    table = Table(["readings", *(f"QoS {qos}" for qos in run.by_qos)], rows, terminal_width())
+    counts = [*table.heading(), *(line for row in rows for line in table.lines(row))]
     lines = [f"{run.found} of {run.returns} clients that came back found their session."]
     if run.webhook:
         lines.append(
@@ -115,7 +112,7 @@ def shown(run: Run, title: str) -> Group:
         )
     broken = run.broken()
     return Group(
-        table,
+        Text.assemble((title, "bold"), "\n", "\n".join(counts)),
         *lines,
         Text.assemble(
             ("BROKEN: ", "bold red") if broken else ("KEPT: ", "bold green"),
