@@ -6,8 +6,8 @@ a reissue. A space separates the envelope's two parts:
     header   a JSON object with the fields of ``_EnvelopeHeader``, in which spaces are escaped
     id       ``message.id`` in UTF-8
 
-The header of release 0.7.0 is a JSON number, the time of arrival. That release also finds the id
-after the first space, so ids stay the same after a downgrade, or a failover to an older node.
+A stored header may also be a JSON number, the time of arrival. With either header, the id follows
+the first space.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class RetryEnvelope(NamedTuple):
 
     arrived_ms: the time of arrival, in broker time.
     ordinal: the message's place among those that the subscription has received since its opening,
-        from 1. Releases before 0.9.0 have not stored it, which gives 0.
+        from 1. A header without ``ordinal`` gives 0.
     """
 
     id: str

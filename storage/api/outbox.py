@@ -214,8 +214,8 @@ class Message(NamedTuple):
     reissued_as: the id of the message that replaces this dead letter.
     said: the receiver's latest answer to a failed attempt. A claim does not return the answer.
     failed_attempts: the latest failed attempts as ``(at_ms, failure)``, oldest first.
-    generation: the name of the epoch in which a sink first claimed the message, or "". Releases
-        before 0.10.0 have stored the generation.
+    generation: the name of the epoch in which a sink first claimed the message, or "". A message
+        from a store without epochs has the generation instead.
     first_id: the id that the message had before any reissue, or 0 if it is no reissue.
     superseded_by: the id of a newer, delivered message with the same supersede key, or 0.
 

@@ -258,7 +258,7 @@ def read_identity(txn: ReadTxn) -> Identity:
 def read_last_opening(txn: ReadTxn) -> Identity:
     """Read the identity with which the database was last open. Raises MetaDamaged.
 
-    Releases before 0.10.0 have named messages by that generation (``storage.api.epochs``). A
+    A store without epochs names its messages by that generation (``storage.api.epochs``). A
     restore cannot store this name as an epoch, because a restore has no encryption keys.
     """
     identity = read_identity(txn)

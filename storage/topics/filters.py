@@ -36,7 +36,7 @@ def unshared(topic_filter: bytes) -> bytes:
 def is_nested_share(topic_filter: bytes) -> bool:
     """Return whether a shared filter contains another shared filter, as in ``$share/a/$share/b``.
 
-    SUBSCRIBE refuses these. Up to 0.2.0 they were stored, and never delivered a message.
+    SUBSCRIBE refuses these. A store may contain some, which never deliver a message.
     """
     return is_shared(topic_filter) and is_shared(unshared(topic_filter))
 

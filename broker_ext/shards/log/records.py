@@ -26,7 +26,7 @@ from storage.encryption.keys import Keyring
 from storage.log.records import cipher_of
 
 FORMAT: Final = 2
-"""The record format. Release 0.3.0 wrote format 1, whose contents end with ``settled``.
+"""The record format. The contents of format 1 end with ``settled``.
 
 A release that raises FORMAT must also raise the store format, which cluster nodes announce. An
 upgraded shard then does not take over, and so writes no record, while an older node is running
@@ -103,7 +103,7 @@ class RecordContents(msgspec.Struct, array_like=True, gc=False):
     Only the writer applies the remaining fields:
 
     packet_ids: (client id, consumer id, incarnation, packet id) of QoS 2 messages.
-    fingerprints: one for each of ``packet_ids``. Release 0.5.0 writes none, and ignores the field.
+    fingerprints: one for each of ``packet_ids``. A stored record may have none.
     wills: (client id, incarnation) of the wills among the messages.
     outgoing: the keys of the stored rows that these contents include (``messages.outgoing``).
     settled: (group, offset in the writer's history) of the stored messages in ``handed_back``.

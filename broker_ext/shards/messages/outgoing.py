@@ -33,7 +33,7 @@ log = logging.getLogger("amqtt_durable.shards")
 class OutgoingRow(msgspec.Struct, omit_defaults=True, gc=False):
     """Items to add to the fields of ``RecordContents`` with the same names.
 
-    Release 0.3.0 stored only the list of messages.
+    A stored row may also be only the list of messages.
 
     log_id: the log that ``answers`` refer to. After a restore or split, the log may be different.
     """

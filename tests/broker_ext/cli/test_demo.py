@@ -37,7 +37,7 @@ def test_wrong_arguments_are_exit_code_2(arguments: list[str]) -> None:
 
 def counted(out: str) -> dict[str, list[int]]:
     """Parse the demo's result table into {label: [QoS 1 count, QoS 2 count]}."""
-    rows = re.findall(r"^│ (.+?) +│ +([\d,]+) │ +([\d,]+) │$", out, re.MULTILINE)
+    rows = re.findall(r"^(\w.+?)  +([\d,]+)  +([\d,]+)$", out, re.MULTILINE)
     return {label: [int(n.replace(",", "")) for n in numbers] for label, *numbers in rows}
 
 
