@@ -122,25 +122,8 @@ def test_docs_prints_a_page() -> None:
         ("retry", "handlers"),
     ],
 )
-def test_docs_finds_a_page_by_its_earlier_or_its_usual_name(name, page):
+def test_docs_finds_a_page_by_its_usual_name(name, page):
     assert CliRunner().invoke(app, ["docs", name]).stdout == DOCS[f"{page}.md"]
-
-
-EARLIER_PAGES: Final = """
-    acl amqtt backend backup bridges checklist clients cluster commands concepts configuration
-    containers dashboard details devices durability embedding encryption events followers gateway
-    guarantees handlers history install limitations logins metrics monitoring mosquitto mqtt mqtt5
-    operating options performance platforms plugins production receipts receiving resume retention
-    sealing security sessions shards sinks site sizing testing tls troubleshooting tutorial
-    upgrading webhooks
-"""
-
-
-@pytest.mark.parametrize("name", EARLIER_PAGES.split())
-def test_docs_needs_no_search_for_a_page_of_an_earlier_release(name):
-    result = CliRunner().invoke(app, ["docs", name])
-    assert result.stdout in DOCS.values()
-    assert result.stderr == ""
 
 
 def test_the_acl_of_a_separate_backend_comes_from_its_example():

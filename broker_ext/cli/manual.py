@@ -71,7 +71,6 @@ SECTIONS: Final = {
         "sizing",
         "platforms",
         "libraries",
-        "upgrading0x",
     ),
 }
 """The pages of each part of the manual, in the order in which most readers need them."""
@@ -82,7 +81,6 @@ ALIASES: Final = {
     "checklist": "production",
     "clients": "devices",
     "dead-letters": "deadletters",
-    "details": "guarantees",
     "durability": "guarantees",
     "handler": "receiving",
     "history": "followers",
@@ -90,7 +88,6 @@ ALIASES: Final = {
     "limits": "configuration",
     "login": "logins",
     "mqtt5": "mqtt",
-    "operating": "monitoring",
     "performance": "sizing",
     "plugins": "followers",
     "protocol": "mqtt",
@@ -100,14 +97,12 @@ ALIASES: Final = {
     "resume": "devices",
     "retries": "handlers",
     "retry": "handlers",
-    "sealing": "encryption",
     "security": "logins",
     "sessions": "mqtt",
     "sinks": "webhooks",
-    "site": "dashboard",
     "systemd": "production",
 }
-"""Other names of pages: those of earlier releases, and those that readers try first."""
+"""Other names of pages, which readers try first."""
 
 
 def show(name: str | None) -> None:

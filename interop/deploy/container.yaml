@@ -9,10 +9,6 @@ plugins:
     max_bytes: ${MAX_BYTES:-}
     # MQTT.js reconnects after a closed connection, but not after a refusal.
     on_unavailable: close
-    # After a restart, paho waits up to 120 s before it reconnects.
-    will_recovery_delay: 150s
-    # Do not resend an expired command that was sent into a dead connection.
-    expire_in_flight: true
     access:
       password_file: /data/passwd
     admin:

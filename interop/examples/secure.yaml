@@ -18,5 +18,4 @@ plugins:
       sensor: ["sensors/#"]
     acl: # who may subscribe to what
       alice: ["sensors/#"]
-  broker_ext.DurableSessionPlugin:
-    data: data
+  broker_ext.DurableSessionPlugin: {}

@@ -8,6 +8,4 @@ plugins:
     access:
       acl_file: web_readings.acl
     receipts: ["cmd/#"]
-    expire_in_flight: true      # do not resend an expired command after a dead connection
-    on_unavailable: close       # MQTT.js reconnects after a closed connection, but not after a refusal
-    will_recovery_delay: 150s   # after a restart, paho waits up to 120 s before it reconnects
+    on_unavailable: close  # MQTT.js reconnects after a closed connection, but not after a refusal
