@@ -28,11 +28,15 @@ FORGET_S: Final = 600.0
 
 
 class BurstPace:
-    """Decides whether a message of an upload burst waits for its subscribers."""
+    """Decides whether a message of an upload burst waits for its subscribers.
 
-    def __init__(self, max_queued_bytes: int) -> None:
-        self._bytes_max = max_queued_bytes
-        self._caught_up_bytes = max_queued_bytes // CAUGHT_UP_PART
+    bytes_max: the size at which a queue counts as full. A QoS 1 queue may have room beyond that,
+        but shares the room with all other queues.
+    """
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._caught_up_bytes = bytes_max // CAUGHT_UP_PART
         self._full_since_s: dict[int, float] = {}
         """By the receiver's ``id``, so that the queue of an ended session is not kept alive."""
 

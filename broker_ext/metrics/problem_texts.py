@@ -17,7 +17,7 @@ from broker_ext.metrics.problem_tables import (
     Recurrence,
     Streak,
 )
-from broker_ext.wire import has_control_character
+from broker_ext.wire import has_control_character, is_reserved
 from broker_ext.wire.reasons import TEMPORARY_REFUSALS
 
 
@@ -148,9 +148,15 @@ def denial_text(denials: Recurrence[Denial]) -> str:
     return text
 
 
-def reserved_text(drops: Recurrence[Denial]) -> str:
+def dollar_topic_text(drops: Recurrence[Denial]) -> str:
     action, topic = drops.last
     messages = "1 message" if drops.times == 1 else f"{drops.times:,} messages"
+    if not is_reserved(topic):
+        return (
+            f"{messages} reached nobody, because {quoted(topic)} has no subscriber. A filter that "
+            "begins with a wildcard matches no $ topic, and the features of other brokers, such as "
+            "$delayed/, do not exist here."
+        )
     return (
         f"{messages} dropped. The client may not {action} {quoted(topic)}, because the topic "
         "is reserved for the broker. No ACL rule can allow that, so use another topic."

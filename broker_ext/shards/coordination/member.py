@@ -106,7 +106,7 @@ class LogMember:
         self.stored = stored
         effects.table.replace(memberships)
         stream = self.stream = _connect(broker.settings, self.index)
-        pace = CatchUpPace(broker.settings, effects.delivery.receivers)
+        pace = CatchUpPace(effects.delivery.receivers)
         reader = SharedLogReader(stream, effects.codec, broker.committer, effects, pace)
         self.reader, self.ahead = reader, LookAhead(stream, reader, effects)
         reader.on_left = self.ahead.pushed

@@ -16,7 +16,6 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from broker_ext.config.settings import Settings
 from broker_ext.routing.audience import Receiver
 from broker_ext.sessions.groups import Group
 from broker_ext.sessions.subscriber import Subscriber
@@ -36,10 +35,7 @@ class CatchUpPace:
     receivers: returns the receivers that queue a record's QoS 1 and 2 messages in memory.
     """
 
-    def __init__(
-        self, settings: Settings, receivers: Callable[[RecordContents], Iterable[Receiver]]
-    ) -> None:
-        self._settings = settings
+    def __init__(self, receivers: Callable[[RecordContents], Iterable[Receiver]]) -> None:
         self._receivers = receivers
         self._loop = asyncio.get_running_loop()
         self._date_ms = 0
@@ -56,17 +52,14 @@ class CatchUpPace:
         due_s, now_s = self._due_s + PACE * gap_s, self._loop.time()
         if now_s < due_s:
             busy = list(self._receivers(contents))
-            while now_s < due_s and (busy := list(filter(self._has_queue, busy))):
+            while now_s < due_s and (busy := list(filter(_has_queue, busy))):
                 await asyncio.sleep(LOOK_AGAIN_S)
                 now_s = self._loop.time()
         self._due_s = min(max(due_s, now_s - SLACK_S), now_s)
 
-    def _has_queue(self, receiver: Receiver) -> bool:
-        if isinstance(receiver, Subscriber):
-            messages, size = len(receiver.window.ready), receiver.window.unsent_bytes
-        elif isinstance(receiver, Group):
-            messages, size = len(receiver.unassigned), receiver.unassigned.memory_bytes
-        else:
-            return False
-        settings = self._settings
-        return 0 < messages < settings.max_queued_messages and size < settings.max_queued_bytes
+
+def _has_queue(receiver: Receiver) -> bool:
+    """Return whether a receiver has queued messages, and room for more."""
+    if isinstance(receiver, Subscriber):
+        return bool(receiver.window.ready) and not receiver.is_queue_full
+    return isinstance(receiver, Group) and bool(receiver.unassigned) and not receiver.is_queue_full
