@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 import typer
 
@@ -16,6 +16,9 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.config.data_directory import default_data
 from broker_ext.system.commands import COMMAND, command
+
+if TYPE_CHECKING:
+    from broker_ext.admin.responses import ProblemRow, QueueRow
 
 COUNT_S: Final = 3.0
 """How long `problems` waits for the number of dead letters."""
@@ -26,14 +29,14 @@ def data_option(data: Path) -> list[str]:
     return [] if data == default_data() else ["--data", str(data.absolute())]
 
 
-def locate_commands(problems: Iterable[dict[str, Any]], data: Path) -> None:
+def locate_commands(problems: Iterable[ProblemRow], data: Path) -> None:
     """Add the data directory to each command in the texts of some problems."""
     if option := shlex.join(data_option(data)):
         for problem in problems:
             problem["text"] = COMMAND.sub(lambda found: f"`{found[1]} {option}`", problem["text"])
 
 
-def leave_out_commands(problems: Iterable[dict[str, Any]]) -> None:
+def leave_out_commands(problems: Iterable[ProblemRow]) -> None:
     """End each text before its first command, for a screen that would break a long command."""
     for problem in problems:
         if first := COMMAND.search(problem["text"]):
@@ -45,7 +48,7 @@ def leave_out_commands(problems: Iterable[dict[str, Any]]) -> None:
 def print_dead_letter_count(data: Path) -> None:
     """Mention the stored dead letters, because a report can end although they are not repaired."""
     try:
-        queues = call(data, "outbox_backlog", timeout_s=COUNT_S)
+        queues: list[QueueRow] = call(data, "outbox_backlog", timeout_s=COUNT_S)
     except CannotOperate:  # `problems` has to work while the store does not
         typer.echo("\nthe dead letters cannot be counted now")
         return

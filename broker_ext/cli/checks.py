@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from broker_ext.admin.client import readiness
 from broker_ext.admin.errors import NoAnswer
 from broker_ext.cli.printing import escaped
+
+if TYPE_CHECKING:
+    from broker_ext.admin.responses import LossReport, ProblemReport, QueueRow
 
 TIMEOUT_S: Final = 10.0
 UNANSWERED: Final = {"name": "health", "state": "warning", "reason": "the checks do not answer"}
@@ -40,12 +43,12 @@ def check_lines(checks: Iterable[dict[str, Any]], shown: set[str]) -> list[str]:
     return [check_line(one) for one in checks if set(one.get("problems", [one["name"]])) - shown]
 
 
-def shown_by_problems(report: dict[str, Any]) -> set[str]:
+def shown_by_problems(report: ProblemReport) -> set[str]:
     """Return the kinds that a result of the operation ``problems`` lists."""
     return {problem["kind"] for problem in report["problems"]}
 
 
-def shown_by_losses(losses: dict[str, Any], queues: Iterable[dict[str, Any]]) -> set[str]:
+def shown_by_losses(losses: LossReport, queues: Iterable[QueueRow]) -> set[str]:
     """Return the names of the checks whose finding ``loss_lines`` describes."""
     shown = {"sinks" for queue in queues if queue["trouble"]}
     if losses["near_limit"] and losses["near_limit"]["limit"] in {"max_bytes", "max_messages"}:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -20,6 +20,9 @@ from broker_ext.cli.options import DataOption, JsonOption, ShardOption, director
 from broker_ext.cli.printing import print_json, readable, warn_if_incomplete
 from broker_ext.cli.tables import print_table
 from broker_ext.config.data_directory import DEFAULT_DATA
+
+if TYPE_CHECKING:
+    from broker_ext.admin.cluster import ClusterStatus
 
 app = typer.Typer()
 
@@ -83,7 +86,7 @@ def show_cluster(
         raise typer.Exit(1)
 
 
-def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> dict[str, Any]:
+def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> ClusterStatus:
     """Request a move, and wait until ``node`` owns the sessions. Raises CannotOperate.
 
     where: The argument that names a shard, if there is one.
@@ -93,7 +96,7 @@ def _move(data: Path, node: str, apply_limits: bool, where: dict[str, Any]) -> d
     while time.monotonic() < end_s:
         # The queried node may be the old owner, which restarts. Its supervisor then returns 503.
         with suppress(NoBroker, NoAnswer, OperationRefused):
-            found: dict[str, Any] = call(data, "cluster", **where)
+            found: ClusterStatus = call(data, "cluster", **where)
             if found["owner"] == node:
                 return found
         time.sleep(POLL_S)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -28,6 +28,16 @@ from broker_ext.cli.printing import (
 from broker_ext.cli.tables import print_wrapped
 from broker_ext.config.data_directory import DEFAULT_DATA
 from storage.system.timeline import date_text
+
+if TYPE_CHECKING:
+    from broker_ext.admin.responses import (
+        EventPage,
+        GroupRow,
+        History,
+        LossReport,
+        QueueRow,
+        RetainedRow,
+    )
 
 app = typer.Typer()
 
@@ -54,13 +64,15 @@ def top(
 @app.command()
 def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None:
     """Show the history's size, losses and sessions at risk."""
-    losses = call(data, "losses")  # counts the backlogs, which the forecast of `history` uses
-    found = call(data, "history")
+    losses: LossReport = call(
+        data, "losses"
+    )  # counts the backlogs, which the forecast of `history` uses
+    found: History = call(data, "history")
     warn_if_incomplete(found, losses)
     if as_json:
         print_json({**found, "losses": losses})
         return
-    queues = call(data, "outbox_backlog")
+    queues: list[QueueRow] = call(data, "outbox_backlog")
     checks = check_lines(unhealthy_checks(data), shown_by_losses(losses, queues))
     for line in (*checks, history_line(found, losses), *loss_lines(losses, queues)):
         print_wrapped(line)
@@ -101,7 +113,7 @@ def retained(
         typer.echo(f"more may match; `--limit` is {limit}")
 
 
-def _retained(one: dict[str, Any]) -> tuple[str, ...]:
+def _retained(one: RetainedRow) -> tuple[str, ...]:
     expires = date_text(one["expires_ms"]) if one["expires_ms"] else "-"
     counts = str(one["qos"]), str(one["payload_bytes"])
     return (readable(one["topic"]), *counts, readable(one["origin"]), expires)
@@ -130,7 +142,7 @@ def events(
     after = 0
     missing: set[int] = set()
     while True:
-        found = call(data, "events", after=after, wait_s=wait_s, **which)
+        found: EventPage = call(data, "events", after=after, wait_s=wait_s, **which)
         if missing_shards(found) != missing:
             missing = missing_shards(found)
             warn_if_incomplete(found)
@@ -154,10 +166,10 @@ def groups(
     listing(data, "groups", GROUP, _group, limit=limit, as_json=as_json)
 
 
-def _group(row: dict[str, Any]) -> tuple[str, ...]:
-    names = ("members", "durable_members", "lag", "waiting", "under_way")
+def _group(row: GroupRow) -> tuple[str, ...]:
+    counts = row["members"], row["durable_members"], row["lag"], row["waiting"], row["under_way"]
     kind = "persistent" if row["durable"] else "clean"
-    return (readable(row["name"]), kind, *(str(row[name]) for name in names))
+    return (readable(row["name"]), kind, *map(str, counts))
 
 
 @app.command()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -13,6 +13,9 @@ from broker_ext.cli.printing import escaped, print_json, readable, size
 from broker_ext.cli.tables import print_table, print_wrapped
 from broker_ext.config.data_directory import DEFAULT_DATA
 from broker_ext.metrics.durations import duration_text
+
+if TYPE_CHECKING:
+    from broker_ext.admin.shards import ShardReport, ShardRow, SharedLogRow
 
 app = typer.Typer()
 
@@ -46,7 +49,7 @@ def shards(
         else:
             typer.echo(f"shard {give_up} is given up: the log is no longer kept for it")
         return
-    report = call(data, "shards")
+    report: ShardReport = call(data, "shards")
     rows = report["shards"]
     if as_json:
         print_json(report)
@@ -60,17 +63,17 @@ def shards(
         raise typer.Exit(1)
 
 
-def columns(report: dict[str, Any]) -> tuple[str, ...]:
+def columns(report: ShardReport) -> tuple[str, ...]:
     """Return the headings of the table. The column "node" appears only in a cluster."""
     return COLUMNS if any(row["node"] for row in report["shards"]) else COLUMNS[:-1]
 
 
-def is_well(row: dict[str, Any]) -> bool:
+def is_well(row: ShardRow) -> bool:
     """Return whether a shard is up and answers."""
     return row["state"] == "up" and not row["trouble"]
 
 
-def cells(row: dict[str, Any]) -> tuple[str, ...]:
+def cells(row: ShardRow) -> tuple[str, ...]:
     """Return the cells of a shard's row, for COLUMNS."""
     is_running = row["state"] not in {"down", "given-up"}
     return (
@@ -83,7 +86,7 @@ def cells(row: dict[str, Any]) -> tuple[str, ...]:
     )
 
 
-def notes(row: dict[str, Any]) -> Iterator[str]:
+def notes(row: ShardRow) -> Iterator[str]:
     """Yield what is wrong with a shard."""
     if row["trouble"]:
         yield f"Shard {row['number']} cannot be reached: {escaped(row['trouble'])}."
@@ -91,7 +94,7 @@ def notes(row: dict[str, Any]) -> Iterator[str]:
         yield f"Shard {row['number']} pins the shared log."
 
 
-def log_line(log: dict[str, Any]) -> str:
+def log_line(log: SharedLogRow) -> str:
     """Describe the shared log."""
     line = "shared log"
     if log["bytes_max"]:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -27,6 +27,10 @@ from broker_ext.cli.printing import (
 )
 from broker_ext.cli.tables import Table, wrapped
 from broker_ext.system.terminal import keyboard
+
+if TYPE_CHECKING:
+    from broker_ext.admin.responses import ProblemReport, SessionRow
+    from broker_ext.admin.shards import ShardReport
 
 ROWS_MAX: Final = 100
 PAGES_MAX: Final = 20
@@ -105,9 +109,9 @@ def _frame(
     return Group(*lines)
 
 
-def _first_sessions(data: Path, limit: int) -> list[Any]:
+def _first_sessions(data: Path, limit: int) -> list[SessionRow]:
     """Return the first rows of the session list. The ids of deleted sessions can fill pages."""
-    rows: list[Any] = []
+    rows: list[SessionRow] = []
     after = ""
     for _ in range(PAGES_MAX):
         page = call(data, "sessions", after=after, limit=limit - len(rows))
@@ -120,7 +124,7 @@ def _first_sessions(data: Path, limit: int) -> list[Any]:
 def _shard_lines(data: Path, width: int) -> list[Text]:
     """Return the table of shards and an empty line, or nothing if the broker has no shards."""
     try:
-        report = call(data, "shards")
+        report: ShardReport = call(data, "shards")
     except OperationRefused:
         return []
     heads = shard_views.columns(report)
@@ -141,7 +145,7 @@ def _summary(
     flow = [f"{now.connections:,} connections"]
     flow += [now.flow(name, before) for name in ("published", "delivered")]
     queues, losses = call(data, "outbox_backlog"), call(data, "losses")
-    listed = [queue for queue in queues if queue.get("kind") == "bridge" or "handler" in queue]
+    listed = [queue for queue in queues if queue["kind"] == "bridge" or "handler" in queue]
     sinks = [one for one in queues if one not in listed and not one["queue"].startswith("$inline/")]
     if backlog := sum(queue["backlog"] for queue in sinks):
         flow.append(f"{backlog:,} queued for sinks")
@@ -150,7 +154,7 @@ def _summary(
         flow.append(f"{dead:,} dead letter{'' if dead == 1 else 's'}")
     if now.missing:
         yield missing_line(now.missing), "red"
-    problems = call(data, "problems", limit=len(views.PROBLEMS))
+    problems: ProblemReport = call(data, "problems", limit=len(views.PROBLEMS))
     shown = shown_by_problems(problems) | shown_by_losses(losses, queues) | SHOWN_BY_SHARDS
     for line in check_lines(unhealthy_checks(data), shown):
         yield line, "red"
