@@ -95,7 +95,6 @@ class Deployment(Remote):
         ours = {
             "data": str(self.data),
             "store": self.kind,
-            "seal_key_file": self.keys,
             "history_filters": ["log/#"],
             "checkpoint_interval": 0.1,
             "will_recovery_delay": 0,
@@ -103,6 +102,8 @@ class Deployment(Remote):
             "keep_dead": CENTURY_S,
             "sinks": {"hook": hook},
         }
+        if self.keys:
+            ours["seal_key_file"] = self.keys
         config = {
             "listeners": {"default": {"type": "tcp", "bind": f"127.0.0.1:{self.port}"}},
             "plugins": {
