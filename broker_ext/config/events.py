@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker_ext.wire import valid_filter
+from broker_ext.wire import is_reserved, valid_filter
 
 
 def receipt_filters(names: Iterable[str]) -> tuple[str, ...]:
@@ -14,6 +14,6 @@ def receipt_filters(names: Iterable[str]) -> tuple[str, ...]:
             raise ValueError(
                 f"receipts has {name!r}, which is not a valid topic filter [MQTT-4.7.1]"
             )
-        if name.startswith("$"):  # a receipt for a receipt would never end
-            raise ValueError(f"receipts has {name!r}; topics that begin with $ get no receipts")
+        if is_reserved(name.encode()):  # a receipt for a receipt would never end
+            raise ValueError(f"receipts has {name!r}; reserved topics get no receipts")
     return tuple(dict.fromkeys(names))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Coroutine, Iterable
 from typing import Any, Final
@@ -75,7 +76,7 @@ class Plugins:
         self.topics.factories.append(factory)
 
     def take_topic(self, topic: bytes) -> bool:
-        """Whether a topic that begins with ``$`` is a request to amqtt's shadow plugin."""
+        """Whether a reserved topic is a request to amqtt's shadow plugin."""
         shadows = (plugin for plugin in self.all if hasattr(type(plugin), "shadow_topic_match"))
         return any(plugin.shadow_topic_match(topic.decode()) for plugin in shadows)
 
@@ -129,6 +130,14 @@ class Plugins:
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         """Run a coroutine in a background task."""
         self._tasks.spawn(coroutine)
+
+
+def declared(plugin: object, name: str) -> Any:
+    """Return an attribute of a plugin, or None if only the plugin's ``__getattr__`` would answer.
+
+    A plugin that handles every event may return a handler for any name.
+    """
+    return None if inspect.getattr_static(plugin, name, None) is None else getattr(plugin, name)
 
 
 async def _tell_reset(plugin: Any, **about: object) -> None:
