@@ -9,7 +9,7 @@ from typing import Any
 from broker_ext.config.cluster import ClusterSettings, shard_log_name
 from broker_ext.config.settings import read_settings
 from broker_ext.config.validation import BindAddress, split_address
-from broker_ext.hosting.configuration import our_plugin
+from broker_ext.config.yaml_file import PLUGIN
 from broker_ext.shards.directory import shard_directory
 
 
@@ -20,8 +20,7 @@ def shard_config(
 
     servers: The URLs of the NATS server that the supervisor runs. Empty in a cluster.
     """
-    name = our_plugin(config["plugins"])
-    ours = dict(config["plugins"][name])
+    ours = dict(config["plugins"][PLUGIN])
     settings = read_settings(ours)
     assert settings.shards is not None
     section = ours["shards"] if isinstance(ours["shards"], dict) else {}
@@ -33,7 +32,7 @@ def shard_config(
     if settings.cluster is not None:
         ours["cluster"] = ours["cluster"] | _node_of_shard(settings.cluster, index)
     read_settings(ours)
-    return {**config, "plugins": {**config["plugins"], name: ours}}
+    return {**config, "plugins": {**config["plugins"], PLUGIN: ours}}
 
 
 def _node_of_shard(cluster: ClusterSettings, index: int) -> dict[str, str]:

@@ -46,3 +46,18 @@ def expand(text: str, environment: Mapping[str, str]) -> str:
         return value
 
     return _TOKEN.sub(replacement, text)
+
+
+def refuse_references(value: object, path: str = "") -> None:
+    """Raise ValueError for a reference in the options of a program, where nothing expands it."""
+    if isinstance(value, dict):
+        for name, item in value.items():
+            refuse_references(item, f"{path}.{name}" if path else str(name))
+    elif isinstance(value, list | tuple):
+        for item in value:
+            refuse_references(item, path)
+    elif isinstance(value, str) and "${" in value:
+        raise ValueError(
+            f"{path} has ${{...}}, which would be used as plain text: pass the value from "
+            f"os.environ, or give DurableSessionPlugin `{OPTION}: false` to keep the text"
+        )

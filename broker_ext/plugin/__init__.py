@@ -20,6 +20,8 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     http_replies    the HTTP response behind each answer of those plugins
     consent         which approvals of that server come from a real check
     outages         notices when the whole server is down
+    protection      derives who gets in on each listener
+    refusals        refuses a protection that would let somebody in by mistake
     logins          decides who may connect, and as which user
     login_function  the function of ``DurableBroker(login=...)``
     attached_login  asks that function in an attached program
@@ -59,9 +61,3 @@ Authentication Method (``broker_ext.connections.authentication``).
 amqtt does not wait for most ``on_*`` event handlers, and ignores their exceptions. So no promise
 depends on an event.
 """
-
-from __future__ import annotations
-
-from broker_ext.plugin.plugin import DurableSessionPlugin
-
-__all__ = ["DurableSessionPlugin"]

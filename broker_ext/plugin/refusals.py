@@ -1,0 +1,289 @@
+"""Refuses a configuration that looks protected, but would let somebody in by mistake.
+
+Every start, `--check-config` and each reload of an ACL file pass through this module. A refusal is
+one sentence that ends with its cure. A mistake that only locks clients out is a warning.
+``config.review`` has already refused the options that are empty.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from amqtt.contexts import ListenerType
+from amqtt.plugins.authentication import AnonymousAuthPlugin
+from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
+from amqtt.plugins.topic_checking import TopicAccessControlListPlugin
+
+from broker_ext.access.acl import Acl
+from broker_ext.access.identities import doubtful_patterns
+from broker_ext.access.tls import Tls
+from broker_ext.config.access import AccessSettings
+from broker_ext.config.review import CA_OPTIONS
+from broker_ext.plugin.amqtt_config import allows_anonymous, stated_listeners
+from broker_ext.plugin.amqtt_plugins import Plugins, declared
+from broker_ext.plugin.authenticators import BASE_PLUGIN, JWT_PLUGIN, leaves_user_name_open
+from broker_ext.plugin.http_replies import is_http_plugin
+from broker_ext.plugin.passwords import Users
+from broker_ext.plugin.process import script_config_file
+from broker_ext.plugin.protection import ListenerProtection, Protection, Unverified
+
+_CHECKS: Final = {"authenticate": BaseAuthPlugin, "topic_filtering": BaseTopicPlugin}
+
+
+class Refusals:
+    """Judges the protection of one broker."""
+
+    def __init__(self, amqtt_broker: Any, settings: AccessSettings, protection: Protection) -> None:
+        self._settings = settings
+        self._protection = protection
+        self._configs = amqtt_broker.listeners_config
+        self._stated = stated_listeners(amqtt_broker)
+        self._served = {
+            name: listener
+            for name, listener in protection.listeners.items()
+            if self._configs[name].bind or self._configs[name].type == ListenerType.EXTERNAL
+        }
+        self._plugins = amqtt_broker.plugins_manager.plugins
+        # amqtt loads the plugins in the order of their sections
+        sections = (section or {} for section in (amqtt_broker.config.plugins or {}).values())
+        self._sections = list(zip(self._plugins, sections, strict=False))
+        self._invites_guests = allows_anonymous(amqtt_broker.config.auth) or any(
+            isinstance(plugin, AnonymousAuthPlugin) and section.get("allow_anonymous") is True
+            for plugin, section in self._sections
+        )
+
+    def check(self, tls: Mapping[str, Tls]) -> None:
+        """Raise ValueError at the first hole in the plugins or the listeners."""
+        for refusal in self._refusals(tls):
+            raise ValueError(refusal)
+
+    def check_acl(self, listeners: Collection[str], file: Path, acl: Acl) -> None:
+        """Raise ValueError if a client of some listeners could choose its own rights in an ACL."""
+        served = {name: one for name, one in self._served.items() if name in listeners}
+        if acl.has_rules_for_users:
+            for refusal in self._claimed_names(str(file), served):
+                raise ValueError(refusal)
+        has_login = self._protection.host is not None or any(
+            listener.has_login for listener in served.values()
+        )
+        if not (has_login and acl.trusts_client_ids):
+            return
+        for name, listener in served.items():
+            if not (listener.binds_client_ids or self._protection.admits_nobody(name)):
+                raise ValueError(
+                    f"{file} grants topics by %c, but the clients of listener {name!r} may choose "
+                    'any client id: use %u, or start with `client_ids: {"*": ["%u"]}` under '
+                    f'access.listeners.{name}, or with `{{"*": ["*"]}}` to allow any id'
+                )
+
+    def _refusals(self, tls: Mapping[str, Tls]) -> Iterator[str]:
+        for plugin, section in self._sections:
+            yield from _unused_checks(plugin)
+            yield from self._open_defaults(plugin, section)
+        yield from self._added_listener()
+        for name, listener in self._served.items():
+            yield from self._web_pages(name, listener)
+            yield from self._certificates(name, tls.get(name))
+
+    # ------------------------------------------------------------------------------- listeners
+
+    def _added_listener(self) -> Iterator[str]:
+        added = self._protection.listeners["default"]
+        if not (self._settings.is_default_added and added.is_open):
+            return
+        if any(
+            not other.is_open
+            or other.options.require_certificate
+            or (other.options.acl_file and not added.options.acl_file)
+            for other in self._served.values()
+        ):
+            bind = self._configs["default"].bind
+            yield (
+                f"no listener is named 'default', so the broker would add one on {bind} without "
+                "the protection of your other listeners: under listeners, write "
+                f"`default: {{bind: null}}`, or `default: {{bind: {bind}}}` to keep that listener"
+            )
+
+    def _web_pages(self, name: str, listener: ListenerProtection) -> Iterator[str]:
+        options = listener.options
+        is_intended = options.allow_anonymous or self._invites_guests
+        is_open = listener.is_open and not (listener.has_login or options.require_certificate)
+        if self._configs[name].type == ListenerType.WS and is_open and not is_intended:
+            yield f"any web page in a browser could connect to listener {name!r}: {_login(name)}"
+
+    def _claimed_names(self, acl: str, served: Mapping[str, ListenerProtection]) -> Iterator[str]:
+        for name, listener in served.items():
+            is_intended = listener.options.allow_anonymous
+            if self._protection.trusts_names and listener.is_open and not is_intended:
+                yield (
+                    f"{acl} has rules for users, but the clients of listener {name!r} could claim "
+                    f"any name: {_login(name)}"
+                )
+
+    def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
+        """Listeners that inherit a path from ``default`` share the object with ``default``."""
+        config, default = vars(self._configs[name]), vars(self._configs["default"])
+        if tls is None:
+            if config["certfile"] and not any(
+                other.ssl and other.certfile is config["certfile"]
+                for other in self._configs.values()
+            ):
+                cure = "`ssl: false` if you intend that" if self._stated else "remove the files"
+                yield (
+                    f"listener {name!r} has a certfile and a keyfile, but would serve plain text: "
+                    f"give the listener `ssl: true`, or {cure}"
+                )
+        elif tls.asks_for_certificate:
+            given = [option for option in CA_OPTIONS if config[option]]
+            stated = self._stated.get(name, ())
+            inherited = [one for one in given if config[one] is default[one] and one not in stated]
+            if 0 < len(inherited) < len(given):
+                # amqtt's own Broker takes null for a missing option
+                null = f", or `{inherited[0]}: null`" if self._stated else ""
+                yield (
+                    f"listener {name!r} has a CA of its own, but would also trust the "
+                    f"{inherited[0]} of 'default': give the listener its own {inherited[0]}{null}"
+                )
+        elif crl_file := self._served[name].options.crl_file:
+            yield (
+                f"{crl_file} would revoke nothing, because listener {name!r} asks for no client "
+                f"certificate: add `require_certificate: true` under access.listeners.{name}"
+            )
+
+    # --------------------------------------------------------------------------------- plugins
+
+    def _open_defaults(self, plugin: Any, section: Mapping[str, Any]) -> Iterator[str]:
+        """Describe what one of amqtt's plugins would allow, because an option is missing."""
+        name, options = type(plugin).__name__, plugin.context.config
+        if is_http_plugin(plugin) and "request_method" not in section:
+            if options.request_method == "get":
+                yield (
+                    f"{name} would send GET, so that logs may record passwords and a cache may "
+                    f"repeat a consent: {self._request_method_cure()}"
+                )
+        elif _is_jwt_plugin(plugin) and not getattr(options, "secret_key", True):
+            yield f"{name} has an empty secret_key, so anybody could sign a token: set the key"
+        elif leaves_user_name_open(plugin):
+            yield (
+                f"{name} overrides authenticate() of UserAuthCertPlugin, which verifies only the "
+                "client id: give the class `verifies_user_name = True` if it checks or sets "
+                "session.username, and otherwise `verifies_user_name = False`"
+            )
+        elif _function(plugin, "topic_filtering") is TopicAccessControlListPlugin.topic_filtering:
+            publishers = plugin._get_config_option("publish-acl", None) or {}
+            if not (publishers or all(one.options.acl_file for one in self._served.values())):
+                yield (
+                    f"{name} has no publish_acl, so every client could publish to every topic: "
+                    'list the topics of each user, as in `publish_acl: {sensor: ["sensors/#"]}`'
+                )
+            if {*publishers, *(plugin._get_config_option("acl", None) or ())} - {"anonymous"}:
+                yield from self._claimed_names(name, self._served)
+
+    def _request_method_cure(self) -> str:
+        """Only `serve` and ``DurableBroker`` convert the text to amqtt's enum."""
+        cure = "give the plugin `request_method: post`, or `get` if you intend that"
+        if script_config_file() is not None:
+            return f"{cure}, and start with `amqtt-durable serve --config`"
+        return cure if self._stated else "set its request_method to RequestMethod.POST or GET"
+
+    # -------------------------------------------------------------------------------- warnings
+
+    def lockouts(self) -> Iterator[str]:
+        """Describe the mistakes that refuse every client of a listener or of a plugin."""
+        for plugin in filter(_is_jwt_plugin, self._plugins):
+            if (algorithm := getattr(plugin.config, "algorithm", "HS256")) != "HS256":
+                yield (
+                    f"amqtt's {type(plugin).__name__} ignores `algorithm: {algorithm}` and refuses "
+                    "every such token, because it verifies HS256 only; for public keys use `jwt` "
+                    "under `access` (see `amqtt-durable docs logins`)"
+                )
+        for name in self._served:
+            if self._configs[name].bind and self._protection.admits_nobody(name):
+                yield (
+                    f"nobody can log in on listener {name!r}: it needs a password_file, jwt, "
+                    "user_from, allow_anonymous or an authentication plugin"
+                )
+
+    def warnings(self, plugins: Plugins) -> Iterator[str]:
+        """Describe the options that may be intended, but have an effect that is easy to miss."""
+        protection = self._protection
+        expects_names = protection.needs_name or plugins.filter_topics
+        ignores_names = protection.guards_names and protection.has_unlisted_users
+        for name, listener in self._served.items():
+            has_guests = listener.unverified is Unverified.ADMIT_ANONYMOUSLY
+            if has_guests and not listener.has_login and expects_names and ignores_names:
+                yield (
+                    f"listener {name!r} ignores user names, because any name could belong to "
+                    "a verified user of another listener: its clients have only anonymous rights "
+                    "until you give the listener a password_file"
+                )
+            if protection.function is not None:
+                yield from self._function_warnings(name, listener)
+            yield from doubtful_patterns(listener.options.client_ids)
+
+    def _function_warnings(self, name: str, listener: ListenerProtection) -> Iterator[str]:
+        """Describe the logins of a listener that the login function does not decide alone."""
+        bypasses = {
+            "a certificate (user_from)": listener.options.user_from,
+            "a token (jwt)": listener.options.jwt,
+            "no user name (allow_anonymous)": listener.options.admits_anonymous,
+            "a plugin's authentication method": self._protection.methods,
+            "the approval of Broker._authenticate()": self._protection.host,
+        }
+        if used := [credential for credential, is_used in bypasses.items() if is_used]:
+            yield (
+                f"listener {name!r} does not ask the login function about clients with "
+                f"{' or '.join(used)}"
+            )
+        if any(isinstance(verifier, Users) for verifier in listener.verifiers):
+            yield (
+                f"listener {name!r} accepts a password only if both the password file and the "
+                "login function accept the password"
+            )
+
+
+def _login(listener: str) -> str:
+    """Name one listener, since ``allow_anonymous`` directly under ``access`` opens the others."""
+    return (
+        f"under access.listeners.{listener}, add a password_file, jwt or user_from, or "
+        "`allow_anonymous: true` if you intend that"
+    )
+
+
+def _unused_checks(plugin: object) -> Iterator[str]:
+    """Describe the access checks of a plugin that would never be called."""
+    name = type(plugin).__name__
+    for method, base in _CHECKS.items():
+        has_acl = base is BaseTopicPlugin and declared(plugin, "acl_for")
+        if not isinstance(plugin, base):
+            if _takes_session(declared(plugin, method)):
+                yield f"{name}.{method}() is never called: inherit from {base.__name__}"
+        elif _module_of(plugin, method) == BASE_PLUGIN and not has_acl:
+            yield (
+                f"{name} does not define {method}(), so it would allow everything: define that "
+                f"method, or inherit from BasePlugin instead of {base.__name__}"
+            )
+
+
+def _takes_session(method: Any) -> bool:
+    """Whether amqtt could call a method. Another one may log its plugin in at some service."""
+    try:
+        inspect.signature(method).bind_partial(session=None)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def _function(plugin: object, method: str) -> object:
+    return getattr(declared(plugin, method), "__func__", None)
+
+
+def _module_of(plugin: object, method: str) -> str:
+    return getattr(declared(plugin, method), "__module__", "")
+
+
+def _is_jwt_plugin(plugin: object) -> bool:
+    return any(_module_of(plugin, method) == JWT_PLUGIN for method in _CHECKS)
