@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.admin import responses
-from broker_ext.history.losses import MAY_HAVE_DROPPED
 from broker_ext.metrics.durations import duration_text
 from broker_ext.metrics.events import Event
 
@@ -40,6 +39,7 @@ TEMPLATES: Final = {
     "capped": "A limit deleted messages: {why}.",
     "denied": "The ACL denies {client} its {why}.",
     "allowed": "The ACL allows {client} its {why} again.",
+    "publish_denied": "The ACL denied a message from {client} to {topic}.",
     "assigned": "An operator gave the session of {client} to {owner}.",
     "will_recovered": "The will of {client} from before a restart became due: {outcome}.",
     "handshake_failed": "A handshake{origin} failed on listener {listener}: {reason}.",
@@ -55,6 +55,7 @@ TEMPLATES: Final = {
     "node_came": "Node {node} joined the cluster.",
     "node_left": "Node {node} left the cluster.",
     "node_unfit": "Node {node} cannot take over: {why}.",
+    "process_restarted": "The supervisor restarts {process}: {why}.",
     "store_stopped": "The store cannot write: {why}.",
     "store_writes": "The store writes again.",
 }
@@ -85,7 +86,7 @@ def sentence(event: Event) -> str:
             return _connected(event)
         if event.kind == "disconnected":
             return _disconnected(event)
-        if event.kind == "skipped" and MAY_HAVE_DROPPED in event.about["why"]:
+        if event.kind == "skipped" and " may " in event.about["why"]:  # the loss is not certain
             return f"{event.client_id}: {event.about['why']}."
         return TEMPLATES[event.kind].format_map(_subjects(event) | event.about)
     return str(event)

@@ -18,9 +18,10 @@ from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
 from broker_ext.metrics.events import LEVELS, Event, text_of
 from broker_ext.routing.retained import RetainedQueue
+from broker_ext.sessions.groups.group import Group
 from broker_ext.wire import valid_filter
-from storage.api import RetainedDue, Subscription
-from storage.api.errors import StoreUnavailable
+from storage.api import Entry, RetainedDue, Subscription
+from storage.api.errors import RecordDamaged, StoreUnavailable
 
 WAIT_S_MAX: Final = 20
 """The longest wait for a new event. It is shorter than a client's timeout."""
@@ -84,12 +85,14 @@ async def events(
     client_id: str = "",
     kind: str = "",
     after: int = 0,
+    before: int = 0,
     limit: int = 100,
     wait_s: int = 0,
     per_client: int = 0,
 ) -> responses.EventPage:
     """List the events that follow the event number in after, or else the newest events.
 
+    before: The earlier of a page, to list the events that precede that page.
     wait_s: How long to wait if there is no event, 20 seconds at most.
     per_client: How many of each client's newest events are listed; 0 means all.
     """
@@ -97,21 +100,35 @@ async def events(
         raise OperationRefused(
             400, f"there is no event {kind[:100]!r}; there are {', '.join(LEVELS)}"
         )
-    limit = min(max(limit, 1), PAGE_MAX)
+    if before and (after or wait_s):
+        raise OperationRefused(400, "'before' cannot be combined with 'after' or 'wait_s'")
     found = broker.events.after(after, client_id, kind)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(min(wait_s, WAIT_S_MAX)):
             while not found and wait_s > 0:
                 await broker.events.next()
                 found = broker.events.after(after, client_id, kind)
+    return event_page(found, after, before, min(max(limit, 1), PAGE_MAX), per_client)
+
+
+def event_page(
+    found: list[Event], after: int, before: int, limit: int, per_client: int = 0
+) -> responses.EventPage:
+    """Make a page of the events that follow ``after``. The arguments are those of ``events``."""
     omitted: dict[int, int] = {}
     if per_client:
         found, omitted = _newest_of_each_client(found, per_client)
+    if before:
+        found = [event for event in found if event.number < before]
     rows = [event_row(event) for event in (found[:limit] if after else found[-limit:])]
     for row in rows:
         if row["number"] in omitted:
             row["omitted"] = omitted[row["number"]]
-    return {"events": rows, "next": rows[-1]["number"] if rows else after}
+    return {
+        "events": rows,
+        "next": rows[-1]["number"] if rows else after,
+        "earlier": rows[0]["number"] if len(found) > limit and not after else 0,
+    }
 
 
 def _newest_of_each_client(found: list[Event], most: int) -> tuple[list[Event], dict[int, int]]:
@@ -133,7 +150,7 @@ async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> respon
     """List shared subscriptions."""
     limit = min(max(limit, 1), PAGE_MAX)
     begin = name_of(after)
-    known = broker.groups.groups
+    known = dict(broker.groups.groups)  # a group may end while the backlogs are counted
     page = heapq.nsmallest(limit + 1, (name for name in known if name > begin))
     rows: list[responses.GroupRow] = [
         {
@@ -141,6 +158,7 @@ async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> respon
             "durable": known[name].durable,
             "members": len(known[name].members),
             "durable_members": known[name].wanted,
+            "backlog": await _backlog(broker, known[name]),
             "lag": known[name].lag,
             "waiting": len(known[name].unassigned) + len(known[name].unassigned.withheld),
             "under_way": known[name].in_flight,
@@ -148,6 +166,14 @@ async def groups(broker: Broker, *, after: str = "", limit: int = 100) -> respon
         for name in page[:limit]
     ]
     return {"groups": rows, "next": page[limit - 1].decode() if len(page) > limit else ""}
+
+
+async def _backlog(broker: Broker, group: Group) -> int:
+    if group.durable:
+        with contextlib.suppress(RecordDamaged):  # the command `check` reports the damage
+            owed = await broker.store.backlog(group.record.client_id, broker.clock.now_ms())
+            return owed.messages
+    return len(group.unassigned) + len(group.unassigned.withheld) + group.in_flight
 
 
 async def retained(
@@ -166,16 +192,19 @@ async def retained(
             continue
         if len(rows) == limit:
             return {"retained": rows, "next": rows[-1]["topic"]}
-        rows.append(
-            {
-                "topic": text_of(message.topic),
-                "qos": message.qos,
-                "payload_bytes": len(message.payload),
-                "origin": text_of(message.origin),
-                "expires_ms": message.expires_ms,
-            }
-        )
+        rows.append(retained_row(message))
     return {"retained": rows, "next": ""}
+
+
+def retained_row(message: Entry) -> responses.RetainedRow:
+    """Convert a retained message to a row of the admin API."""
+    return {
+        "topic": text_of(message.topic),
+        "qos": message.qos,
+        "payload_bytes": len(message.payload),
+        "origin": text_of(message.origin),
+        "expires_ms": message.expires_ms,
+    }
 
 
 async def retained_delete(broker: Broker, *, topic: str) -> responses.Deleted:

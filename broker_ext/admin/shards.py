@@ -16,7 +16,7 @@ class ShardRow(TypedDict):
     """A shard.
 
     state: A shard is "starting" until it serves clients, and "stalled" while its store accepts no
-        messages.
+        messages. A shard that does not answer is never "up".
     load: The share of one core that its process has used lately.
     lag: The number of records of the shared log that the shard has not read.
     lag_s: The age of the oldest unread record.

@@ -85,7 +85,8 @@ class Updates:
 
     async def _poll(self) -> None:
         await asyncio.sleep(EVERY_S if self._state else 0)
-        self._parts["checks"].outdate()  # an outage can delay the checks, but they are cheap
+        for name in ("checks", "cluster"):  # an outage can delay these, but they are cheap
+            self._parts[name].outdate()
         await asyncio.gather(*(part.get(QUERY_TIMEOUT_S) for part in self._parts.values()))
         self._follow_shards()
         known = {name: part for name, part in self._parts.items() if part.at_ms}

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
-GROUP: Final = ("group", "kind", "connected", "stored", "lag", "waiting", "in flight")
+GROUP: Final = ("group", "kind", "connected", "stored", "backlog", "lag", "waiting", "in flight")
 RETAINED: Final = ("topic", "QoS", "bytes", "from", "expires")
 NO_LIMIT: Final = 1 << 60
 
@@ -160,16 +160,18 @@ def groups(
     """List shared subscriptions.
 
     The column `connected` counts online members, and `stored` counts members with a persistent
-    session. `lag` is the number of offsets by which the group is behind the newest message.
-    `waiting` counts messages that are not assigned to a member yet.
+    session. `backlog` counts queued and in-flight messages. `lag` is the number of offsets by which
+    the group is behind the newest message. `waiting` counts the messages in memory that are not
+    assigned to a member yet.
     """
     listing(data, "groups", GROUP, _group, limit=limit, as_json=as_json)
 
 
 def _group(row: GroupRow) -> tuple[str, ...]:
-    counts = row["members"], row["durable_members"], row["lag"], row["waiting"], row["under_way"]
+    members = row["members"], row["durable_members"]
+    messages = row.get("backlog", "-"), row["lag"], row["waiting"], row["under_way"]
     kind = "persistent" if row["durable"] else "clean"
-    return (readable(row["name"]), kind, *map(str, counts))
+    return (readable(row["name"]), kind, *map(str, members + messages))
 
 
 @app.command()

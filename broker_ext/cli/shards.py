@@ -69,8 +69,8 @@ def columns(report: ShardReport) -> tuple[str, ...]:
 
 
 def is_well(row: ShardRow) -> bool:
-    """Return whether a shard is up and answers."""
-    return row["state"] == "up" and not row["trouble"]
+    """Return whether a shard is up."""
+    return row["state"] == "up"
 
 
 def cells(row: ShardRow) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from broker_ext.config.settings import Settings
 from broker_ext.retention.compaction import Compaction
 from broker_ext.retention.consumers import Consumers
-from storage.api import BacklogOrder, CountedBacklog, is_client_or_handler
+from storage.api import GROUP, BacklogOrder, CountedBacklog, is_client_or_handler
 from storage.api.errors import RecordDamaged, StoreError
 
 URGENT_MAX: Final = 100
@@ -45,6 +45,7 @@ class UrgentSessions:
     """Counts the most urgent sessions.
 
     counted_ms: when the cached result was counted.
+    groups: the backlogs of the shared subscriptions that were among the candidates.
     uncounted: an estimate of what all other sessions are owed together. Only with ``retain_for``,
         because otherwise the size of the history says how much is owed.
     """
@@ -58,6 +59,7 @@ class UrgentSessions:
         self._answer: dict[bytes, BacklogSize] = {}
         self._valid_until_s = 0.0
         self.counted_ms = 0
+        self.groups: dict[bytes, BacklogSize] = {}
         self.uncounted = BacklogSize(0, 0)
 
     async def sessions(self) -> dict[bytes, BacklogSize]:
@@ -90,11 +92,13 @@ class UrgentSessions:
         for order in orders:
             candidates += await store.first_candidates(order, URGENT_MAX, is_quick=True)
         soon_ms = self._committer.clock.now_ms() + DAY_MS
-        found = {
+        sizes = {
             one.client_id: BacklogSize(*one.owed[:2], await self._loses_ms(one, soon_ms))
             for one in await self._consumers.count(candidates)
-            if is_client_or_handler(one.client_id)
+            if is_client_or_handler(one.client_id) or one.client_id.startswith(GROUP)
         }
+        self.groups = {name: one for name, one in sizes.items() if name.startswith(GROUP)}
+        found = {name: one for name, one in sizes.items() if name not in self.groups}
         if settings.retain_for_s:
             self.uncounted = await self._estimate_others(set(candidates))
 

@@ -1,4 +1,4 @@
-"""Merges the events of all shards into one list, ordered by time."""
+"""Merges the events of all shards and of their supervisor into one list, ordered by time."""
 
 from __future__ import annotations
 
@@ -6,10 +6,16 @@ import asyncio
 import math
 from typing import Final
 
-from broker_ext.admin.all_shards.paging import number_among_all, oldest_first, page_size
+from broker_ext.admin.all_shards.paging import (
+    expired_bookmark,
+    number_among_all,
+    oldest_first,
+    page_size,
+)
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.arguments import NUMBER_MAX
-from broker_ext.admin.overview import WAIT_S_MAX
+from broker_ext.admin.overview import WAIT_S_MAX, event_page
+from broker_ext.admin.responses import EventPage
 
 POLL_S: Final = 0.25
 """The pause between two polls for new events. Long polling would occupy a request slot on every
@@ -25,6 +31,7 @@ async def events(shards: ShardSet, given: Result) -> Result:
     """Return a page of events, waiting up to ``wait_s`` if there are none.
 
     The ``next`` of the page is a bookmark, which stands for the last listed event of each shard.
+    Likewise, ``earlier`` stands for the first listed event of each shard.
     """
     page = await _poll(shards, given)
     for _ in range(math.ceil(min(given.get("wait_s", 0), WAIT_S_MAX) / POLL_S)):
@@ -41,23 +48,47 @@ def event_among_all(shard: int, event: Result) -> Result:
 
 
 async def _poll(shards: ShardSet, given: Result) -> Result:
-    after, limit = given.get("after", 0), page_size(given)
-    places = list((after and shards.bookmarks.places_of(after)) or [0] * shards.count)
+    after, before, limit = given.get("after", 0), given.get("before", 0), page_size(given)
+    supervisor = shards.count  # its position follows those of the shards
+    known = shards.bookmarks.places_of(after or before) if after or before else None
+    if before and known is None:
+        raise expired_bookmark("before")
+    places = list(known or [0] * (supervisor + 1))
+
+    def arguments(source: int) -> Result:
+        if before:
+            return given | {"before": places[source]}
+        return given | {"after": (places[source] or OLDEST) if after else 0, "wait_s": 0}
+
     asked = [shards.home(given["client_id"])] if given.get("client_id") else range(shards.count)
-    pages = await shards.ask_each(
-        "events",
+    found = await shards.ask_each("events", {shard: arguments(shard) for shard in asked})
+    pages = found.results | {supervisor: _own_page(shards, arguments(supervisor))}
+    by_source = {source: page["events"] for source, page in pages.items()}
+    passed = oldest_first(by_source, "at_ms", limit if after else None)
+    listed, bounds = passed[-limit:], [1] * len(places)
+    for source, event in passed:
+        places[source] = event["number"]
+        bounds[source] = event["number"] + 1
+    for source, event in reversed(listed):
+        bounds[source] = event["number"]
+    has_earlier = len(passed) > limit or any(page.get("earlier") for page in pages.values())
+    rows = [event_among_all(source, event) for source, event in listed]
+    for row in rows:
+        if row["shard"] == supervisor:
+            del row["shard"]
+    number_of = shards.bookmarks.number_of
+    return found.marked(
         {
-            shard: given | {"after": (places[shard] or OLDEST) if after else 0, "wait_s": 0}
-            for shard in asked
-        },
-    )
-    by_shard = {shard: page["events"] for shard, page in pages.results.items()}
-    passed = oldest_first(by_shard, "at_ms", limit if after else None)
-    for shard, event in passed:
-        places[shard] = event["number"]
-    return pages.marked(
-        {
-            "events": [event_among_all(shard, event) for shard, event in passed[-limit:]],
-            "next": shards.bookmarks.number_of(tuple(places)),
+            "events": rows,
+            "next": number_of(tuple(places)),
+            "earlier": number_of(tuple(bounds)) if has_earlier else 0,
         }
     )
+
+
+def _own_page(shards: ShardSet, given: Result) -> EventPage:
+    """List the supervisor's events, with wall-clock times as the shards report theirs."""
+    after, shift_ms = given.get("after", 0), shards.clock.wall_ms() - shards.clock.now_ms()
+    found = shards.events.after(after, given.get("client_id", ""), given.get("kind", ""))
+    dated = [event._replace(at_ms=event.at_ms + shift_ms) for event in found]
+    return event_page(dated, after, given.get("before", 0), page_size(given))

@@ -74,21 +74,15 @@ def _shards(rows: Sequence[ShardRow]) -> Check:
 
     A given-up shard, or a stalled shard that still answers, only causes a warning.
     """
-    unwell = [row for row in rows if row["state"] != "up" or row["trouble"]]
+    unwell = [row for row in rows if row["state"] != "up"]
     if not unwell:
         return Check("shards", "ok", f"all {len(rows)} are up")
     is_failing = any(
         row["state"] != "given-up" and (row["trouble"] or row["state"] != "stalled")
         for row in unwell
     )
-    reason = "; ".join(map(_sentence, unwell))
+    reason = "; ".join(f"shard {row['number']} is {row['state']}" for row in unwell)
     return Check("shards", "failing" if is_failing else "warning", reason)
-
-
-def _sentence(row: ShardRow) -> str:
-    if row["state"] == "up":
-        return f"shard {row['number']} cannot be reached: {row['trouble']}"
-    return f"shard {row['number']} is {row['state']}"
 
 
 def _shared_log(report: ShardReport) -> Check:

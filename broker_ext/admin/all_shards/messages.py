@@ -56,9 +56,16 @@ async def trace(shards: ShardSet, given: Result) -> Result:
             traces.append(result)
         elif result.code != HTTPStatus.NOT_FOUND:
             raise result
-    if not traces:
+    messages = [one["message"] for one in traces if one["message"]["offset"]]
+    if not messages:
         found.require_all()  # a missing shard may have the message
-        raise max(found.results.values(), key=continuation_of)
-    messages = [one["message"] for one in traces]
+        refusals = [one for one in found.results.values() if isinstance(one, OperationRefused)]
+        if not traces or any(map(continuation_of, refusals)):
+            raise max(refusals, key=continuation_of)
+        messages = [{"offset": 0, "topic": given["topic"]}]  # every shard has the retained message
     newest = max(messages, key=lambda message: message.get("stored_ms", 0))
-    return found.marked({**joined(traces, newest, page_size(given)), "messages": messages})
+    merged = {**joined(traces, newest, page_size(given)), "messages": messages}
+    for one in traces:
+        if "retained" in one:
+            merged["retained"] = one["retained"]
+    return found.marked(merged)

@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from broker_ext.admin.all_shards.paging import page_size
-from broker_ext.admin.all_shards.shard_set import Gathered, Result, ShardSet
+from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.losses import RECENT_MAX
 
 
@@ -108,11 +108,16 @@ async def losses(shards: ShardSet, given: Result) -> Result:
     reports = await shards.ask_all("losses", given)
     largest = max(reports.results.values(), key=itemgetter("largest_bytes"))
     recent = [row for rows in reports.each("recent") for row in rows]
+    certain = [
+        one for one in reports.each("last") if one["client_id"] and one.get("is_certain", True)
+    ]
     return reports.marked(
         {
-            "last": _first(reports, "last", lambda one: -one["at_ms"]),
-            "next": _first(reports, "next", itemgetter("at_ms")),
-            "near_limit": _first(reports, "near_limit", lambda one: -one["used"] / one["maximum"]),
+            "last": _first(certain or reports.each("last"), lambda one: -one["at_ms"]),
+            "next": _first(reports.each("next"), itemgetter("at_ms")),
+            "near_limit": _first(
+                reports.each("near_limit"), lambda one: -one["used"] / one["maximum"]
+            ),
             "largest": largest["largest"],
             "largest_bytes": largest["largest_bytes"],
             "counted_ms": min(reports.each("counted_ms")),
@@ -122,12 +127,12 @@ async def losses(shards: ShardSet, given: Result) -> Result:
     )
 
 
-def _first(reports: Gathered, key: str, rank: Callable[[Result], float]) -> Any:
-    """Return the subscriber with the lowest ``rank`` that any shard reports under ``key``.
+def _first(reported: Sequence[Result | None], rank: Callable[[Result], float]) -> Any:
+    """Return the subscriber with the lowest ``rank`` among those that the shards report.
 
     The remaining subscribers of all shards are counted in ``others``.
     """
-    named = [one for one in reports.each(key) if one and one["client_id"]]
+    named = [one for one in reported if one and one["client_id"]]
     if not named:
-        return reports.each(key)[0]
+        return reported[0]
     return min(named, key=rank) | {"others": sum(one["others"] + 1 for one in named) - 1}

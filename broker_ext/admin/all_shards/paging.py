@@ -24,7 +24,7 @@ FIRST_BOOKMARK: Final = SHARDS_MAX * NUMBERS_PER_SHARD
 """Bookmarks are larger than all ids, so that an id is never mistaken for a bookmark."""
 
 Places: TypeAlias = tuple[int, ...]
-"""For each shard, the number of its last row that was listed, or 0."""
+"""For each shard, the number of the row at which a list continues, or 0."""
 
 
 def number_among_all(shard: int, number: int) -> int:
@@ -48,6 +48,13 @@ def page_size(arguments: Mapping[str, Any]) -> int:
 def bad_token() -> OperationRefused:
     """Return the error for an ``after`` that is not a valid page token."""
     return OperationRefused(400, "'after' must be the 'next' of the previous page")
+
+
+def expired_bookmark(argument: str) -> OperationRefused:
+    """Return the error for an argument whose bookmark is unknown."""
+    return OperationRefused(
+        410, f"{argument!r} has expired, or is from before a restart; request the first page again"
+    )
 
 
 def tokens_of(after: str, count: int, first: str = "") -> list[str]:

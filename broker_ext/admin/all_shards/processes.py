@@ -32,6 +32,8 @@ async def shard_report(shards: ShardSet) -> ShardReport:
         report = reports.get(shard, any_report)
         row = _unknown(shard) if report is None else report["shards"][shard]
         row["trouble"] = found.missing.get(shard, "")
+        if row["trouble"] and row["state"] == "up":  # the others miss its heartbeats only later
+            row["state"] = "down"
         rows.append(row)
     logs = [report["log"] for report in reports.values()]
     worst = max(logs, key=lambda log: (bool(log["trouble"]), log["bytes"]), default=NO_LOG)

@@ -12,6 +12,7 @@ from broker_ext.admin.all_shards.paging import Bookmarks
 from broker_ext.admin.arguments import name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.shards import check_shard
+from broker_ext.metrics.events import Events
 from broker_ext.wire.home import home_of
 from storage.system.clock import Clock
 
@@ -47,11 +48,14 @@ class ShardSet:
     """The shards of one broker.
 
     bookmarks: The shards' positions in merged lists whose page token is a number.
+    events: The events of the supervisor.
     """
 
     def __init__(self, links: Sequence[ShardLink], clock: Clock) -> None:
         self.count = len(links)
         self.bookmarks = Bookmarks(clock.wall_ms())
+        self.clock = clock
+        self.events = Events(clock)
         self._links = links
 
     def home(self, client_id: str) -> int:

@@ -101,6 +101,7 @@ class ChildProcess:
     has_tried: is set when the child first serves or fails.
     failure: the reason for the last unexpected exit, or "" if there was none.
     restarts: the number of unexpected exits.
+    on_restart: is called with the name and the reason after each unexpected exit.
     """
 
     def __init__(self, name: str, launch: LaunchOptions) -> None:
@@ -109,6 +110,7 @@ class ChildProcess:
         self.has_tried = asyncio.Event()
         self.failure = ""
         self.restarts = 0
+        self.on_restart: Callable[[str, str], None] = lambda *_: None
         self._launch = launch
         self._process: asyncio.subprocess.Process | None = None
         self._stopping = asyncio.Event()
@@ -141,6 +143,7 @@ class ChildProcess:
             level = logging.INFO
             if code not in (0, RESTART):
                 level, self.failure, self.restarts = logging.ERROR, reason, self.restarts + 1
+                self.on_restart(self.name, reason)
             log.log(level, "%s starts again in %.1f s: %s", self.name, pause_s, reason)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
 
+from broker_ext.admin.health import Health
+from broker_ext.admin.operations import Operations
+from broker_ext.admin.updates import Updates
 from broker_ext.metrics.nodes import BEHIND_MAX, NodeState, changes
 from tests.broker_ext.admin.fake_cluster import OWNER, STANDBY, FakeCluster
 from tests.broker_ext.admin.http_api import admin_listener_of
@@ -89,3 +93,30 @@ async def test_the_sessions_move_only_to_a_node_that_can_take_over(
             status, _ = await operator.call("cluster_move", node=node)
             assert status == wanted
         assert cluster.moved == "site-2"
+
+
+async def test_a_standby_warns_while_the_previous_owner_is_offline(broker, tmp_path):
+    gone = STANDBY._replace(node="site-3", role="away")
+    cluster = broker.core.cluster = FakeCluster(OWNER, STANDBY, gone)
+    cluster.name, broker.core.is_loaded = "site-2", False
+    _, report = await Health(broker.core, tmp_path, bool).ready()
+    (check,) = (one for one in report["checks"] if one["name"] == "cluster")
+    assert (check["state"], check["reason"].endswith("offline: site-3")) == ("warning", True)
+
+
+async def test_a_slow_nats_server_does_not_keep_a_dead_owner_on_the_dashboard(
+    broker, tmp_path, monkeypatch
+):
+    async def servers():
+        broker.clock.advance(ms=1000)
+        return []
+
+    monkeypatch.setattr("broker_ext.admin.updates.EVERY_S", 0)
+    cluster = broker.core.cluster = FakeCluster()
+    cluster.name, cluster.servers, broker.core.is_loaded = "site-2", servers, False
+    updates = Updates(Operations(broker.core), Health(broker.core, tmp_path, bool))
+    async with aclosing(updates.stream()) as stream:
+        assert (await anext(stream))["cluster"]["owner"] == "site-1"
+        cluster.known = [STANDBY]
+        assert (await anext(stream))["cluster"]["owner"] == ""
+    await updates.stop()

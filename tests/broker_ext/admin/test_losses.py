@@ -14,10 +14,13 @@ import pytest
 from broker_ext.admin.losses import losses
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.outbox import outbox_backlog
+from broker_ext.admin.overview import groups, history
 from broker_ext.admin.sessions import session, sessions
+from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.wire import Publish
 from broker_ext.wire.properties import Property
+from storage.api import LostBacklog
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
 from tests.broker_ext.admin.steps import outcomes, samples, traced
@@ -286,3 +289,72 @@ async def test_clean_starts_do_not_evict_a_reset(disk, monkeypatch):
             kept = [lost.client_id for lost in broker.core.losses.recent]
             assert kept == [b"reset", b"2", b"reset too", b"3"]
             await broker.restart()
+
+
+async def test_a_present_risk_comes_before_an_old_loss(tmp_path):
+    async with running(max_held_messages=10) as broker, controlled(broker, tmp_path):
+        await broker.offline_session(b"old", b"a")
+        await broker.offline_session(b"pump", b"p")
+        await publish(broker, *[b"1"] * 11, topic=b"a")
+        await run_retention(broker.core)
+        await publish(broker, *[b"1"] * 9, topic=b"p")
+        for name in (["history"], ["top", "--once"]):
+            printed = (await command(tmp_path, *name)).output
+            assert printed.index("pump at risk") < printed.index("old lost messages")
+
+
+async def test_the_backlog_of_a_group_is_counted_like_that_of_a_session(backend, tmp_path):
+    group = "$share/workers/jobs"
+    async with running(backend, max_held_messages=40) as broker, controlled(broker, tmp_path):
+        await broker.offline_session(b"worker", group.encode())
+        await broker.offline_session(b"pump", b"p")
+        await publish(broker, b"1", topic=b"p")
+        await publish(broker, *[b"1"] * 37, topic=b"jobs")
+        (row,) = (await groups(broker.core))["groups"]
+        assert row["backlog"] == 37
+        assert " 37 " in (await command(tmp_path, "groups")).output
+        report = await losses(broker.core)
+        assert report["largest"] == report["near_limit"]["client_id"] == group
+        listed = (await sessions(broker.core))["sessions"]
+        assert [one["client_id"] for one in listed] == ["pump", "worker"]
+
+
+@pytest.mark.parametrize("reason", ["remote-session-lost", "shard-given-up"])
+async def test_a_possible_loss_is_not_reported_as_certain(broker, tmp_path, reason):
+    def lose(name, reason):
+        lost = LostBacklog(name, broker.clock.now_ms(), "skipped", 410, reason, 0, 0)
+        broker.core.losses.record(lost)
+
+    async with controlled(broker, tmp_path):
+        lose(BRIDGE_PREFIX + b"hub", reason)
+        assert "hub may have lost messages" in (await command(tmp_path, "history")).output
+        lose(b"pump", "damaged")
+        lose(BRIDGE_PREFIX + b"hub", reason)
+        assert "pump lost messages" in (await command(tmp_path, "history")).output
+        recent = (await losses(broker.core))["recent"]
+        assert [row["is_certain"] for row in recent] == [False, True, False]
+
+
+async def test_the_reset_of_an_online_client_is_in_the_past(tmp_path):
+    async with running(max_held_messages=3) as broker, controlled(broker, tmp_path):
+        await broker.offline_session(b"pump", b"p")
+        await publish(broker, *[b"1"] * 4, topic=b"p")
+        await run_retention(broker.core)
+        printed = (await command(tmp_path, "sessions")).output
+        assert "On reconnect the session is reset: " in printed
+        await broker.connect(b"pump")  # a client that sends nothing after its CONNECT
+        printed = (await command(tmp_path, "sessions")).output
+        assert "The session was reset before this connection: " in printed
+        assert "is reset" not in printed
+
+
+@pytest.mark.parametrize(("max_bytes", "is_forecast"), [(1 << 20, True), (1 << 30, False)])
+async def test_the_history_has_no_forecast_beyond_a_year(max_bytes, is_forecast):
+    async with running(max_bytes=max_bytes) as broker:
+        await broker.offline_session(b"pump", b"p")
+        await broker.core._sample()
+        await publish(broker, b"x" * 1000, topic=b"p")
+        await broker.core._sample()
+        broker.clock.advance(ms=400_000)
+        await broker.core._sample()
+        assert bool((await history(broker.core))["full_ms"]) == is_forecast

@@ -120,7 +120,12 @@ async def test_losses_reports_the_next_and_the_last_loss_for_each_cause() -> Non
         assert told["last"]["client_id"] == ""
         await run_retention(broker.core)
         told = await losses(broker.core)
-        assert told["last"] == {"client_id": "full", "at_ms": now_ms, "others": 0}
+        assert told["last"] == {
+            "client_id": "full",
+            "at_ms": now_ms,
+            "others": 0,
+            "is_certain": True,
+        }
         rows = (await sessions(broker.core))["sessions"]
         assert [row["client_id"] for row in rows[:4]] == ["leaving", "old", "full", "idle"]
         assert rows[1]["loses_ms"] == now_ms + 90_000_000 - 73_880_000

@@ -10,6 +10,7 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.trace import trace
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
+from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.steps import outcomes, traced
 from tests.support.mqtt import Broker, running
 from tests.support.retention import run_retention
@@ -181,3 +182,34 @@ async def test_a_message_is_found_by_its_time_between_deleted_ones(durable_broke
     assert (await broker.store.log()).messages == 4
     found = [(await traced(broker, "a", at_ms=at_ms))["message"]["offset"] for at_ms in times]
     assert found == [1, 11, 21, 31]
+
+
+async def test_a_topic_that_has_only_a_retained_message_shows_that_message(broker, tmp_path):
+    publisher = await broker.connect(b"lamp", clean=True)
+    publisher.publish(b"state", b"on", qos=0, retain=True)
+    await publisher.quiet()
+    found = await traced(broker, "state")
+    assert (found["message"]["offset"], found["retained"]["origin"]) == (0, "lamp")
+    async with controlled(broker, tmp_path):
+        printed = (await command(tmp_path, "trace", "state")).output
+    assert printed.startswith("retained message of state, from lamp, QoS 0, 2 B\n")
+    with pytest.raises(OperationRefused, match="from then or before"):
+        await traced(broker, "state", at_ms=broker.clock.now_ms() - 1)
+
+
+async def test_a_number_is_a_topic_if_it_is_no_offset_or_on_request(broker, tmp_path):
+    await broker.offline_session(b"pump", b"#")
+    publisher = await broker.connect(clean=True)
+    for topic in (b"12345", b"1", b"0", b"9" * 30):
+        await publisher.deliver(topic, b"x")
+    async with controlled(broker, tmp_path):
+        for given, expected in (
+            (["12345"], "message 1 of 12345,"),
+            (["1"], "message 1 of 12345,"),
+            (["--topic", "1"], "message 2 of 1,"),
+            (["0"], "message 3 of 0,"),
+            (["9" * 30], "message 4 of 999"),
+            (["77"], "there is no message 77 yet"),
+            (["77"], "the history has no message of '77'"),
+        ):
+            assert expected in (await command(tmp_path, "trace", *given)).output

@@ -16,6 +16,7 @@ from broker_ext.admin.catalog import OPERATIONS
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.sessions import sessions
 from tests.broker_ext.admin.all_shards.fleet import COUNT, fleet_in, id_on, ids_on
+from tests.broker_ext.admin.control_socket import command
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.handler_steps import Application
 from tests.broker_ext.admin.http_api import ARGUMENTS
@@ -222,6 +223,47 @@ async def test_a_follower_of_events_gets_each_once_in_the_order_of_time(fleet):
     assert names_in(await fleet.ask("events", client_id="late-4")) == [b"late-4"]
     of_an_earlier_start = await fleet.ask("events", after=FIRST_BOOKMARK + 1)
     assert names_in(of_an_earlier_start) == [*early, *late, b"last"]
+
+
+@pytest.mark.parametrize("limit", [1, 4, 5, 12])
+async def test_older_pages_reach_the_events_of_all_shards_and_of_the_supervisor(fleet, limit):
+    names = [*ids_on(0, 6), *(b"late-%d" % number for number in range(5))]
+    for name in names:
+        fleet.clock.advance(ms=1)
+        fleet.home(name).core.events.add("expired", name)
+    fleet.view.note_restart("shard 1", "it was killed")
+    pages = [await fleet.ask("events", limit=limit)]
+    while pages[0]["earlier"]:
+        pages.insert(0, await fleet.ask("events", before=pages[0]["earlier"], limit=limit))
+    rows = [row for page in pages for row in page["events"]]
+    assert [row["client_id"].encode() for row in rows if "shard" in row] == names
+    (own,) = (row["text"] for row in rows if "shard" not in row)
+    assert own == "The supervisor restarts shard 1: it was killed."
+    assert len(pages) == -(-len(rows) // limit)
+    with pytest.raises(OperationRefused, match="request the first page again"):
+        await fleet.ask("events", before=FIRST_BOOKMARK + 1)
+
+
+async def test_the_last_page_of_dead_letters_has_no_next(fleet):
+    for shard in (0, 1, 1, 2):
+        fleet.clock.advance(ms=1)
+        await dead_letter(fleet.brokers[shard], b"a")
+    first = await fleet.ask("outbox_dead_letters", queue="erp", limit=2)
+    last = await fleet.ask("outbox_dead_letters", queue="erp", limit=2, after=first["next"])
+    assert len({row["id"] for row in first["dead_letters"] + last["dead_letters"]}) == 4
+    assert last["next"] == ""
+
+
+async def test_a_retained_message_is_traced_once_and_gives_way_to_a_stored_message(fleet):
+    for broker in fleet.brokers:
+        await broker.core.router.retain_and_wait(b"7", b"on", 0)
+    printed = (await command(fleet.data, "trace", "7")).stdout
+    assert printed.count("retained message of 7") == printed.count("no delivery can be") == 1
+    await fleet.brokers[1].offline_session(id_on(1), b"7")
+    await (await fleet.brokers[1].connect(clean=True)).deliver(b"7", b"off")
+    found = await fleet.ask("trace", topic="7")
+    assert [one["shard"] for one in found["messages"]] == [1]
+    assert found["retained"]["payload_bytes"] == 2
 
 
 def test_the_least_recently_used_bookmark_is_forgotten(monkeypatch):

@@ -88,3 +88,12 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
         assert broker.stop() == 0
     forgotten = command("forget", "--anonymous", "--key-file", keys)
     assert forgotten.stdout.endswith("3 sessions deleted\n")
+
+
+@pytest.mark.campaign
+def test_the_restart_of_a_killed_shard_is_an_event(tmp_path):
+    with served(tmp_path, COUNT) as broker:
+        os.kill(broker.pid(1), signal.SIGKILL)
+        broker.wait_for(lambda: call(tmp_path, "events", kind="process_restarted")["events"])
+        printed = CliRunner().invoke(app, ["events", "--data", str(tmp_path)]).stdout
+        assert "UTC  The supervisor restarts shard 1: it was ended by signal 9." in printed
