@@ -16,7 +16,7 @@ from typing import Self
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
-from broker_ext.client.connection import POLL_S
+from broker_ext.client.connection import POLL_S, check_callback_api
 from broker_ext.client.follower_protocol import FollowerProtocol
 from broker_ext.client.message import Message, Position
 from broker_ext.system.sockets import is_proactor, wait_in_thread
@@ -48,6 +48,7 @@ class _BaseFollower:
             )
         if client.protocol != MQTTProtocolVersion.MQTTv5:
             raise ValueError("a follower needs a client with protocol=MQTTv5")
+        check_callback_api(client)
         start = None if position is None else Position(position[0], int(position[1]))
         self._following = FollowerProtocol(client, names, start, previous)
         self._connection = self._following.connection
@@ -75,7 +76,8 @@ class Follower(_BaseFollower):
     position: the follower resumes after this ``Position``, or (generation, offset) row.
     previous: without a position, the follower begins with the last N stored messages.
     client: an MQTT 5 paho client with your credentials and TLS settings, not connected. The
-        follower sets its callbacks, runs its network loop and acknowledges its messages.
+        follower sets its callbacks, runs its network loop and acknowledges its messages. The
+        client must have ``CallbackAPIVersion.VERSION2``.
     keepalive: the Keep Alive, in seconds.
 
     Entering the ``with`` block waits for the broker to accept the position. Entering and iterating

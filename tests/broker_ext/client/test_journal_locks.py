@@ -1,0 +1,65 @@
+"""A journal's locks last although its own program copies the files."""
+
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from broker_ext.client.journal_file import JournalFile
+
+pytestmark = [pytest.mark.thorough, pytest.mark.linux("locks of an open file description")]
+
+OTHER_PROCESS = """
+import sys
+from broker_ext.client.journal_file import JournalFile
+journal = JournalFile(sys.argv[1])
+print(journal.try_connection_lock(), *journal.db.execute("SELECT count(*) FROM session").fetchone())
+journal.close()
+"""
+
+
+@pytest.fixture
+def journal(tmp_path):
+    (tmp_path / "app").mkdir()
+    with closing(JournalFile(tmp_path / "app" / "commands.db")) as opened:
+        yield opened
+        opened.release_connection_lock()
+
+
+def seen_by_another_process(journal):
+    """Return whether that process gets the connection, and how many rows it finds."""
+    command = [sys.executable, "-c", OTHER_PROCESS, journal.path]
+    return subprocess.check_output(command, text=True).split()
+
+
+def copy_folder(journal):
+    folder = Path(journal.path).parent
+    shutil.copytree(folder, folder.with_name("copy"))
+
+
+@pytest.mark.parametrize("has_second_object", [False, True])
+def test_a_copy_costs_neither_the_connection_nor_later_writes(journal, has_second_object):
+    assert journal.try_connection_lock()
+    if has_second_object:
+        JournalFile(journal.path).close()
+    copy_folder(journal)
+    assert seen_by_another_process(journal) == ["False", "0"]
+    with journal.transaction(writes=True):
+        journal.db.execute("INSERT INTO session VALUES ('backend')")
+    journal.release_connection_lock()
+    assert seen_by_another_process(journal) == ["True", "1"]
+
+
+def test_a_closed_journal_leaves_no_log_and_no_descriptor(journal):
+    journal.close()
+    assert not Path(f"{journal.path}-wal").exists()
+    targets = (str(path.resolve()) for path in Path("/proc/self/fd").iterdir())
+    assert not [target for target in targets if target.startswith(journal.path)]
+
+
+def test_the_client_library_imports_neither_amqtt_nor_the_store():
+    program = "import sys, broker_ext.client; assert not {'amqtt', 'storage'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
