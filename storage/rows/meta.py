@@ -102,7 +102,7 @@ class StoreCounters:
     floor: every entry up to here is deleted.
     coarse: up to this offset, any topic may have deleted entries
         (storage.engine.deletion.watermarks).
-    seen_ms: the latest time of a batch, to about SEEN_MS.
+    seen_ms: the time of the latest batch that does more than poll.
     bytes_max: as in Opened; 0 means that it is not known yet.
     next_...: the next ids of consumers and filter states; in the outbox, those of messages, claims,
         queues and audit records.
