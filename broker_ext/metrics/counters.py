@@ -71,6 +71,7 @@ class SinkFigures:
     """The counters of one sink since the start.
 
     fed: Messages that moved from the history into the outbox.
+    dropped_qos0: QoS 0 messages that have failed, or were dropped from memory.
     released: Messages that were returned to the outbox without being sent.
     lost: Claims whose lease was gone when they were settled or extended.
     bytes: The size of the delivered payloads.
@@ -83,6 +84,7 @@ class SinkFigures:
     retried: int = 0
     dead: int = 0
     expired: int = 0
+    dropped_qos0: int = 0
     released: int = 0
     lost: int = 0
     resets: int = 0

@@ -1,45 +1,244 @@
-"""A webhook sends QoS 0 messages only with `qos0: true`, and otherwise logs that it skips them.
+"""Sinks forward QoS 0 messages: by default from memory, and with `qos0: true` through the outbox.
 
-`answering` runs the HTTP endpoint of a webhook. `done` waits until the sink has delivered a number
-of messages.
+`answering` runs the HTTP endpoint of a webhook, and `scripted` the remote broker of a bridge sink.
+The broker's clock stands still, so a test that advances no time proves that nothing has paused.
 """
 
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker_ext.config.sinks import BridgeSettings
+from broker_ext.sinks import bridge
+from broker_ext.sinks.dispatcher import BLOCKING_MS
+from broker_ext.sinks.qos0_buffer import FULL
+from broker_ext.sinks.qos0_policy import OUTAGE_TOPICS
 from storage.api.errors import StoreUnavailable
-from tests.broker_ext.sinks.receiver import answering
-from tests.broker_ext.sinks.steps import done, publish, sink
+from tests.broker_ext.sinks.receiver import Answer, answering
+from tests.broker_ext.sinks.remote import scripted
+from tests.broker_ext.sinks.steps import advance, backlog, dead_letters, done, publish, sink
 from tests.broker_ext.sinks.webhooks import bodies, hook
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
 
-async def test_qos_0_is_sent_in_order_with_unique_webhook_ids(backend):
+@asynccontextmanager
+async def webhook(backend=None, limits=None, **options):
     async with (
         answering() as receiver,
-        running(backend, sinks=hook(receiver, workers=1, qos0=True)) as broker,
+        running(backend, sinks=hook(receiver, **options), **(limits or {})) as broker,
     ):
+        yield broker, receiver
+
+
+def numbered(count):
+    return [b"%d" % number for number in range(count)]
+
+
+async def at_rest(broker):
+    """Wait until no QoS 0 message is in flight."""
+    await until(lambda: not sink(broker).dispatcher._qos0_policy.sending)
+
+
+def stall(receiver):
+    """Delay all responses until the returned event is set."""
+    receiver.default = Answer(stall=asyncio.Event())
+    return receiver.default.stall
+
+
+@pytest.mark.parametrize("qos0", [None, True])
+async def test_one_worker_keeps_the_order_across_qos_levels(backend, qos0):
+    async with webhook(backend, workers=1, qos0=qos0, outstanding=2) as (broker, receiver):
         await broker.offline_session(b"offline", b"alerts/#")
-        for number, qos in enumerate((0, 0, 1, 0)):
-            await publish(broker, b"%d" % number, qos=qos)
-        await done(broker, 4)
-        assert bodies(receiver) == [b"0", b"1", b"2", b"3"]
-        assert len({request.headers["webhook-id"] for request in receiver.requests}) == 4
+        for number, qos in enumerate((0, 0, 1, 0, 0, 0, 2, 1, 0, 1, 0, 0)):
+            broker.core.router.publish(b"alerts/a", b"%d" % number, qos)
+        await receiver.count(12)
+        assert bodies(receiver) == numbered(12)
+        sequences = [int(one.headers["amqtt-sequence"]) for one in receiver.requests]
+        assert sequences == sorted(sequences)
         assert await broker.store.check() == []
 
 
-async def test_qos_0_is_dropped_when_the_outbox_is_full():
-    async with (
-        answering() as receiver,
-        running(sinks=hook(receiver, workers=1, qos0=True, outstanding=2)) as broker,
-    ):
-        for number, qos in enumerate((0, 1, 0, 1, 0)):
-            broker.core.router.publish(b"alerts/a", b"%d" % number, qos)
-        await done(broker, 3)
-        assert bodies(receiver) == [b"0", b"1", b"3"]
-        assert broker.core.metrics.dropped_qos0 == 2
+@pytest.mark.parametrize("qos0", [None, True])
+async def test_a_burst_beyond_the_outbox_arrives_whole(qos0):
+    async with webhook(qos0=qos0, outstanding=10) as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, *numbered(200), qos=0)
+        answers.set()
+        await receiver.count(200)
+        assert sorted(bodies(receiver)) == sorted(numbered(200))
+        assert broker.core.metrics.dropped_qos0 == 0
 
 
-async def test_a_failed_write_drops_qos_0_and_repeats_nothing():
-    async with answering() as receiver, running(sinks=hook(receiver, qos0=True)) as broker:
+async def test_each_request_has_its_own_ids_across_sinks_and_restarts():
+    async with answering() as receiver:
+        async with running(sinks=hook(receiver) + hook(receiver, name="second")) as broker:
+            for count in (8, 16):
+                await publish(broker, b"a", b"b", b"c", qos=0)
+                await publish(broker, b"stored")
+                await receiver.count(count)
+                broker.clock.advance(ms=1)
+                await broker.restart()
+        assert len({int(one.headers["amqtt-message-id"]) for one in receiver.requests}) == 16
+        assert len({one.event_id for one in receiver.requests if one.body != b"stored"}) == 12
+
+
+async def test_the_default_writes_nothing_to_the_outbox():
+    async with webhook() as (broker, _):
+        await publish(broker, *numbered(5), qos=0)
+        await until(lambda: sink(broker).metrics.done == 5)
+        assert await broker.store.outbox.backlog() == []
+
+
+async def test_the_option_false_forwards_only_stored_messages():
+    async with webhook(workers=1, qos0=False) as (broker, receiver):
+        await publish(broker, b"reading", qos=0)
+        await publish(broker, b"alarm")
+        await done(broker, 1)
+        assert bodies(receiver) == [b"alarm"]
+
+
+async def test_a_stored_message_has_a_worker_of_its_own_and_overtakes_the_buffer():
+    async with webhook() as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, *numbered(50), qos=0)
+        await receiver.count(3)
+        await publish(broker, b"alarm")
+        assert (await receiver.count(4))[3].body == b"alarm"
+        answers.set()
+        requests = await receiver.count(51)
+        highest = max(requests, key=lambda one: int(one.headers["amqtt-sequence"]))
+        assert highest.body == b"alarm"
+        assert {one.headers["amqtt-sequence"] for one in requests if one is not highest} == {"0"}
+
+
+async def test_with_one_worker_a_stored_message_drops_what_it_cannot_wait_for():
+    async with webhook(workers=1) as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, *numbered(5), qos=0)
+        await publish(broker, b"other", qos=0, topic=b"alerts/b")
+        await publish(broker, b"alarm")
+        await until(lambda: sink(broker).dispatcher.leased)
+        await advance(broker, ms=BLOCKING_MS)
+        answers.set()
+        await receiver.count(3)
+        assert bodies(receiver) == [b"0", b"alarm", b"other"]
+        assert sink(broker).metrics.dropped_qos0 == 4
+
+
+async def test_a_full_buffer_drops_its_oldest_messages_and_says_so(caplog):
+    async with webhook(limits={"max_queued_bytes": 35_000}, workers=1) as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, *(one.ljust(10_000) for one in numbered(10)), qos=0)
+        assert (sink(broker).trouble, sink(broker).dispatcher.in_memory) == (FULL, 4)
+        answers.set()
+        await receiver.count(4)
+        assert [one.strip() for one in bodies(receiver)] == [b"0", b"7", b"8", b"9"]
+        assert sink(broker).metrics.dropped_qos0 == broker.core.metrics.dropped_qos0 == 6
+        assert caplog.text.count("sink 'alerts' drops QoS 0 messages") == 1
+        await until(lambda: not sink(broker).trouble)
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("status", [400, 403, 404, 500])
+async def test_a_failed_message_is_not_repeated_and_blocks_no_other(status, workers):
+    async with webhook(workers=workers) as (broker, receiver):
+        receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
+        await publish(broker, b"bad", *numbered(10), qos=0)
+        await until(lambda: not sink(broker).dispatcher.in_memory)
+        assert sorted(bodies(receiver)) == [*numbered(10), b"bad"]
+        assert (sink(broker).metrics.dropped_qos0, await dead_letters(broker)) == (1, [])
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("status", [400, 404, 500])
+async def test_a_topic_that_always_fails_blocks_no_other(status, workers):
+    async with webhook(workers=workers) as (broker, receiver):
+        receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
+        await publish(broker, *[b"bad"] * 100, qos=0, topic=b"alerts/bad")
+        await publish(broker, *numbered(10), qos=0)
+        await until(lambda: sink(broker).metrics.done == 10)
+
+
+@pytest.mark.parametrize(("topics", "lost"), [(1, 5), (100, OUTAGE_TOPICS)])
+async def test_an_outage_behind_a_proxy_costs_few_messages(topics, lost):
+    async with webhook(workers=1) as (broker, receiver):
+        receiver.default = Answer(502)
+        for number in range(100):
+            await publish(broker, b"reading", qos=0, topic=b"alerts/%d" % (number % topics))
+        for _ in range(3):
+            await at_rest(broker)
+            await advance(broker, ms=1000)
+        await at_rest(broker)
+        assert sink(broker).metrics.dropped_qos0 == lost + 3
+        receiver.default = Answer()
+        await advance(broker, ms=1000)
+        await until(lambda: sink(broker).metrics.done == 100 - lost - 3)
+
+
+async def test_messages_wait_while_the_endpoint_is_unreachable_or_throttles():
+    async with webhook(workers=1) as (broker, receiver):
+        await receiver.stop()
+        await publish(broker, *numbered(5), qos=0)
+        assert await until(lambda: sink(broker).trouble) == "no connection"
+        receiver.answers.append(Answer(429, {"retry-after": "30"}))
+        await receiver.start()
+        for ms in (1000, 29_000):
+            await advance(broker, ms=ms)
+            await at_rest(broker)
+            assert bodies(receiver) == [b"0"]
+        await advance(broker, ms=1000)
+        await receiver.count(6)
+        assert bodies(receiver)[1:] == numbered(5)
+
+
+async def test_an_expired_message_is_not_sent():
+    async with webhook(workers=1) as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, b"first", b"late", qos=0, expires_ms=broker.clock.now_ms() + 1000)
+        await publish(broker, b"last", qos=0)
+        await receiver.count(1)
+        await advance(broker, ms=1000)
+        answers.set()
+        await receiver.count(2)
+        assert (bodies(receiver), sink(broker).metrics.expired) == ([b"first", b"last"], 1)
+
+
+async def test_a_stop_sends_the_buffer_first(monkeypatch):
+    monkeypatch.setattr("broker_ext.sinks.sink.GRACE_S", 60)
+    async with webhook(workers=1) as (broker, receiver):
+        await publish(broker, *numbered(20), qos=0)
+        await broker.restart()
+        assert bodies(receiver) == numbered(20)
+
+
+async def test_a_stop_counts_what_it_cannot_send(monkeypatch):
+    monkeypatch.setattr("broker_ext.sinks.sink.GRACE_S", 0.01)
+    async with webhook() as (broker, receiver):
+        answers, metrics = stall(receiver), sink(broker).metrics
+        await publish(broker, *numbered(20), qos=0)
+        await receiver.count(3)
+        await broker.restart()
+        answers.set()
+        assert metrics.dropped_qos0 == 20
+
+
+async def test_the_option_true_retries_across_a_restart_and_keeps_dead_letters(backend):
+    async with webhook(backend, qos0=True, workers=1) as (broker, receiver):
+        receiver.answers += Answer(500), Answer(400)
+        await publish(broker, b"retried", b"rejected", qos=0)
+        await until(lambda: sink(broker).metrics.dead)
+        await broker.restart()
+        await advance(broker, ms=60_000)
+        await done(broker, 1)
+        first, _, second = receiver.requests
+        assert (second.body, second.attempt, second.event_id) == (b"retried", 2, first.event_id)
+        assert (await backlog(broker)).dead == 1
+
+
+async def test_with_the_option_true_a_failed_write_drops_qos_0_and_repeats_nothing():
+    async with webhook(qos0=True) as (broker, receiver):
         await publish(broker, b"before")
         await done(broker, 1)
         broker.store.fail_submit(StoreUnavailable("test"))
@@ -51,10 +250,32 @@ async def test_a_failed_write_drops_qos_0_and_repeats_nothing():
         assert broker.core.metrics.dropped_qos0 == 1
 
 
-async def test_without_the_option_the_first_skipped_message_is_logged(caplog):
-    async with answering() as receiver, running(sinks=hook(receiver)) as broker:
-        await publish(broker, b"secret", b"secret", qos=0)
-        (line,) = [one for one in caplog.messages if "QoS 0" in one]
-        assert "'alerts/a'" in line
-        assert "qos0: true" in line
-        assert "secret" not in line
+@asynccontextmanager
+async def bridge_sink(monkeypatch, **options):
+    monkeypatch.setattr(bridge, "BACK_OFF_S", (0.01, 0.05))
+    async with scripted() as remote:
+        where = {"host": "127.0.0.1", "port": remote.port}
+        settings = BridgeSettings(name="alerts", filters=("alerts/#",), **where, **options)
+        async with running(sinks=(settings,)) as broker:
+            yield broker, remote
+
+
+async def test_a_bridge_sink_keeps_qos_0_and_its_order_through_an_outage(monkeypatch):
+    async with bridge_sink(monkeypatch) as (broker, remote):
+        await remote.stop()
+        await until(lambda: sink(broker).trouble)
+        for number in range(300):
+            broker.core.router.publish(b"alerts/a", b"%d" % number, int(number % 7 == 3))
+        await remote.start()
+        await remote.until(lambda r: len(r.taken) == 300)
+        assert remote.payloads() == numbered(300)
+
+
+@pytest.mark.parametrize("reaction", [0x87, 0x80, "drop"])
+async def test_a_bridge_sink_sends_a_refused_qos_0_message_once(monkeypatch, reaction):
+    async with bridge_sink(monkeypatch, inflight=1) as (broker, remote):
+        remote.decide = lambda packet: reaction if packet.payload == b"bad" else 0
+        await publish(broker, b"bad", b"reading", qos=0)
+        await publish(broker, b"alarm")
+        await done(broker, 1)
+        assert [one.payload for one in remote.seen] == [b"bad", b"reading", b"alarm"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import gzip
 import hashlib
 import hmac
 import json
@@ -31,7 +32,7 @@ from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property, encode_properties
 from storage.api import RETAINED
 from storage.api.outbox import Failure
-from tests.broker_ext.sinks.receiver import Answer, Receiver, answering
+from tests.broker_ext.sinks.receiver import Answer, Receiver, Request, answering
 from tests.broker_ext.sinks.webhooks import NOW_MS, outgoing, webhook
 from tests.support.certificates import self_signed
 from tests.support.clock import ManualClock
@@ -466,3 +467,23 @@ async def test_an_unreachable_webhook_leaves_the_traceback_of_the_host_program()
         with pytest.raises(KeyError) as crash:
             await asyncio.to_thread(host, f"http://127.0.0.1:{closed.getsockname()[1]}")
     assert "host" in [frame.name for frame in crash.traceback]
+
+
+async def test_a_long_header_does_not_hide_the_status() -> None:
+    headers = {"content-security-policy": "x" * 20_000}
+    async with answering(Answer(200, headers), Answer(503, headers)) as receiver:
+        async with webhook(receiver.url) as sender:
+            assert await sender.send(outgoing()) == SendResult()
+            assert (await sender.send(outgoing())).detail == "HTTP 503"
+        assert len(receiver.requests) == 2
+
+
+async def test_the_reason_is_readable_if_the_endpoint_compresses_on_request() -> None:
+    def reject(request: Request) -> Answer:
+        if "gzip" in request.headers.get("accept-encoding", "gzip"):
+            return Answer(400, {"content-encoding": "gzip"}, gzip.compress(b"unknown sensor"))
+        return Answer(400, body=b"unknown sensor")
+
+    async with answering() as receiver, webhook(receiver.url) as sender:
+        receiver.decide = reject
+        assert (await sender.send(outgoing())).said == b"unknown sensor"
