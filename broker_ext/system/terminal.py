@@ -23,6 +23,14 @@ def use_utf8_in_pipes() -> None:
                 stream.reconfigure(encoding="utf-8", errors=stream.errors)
 
 
+def is_interactive() -> bool:
+    """Return whether both input and output are a terminal. Under pythonw, there are no streams."""
+    return all(
+        stream is not None and not stream.closed and stream.isatty()
+        for stream in (sys.stdin, sys.stdout)
+    )
+
+
 @contextmanager
 def keyboard() -> Iterator[Callable[[float], bytes]]:
     """Yield a function that waits at most some seconds, and returns the keys that were pressed.

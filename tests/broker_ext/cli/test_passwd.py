@@ -48,7 +48,10 @@ def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> N
 def test_generated_passwords_replace_those_of_their_users_only(file):
     file.write_text("bob:some hash\na:old hash\n")
     done = passwd(file, "--generate", "a", "b")
-    assert done.stderr == "amqtt-durable: warning: the old password of a is replaced\n"
+    assert done.stderr.splitlines() == [
+        "amqtt-durable: warning: the old password of a is replaced",
+        "`amqtt-durable reload` disconnects the clients that used an old password.",
+    ]
     printed = dict(line.split(":") for line in done.stdout.split())
     stored = dict(line.split(":") for line in file.read_text().splitlines())
     assert (stored.pop("bob"), file.read_text().count("\n")) == ("some hash", 3)

@@ -83,9 +83,13 @@ class Fleet:
     view: AllShards
 
     @property
+    def token(self) -> str:
+        return (self.data / "admin.token").read_text().strip()
+
+    @property
     def headers(self) -> dict[str, str]:
         """The headers that send the admin token."""
-        return {"Authorization": f"Bearer {(self.data / 'admin.token').read_text().strip()}"}
+        return {"Authorization": f"Bearer {self.token}"}
 
     def home(self, client_id: bytes) -> Broker:
         return self.brokers[home_of(client_id, COUNT)]
