@@ -51,7 +51,7 @@ async def test_a_new_password_works_at_once_and_appears_in_no_file_or_log(caplog
         chosen = await call("user_change", user="meter", password=CHOSEN)
         assert chosen == {"user": "meter", "password": ""}
         assert await broker.admits(b"meter", client_id=b"3", password=CHOSEN.encode())
-        await meter.subscribe(b"still/connected")
+        await meter.closed()
     assert read("passwd").startswith("# people\n" + users("alice", "bob") + "meter:$argon2")
     assert "asked for user_change user='meter'" in caplog.text
     for secret in (first, second, CHOSEN):
@@ -141,17 +141,17 @@ async def test_user_operations_are_refused_with_a_reason_where_unavailable(broke
 
 
 @pytest.mark.campaign
-async def test_adding_and_deleting_a_user_takes_effect_on_every_shard():
+async def test_a_change_of_a_user_takes_effect_on_every_shard():
     write("broker.yaml", f"plugins: {{{DURABLE}: {{access: {{password_file: passwd}}}}}}")
     arguments = "--config", "broker.yaml", "--bind", f"{HOST}:{free_port()}"
     with served(Path("data"), 2, *arguments) as broker, closing(Remote(broker.port)) as remote:
-        password = (await call("user_add", user="meter"))["password"].encode()
-        clients = [
-            await remote.connect(client_id, user=b"meter", password=password, version=5)
-            for client_id in (client_id_on(shard, 2).encode() for shard in range(2))
-        ]
+        result = await call("user_add", user="meter")
         assert (await call("users"))["total"] == 3
-        assert await call("user_delete", user="meter") == {"deleted": True}
-        for client in clients:
-            assert (await client.next(Disconnect)).reason == Reason.NOT_AUTHORIZED
+        for change in ("user_change", "user_delete"):
+            login = {"user": b"meter", "password": result["password"].encode(), "version": 5}
+            clients = [await remote.connect(client_id_on(n, 2).encode(), **login) for n in range(2)]
+            result = await call(change, user="meter")
+            for client in clients:
+                assert (await client.next(Disconnect)).reason == Reason.NOT_AUTHORIZED
+        assert result == {"deleted": True}
     assert read("passwd") == "# people\n" + users("alice", "bob")

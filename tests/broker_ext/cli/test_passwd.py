@@ -34,7 +34,10 @@ def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> N
     assert passwd(file, "alice").output == f"alice is added to {file}\n"
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_text("# people\nbob:some hash\n" + file.read_text())
-    assert passwd(file, "alice", typed="another one\r\n").output == f"alice is changed in {file}\n"
+    assert passwd(file, "alice", typed="another one\r\n").output == (
+        f"alice is changed in {file}\n"
+        "`amqtt-durable reload` disconnects the clients that used an old password.\n"
+    )
     assert verifies(file, "alice", "another one")
     deleted = passwd(file, "alice", "--delete")
     assert deleted.exit_code == 0

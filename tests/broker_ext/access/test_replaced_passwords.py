@@ -1,0 +1,95 @@
+"""A replaced password disconnects its clients. A new hash of the same password does not."""
+
+import threading
+from pathlib import Path
+
+import pytest
+from pwdlib.hashers.argon2 import Argon2Hasher
+
+from broker_ext.access.hashes import Hashes, quick_hash
+from broker_ext.wire import Disconnect, Reason
+from tests.broker_ext.access.deployment import FILE_AUTH, deployed, users, write
+from tests.broker_ext.admin.control_socket import ask
+
+ACCESS = {"password_file": "passwd"}
+FILE_PLUGIN = {"broker_ext.PasswordFilePlugin": {"password_file": "passwd"}}
+slow_hash = Argon2Hasher(time_cost=1, memory_cost=8, parallelism=1).hash
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder_with_users(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write("passwd", users("alice", "bob", "carol"))
+
+
+async def lockouts():
+    return (await ask(Path("data"), "reload_dry_run"))["lockouts"]
+
+
+async def assert_revoked(client):
+    assert (await client.next(Disconnect)).reason == Reason.NOT_AUTHORIZED
+
+
+@pytest.mark.parametrize(
+    "login", [{"access": ACCESS}, {"plugins": FILE_AUTH}, {"plugins": FILE_PLUGIN}]
+)
+async def test_a_reload_disconnects_only_the_old_password_and_the_dry_run_says_whose(login):
+    async with deployed(**login) as broker:
+        old = [await broker.login(b"alice", client_id=one, version=5) for one in (b"1", b"2")]
+        bob = await broker.login(b"bob")
+        write("passwd", users("alice", "carol", password=b"new") + users("bob"))
+        new = await broker.login(b"alice", password=b"new")
+        assert await lockouts() == [
+            "2 client(s) would be disconnected, because passwd has a new password for 'alice'"
+        ]
+        await old[0].quiet()
+        await broker.reload()
+        for client in old:
+            await assert_revoked(client)
+        await new.quiet()
+        await bob.quiet()
+
+
+@pytest.mark.parametrize("hashed", [quick_hash, slow_hash])
+async def test_a_new_salt_disconnects_nobody(hashed):
+    async with deployed(access=ACCESS) as broker:
+        alice = await broker.login(b"alice")
+        for _ in range(2):
+            write("passwd", f"alice:{hashed(b'pw')}\n")
+            assert await lockouts() == []
+            await broker.reload()
+            await alice.quiet()
+
+
+async def test_the_api_disconnects_only_its_user_and_keeps_the_session():
+    async with deployed(access=ACCESS) as broker:
+        alice = await broker.login(b"alice", version=5, expiry=3600)
+        bob = await broker.login(b"bob")
+        write("passwd", users("alice") + users("bob", password=b"not reloaded yet"))
+        password = (await ask(Path("data"), "user_change", user="alice"))["password"]
+        await assert_revoked(alice)
+        await bob.quiet()
+        assert (await broker.login(b"alice", password=password.encode())).connack.session_present
+
+
+async def test_slow_hashes_delay_no_other_revocation_and_are_verified_after_the_reload(monkeypatch):
+    may_finish, verify = threading.Event(), Hashes.verify_other
+    monkeypatch.setattr(Hashes, "verify_other", lambda *given: may_finish.wait() and verify(*given))
+    for module in ("passwords", "service"):
+        monkeypatch.setattr(f"broker_ext.plugin.{module}.SLOW_HASHES_S", 0.05)
+    async with deployed(access=ACCESS) as broker:
+        alice, bob, carol = [
+            await broker.login(user, version=5) for user in (b"alice", b"bob", b"carol")
+        ]
+        slow = f"alice:{slow_hash('pw')}\nbob:{slow_hash('new')}\n"
+        write("passwd", slow + users("carol", password=b"new"))
+        try:
+            assert "too many new slow hashes" in (await lockouts())[0]
+            await broker.reload()
+            await assert_revoked(carol)
+            await bob.quiet()
+        finally:
+            may_finish.set()
+        await assert_revoked(bob)
+        await broker.reload()
+        await alice.quiet()
