@@ -18,11 +18,12 @@ CENTURY_S = 100 * 365 * 86_400
 
 
 def application(kind, data, keys, **options):
+    if keys:
+        options["seal_key_file"] = keys
     return DurableBroker(
         data,
         bind="127.0.0.1:0",
         store=kind,
-        seal_key_file=keys,
         keep_dead=CENTURY_S,
         on_generation_change="reset",
         **options,

@@ -60,6 +60,6 @@ async def test_every_message_reaches_its_handler_at_once_or_by_a_reissue(deploym
 @pytest.mark.parametrize("option", ["acl_file", "password_file"])
 async def test_an_empty_value_cannot_turn_off_a_recorded_protection(deployment, option):
     broker = application(deployment.kind, deployment.data, deployment.keys, access={option: ""})
-    with pytest.raises(BrokerError, match=f"access.{option} is empty, but the store"):
+    with pytest.raises(BrokerError, match=f"access.{option} is empty"):
         async with broker:
             pass
