@@ -147,7 +147,7 @@ async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chr
 
         def look():
             page = Page(chromium)
-            chromium.get(site.url)
+            chromium.get(f"{site.url}/#token={(tmp_path / 'admin.token').read_text().strip()}")
             page.shows("connection", ".facts")
             page.until(lambda: len(re.findall(words, page.text(".need [role=status]"))) == 1)
             chromium.get("about:blank")

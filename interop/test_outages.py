@@ -110,7 +110,9 @@ class Site:
 
     async def views(self, page, screenshot):
         """Return whether each view shows the outage."""
-        page.driver.get(f"http://{self.admin}")
+        token = (self.data / "admin.token").read_text().strip()
+        page.driver.get("about:blank")  # a link that differs only in its fragment loads no page
+        page.driver.get(f"http://{self.admin}/#token={token}")
         page.shows("connection", ".facts")
         page.driver.save_screenshot(self.folder / screenshot)
         texts = {

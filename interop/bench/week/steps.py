@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, NamedTuple
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 from interop.bench.processes import Failed
 from interop.bench.week.deployment import Deployment
@@ -48,8 +48,10 @@ def _command(line: str, extent: Extent = Extent.ONLINE, *, prints: str = "") -> 
 
 def _dashboard(deployment: Deployment, _: Devices) -> None:
     """Scrape the metrics, load the page, and follow its stream of updates."""
+    headers = {"Authorization": f"Bearer {(deployment.data / 'admin.token').read_text().strip()}"}
     for path in ("metrics", "health/ready", "", "updates"):
-        with urlopen(f"http://127.0.0.1:{deployment.admin_port}/{path}", timeout=30) as response:
+        request = Request(f"http://127.0.0.1:{deployment.admin_port}/{path}", headers=headers)
+        with urlopen(request, timeout=30) as response:  # noqa: S310 - the benchmark's broker
             ends_s = time.monotonic() + WATCH_S
             while time.monotonic() < ends_s and response.readline():
                 pass

@@ -83,7 +83,7 @@ def unlocked(browser, url):
     """Open the dashboard, and enter the token."""
     page = Page(browser)
     browser.get(url)
-    page.type("token", read("data/admin.token").strip())
+    page.type("token", read("amqtt-durable-data/admin.token").strip())
     return page
 
 

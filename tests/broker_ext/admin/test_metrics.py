@@ -123,3 +123,14 @@ async def test_metrics_need_no_token_on_loopback_but_refuse_a_foreign_host_heade
             f"{operator.listener.url}/metrics", headers=headers
         ) as answer:
             assert answer.status == 403
+
+
+async def test_only_the_token_shows_the_series_that_name_a_client(broker, tmp_path):
+    await broker.offline_session(b"pacemaker", b"ward/7")
+    await (await broker.connect(clean=True)).deliver(b"ward/7", b"1")
+    async with admin_listener_of(broker, tmp_path) as operator:
+        for token in ("", operator.token):
+            async with operator.request("GET", "/metrics", token=token) as answer:
+                text = await answer.text()
+            assert ("pacemaker" in text) == bool(token)
+            assert "amqtt_durable_session_limit_ratio" in text

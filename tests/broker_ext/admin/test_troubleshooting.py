@@ -104,7 +104,7 @@ def asked() -> Iterator[ServedFleet]:
 def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None:
     data = asked.data
     # Who has lost messages, or will lose messages soon?
-    history, lost, following, dropped = run("history", *data).out.splitlines()[:4]
+    history, following, lost, dropped = run("history", *data).out.splitlines()[:4]
     assert dropped == "dropped since the start: 5,001 session_reset"
     assert history.startswith("history ")
     assert history.endswith(", largest backlog: gateway")
@@ -138,10 +138,10 @@ def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None
 
 def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: WebDriver) -> None:
     page = Page(chromium)
-    chromium.get(asked.url)
+    chromium.get(f"{asked.url}/#token={asked.token}")
     # Who has lost messages, or will lose messages soon?
-    page.shows("pump lost messages.", ".verdict.loss")
-    page.shows("meter loses messages in ", ".also.loss")
+    page.shows("meter loses messages in ", ".verdict.loss")
+    page.shows("pump lost messages.", ".also.loss")
     page.shows("largest backlog: gateway", ".facts")
     page.shows("1 dead letter", ".facts")
     # Who has a backlog? Would each session resume if its client connected now?
@@ -162,7 +162,6 @@ def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: 
     page.click("Delivery")
     assert page.rows("section:has(#letters)")[0][:3] == ["m/1", "meter", "undeliverable"]
     page.click("Send again")
-    page.type("token", asked.token)
     page.shows("There are none.", "section:has(#letters)")
     (record,) = json.loads(run("outbox", "audit", *asked.data, "--json").out)
     assert (record["actor"], record["queue"]) == ("the page", "$sessions")
