@@ -213,3 +213,11 @@ def test_the_slow_links_benchmark_counts_the_commands_that_arrive():
     (name, qos_1, _), *_ = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert name == "durable sqlite"
     assert int(qos_1.split()[0]) > 0
+
+
+def test_the_benchmark_of_stuck_subscribers_sees_their_queues():
+    sizes = ["--subscribers", "2", "--scale", "0.05"]
+    command = [sys.executable, "-m", "interop.bench.stuck", *sizes]
+    *_, (name, added_mib, _) = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert name == "100 kB to each"
+    assert float(added_mib) > 20  # of 48 MiB, apart from what the sockets have taken

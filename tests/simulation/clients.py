@@ -301,6 +301,8 @@ class Client:
         retain = retain and bool(limits.get(Property.RETAIN_AVAILABLE, 1))
         payload = b"" if empty else b" ".join([key, SECRET, *flaw.encode().split()]).ljust(size)
         properties = _properties(correlation_data=key, message_expiry_interval=expiry_s)
+        if expiry_s == "zero":  # 0 means that the message does not expire
+            properties = Properties((properties.pairs[0], (Property.MESSAGE_EXPIRY_INTERVAL, 0)))
         return Publish(
             qos << 1 | retain,
             topic.encode(),

@@ -1,4 +1,4 @@
-"""``problems`` and the log name a client whose message or will is dropped for its $ topic."""
+"""Only the broker's own $ topics are reserved. ``problems`` names a client that loses messages."""
 
 import logging
 from pathlib import Path
@@ -15,6 +15,7 @@ from tests.support.mqtt import running, will
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
+RESERVED = b"$shadow/pump/update"
 AWS = b"$aws/things/pump/shadow/update"
 BRIDGE_STATE = b"$SYS/broker/connection/edge/state"
 
@@ -39,23 +40,25 @@ async def test_a_dropped_message_is_listed_and_logged(warnings, version, qos, ha
     async with running() as broker:
         broker.slow = has_plugin
         pump = await broker.connect(b"pump", version=version, clean=True)
-        pump.publish(AWS, b"secret", qos)
+        pump.publish(RESERVED, b"secret", qos)
         await pump.disconnect()
         await until(warnings)
         text = (await drops(broker))["pump"]
-    assert text.startswith(f"1 message dropped. The client may not publish to '{AWS.decode()}'")
+    assert text.startswith(
+        f"1 message dropped. The client may not publish to '{RESERVED.decode()}'"
+    )
     assert "reserved" in text
     (warning,) = warnings()
-    assert f"'pump' may not publish to '{AWS.decode()}'" in warning
+    assert f"'pump' may not publish to '{RESERVED.decode()}'" in warning
     assert "secret" not in warning
 
 
 async def test_a_dropped_will_is_not_blamed_on_an_acl(warnings):
     async with running() as broker:
-        (await broker.connect(b"pump", will=will(AWS))).abort()
+        (await broker.connect(b"pump", will=will(RESERVED))).abort()
         await until(warnings)
         text = (await drops(broker))["pump"]
-    assert f"may not publish its will to '{AWS.decode()}', because topics that begin" in text
+    assert f"may not publish its will to '{RESERVED.decode()}', because the topic is" in text
     assert "denied by the ACL" not in text
     assert "A rule for #" not in text
 
@@ -64,14 +67,14 @@ async def test_a_client_that_the_acl_also_denies_has_one_row_with_both_causes():
     async with running() as broker:
         broker.slow = True
         pump = await broker.connect(b"pump")
-        for topic in (AWS, AWS, b"forbidden", AWS):
+        for topic in (RESERVED, RESERVED, b"forbidden", RESERVED):
             await pump.deliver(topic, b"1")
         report = await problems(broker.core)
         (row,) = report["problems"]
         assert report["counts"]["acl_drops"] == 1
         assert row["text"].startswith(
             "1 message denied by the ACL. The client may not publish to 'forbidden'. "
-            f"3 messages dropped. The client may not publish to '{AWS.decode()}'"
+            f"3 messages dropped. The client may not publish to '{RESERVED.decode()}'"
         )
         broker.core.events.problems.clear_denied_publishers()  # a new ACL mends only one cause
         assert (await drops(broker))["pump"].startswith("3 messages dropped.")
@@ -85,7 +88,7 @@ async def test_a_fleet_on_reserved_topics_displaces_no_denial_by_the_acl(monkeyp
         broker.slow = True
         await (await broker.connect(b"valve")).deliver(b"forbidden", b"1")
         for number in range(10):
-            await (await broker.connect(b"pump-%d" % number)).deliver(AWS, b"1", b"2")
+            await (await broker.connect(b"pump-%d" % number)).deliver(RESERVED, b"1", b"2")
         report = await problems(broker.core, limit=2)
     assert [row["client_id"] for row in report["problems"]] == ["valve", "pump-5"]
 
@@ -111,20 +114,20 @@ async def test_other_sys_topics_are_reported(topic):
 async def test_forget_ends_the_report_of_that_client():
     async with running() as broker:
         for name in (b"pump", b"valve"):
-            await (await broker.connect(name)).deliver(AWS, b"1")
+            await (await broker.connect(name)).deliver(RESERVED, b"1")
         assert (await drops(broker)).keys() == {"pump", "valve"}
         await forget(broker.core, client_id="pump")
         assert (await drops(broker)).keys() == {"valve"}
 
 
 async def test_a_topic_that_a_bridge_sends_out_is_no_problem_except_for_a_will(tmp_path, caplog):
-    topics = [{"pattern": "$aws/things/#", "direction": "out", "qos": 1}]
+    topics = [{"pattern": "$shadow/#", "direction": "out", "qos": 1}]
     bridges = {"hub": {"addresses": [f"mqtt://127.0.0.1:{free_port()}"], "topics": topics}}
     async with amqtt_broker.running(tmp_path, options={"bridges": bridges}) as broker:
-        pump = await broker.connect(b"pump", will=will(AWS))
-        await pump.deliver(AWS, b"{}")
+        pump = await broker.connect(b"pump", will=will(RESERVED))
+        await pump.deliver(RESERVED, b"{}")
         assert await drops(broker) == {}
-        assert AWS.decode() not in caplog.text
+        assert RESERVED.decode() not in caplog.text
         pump.abort()
         await until(lambda: broker.core.metrics.dropped_publish_denied)
         assert "its will" in (await drops(broker))["pump"]
@@ -138,7 +141,7 @@ async def test_a_flood_adds_one_warning_and_stays_within_the_table(warnings, mon
         for number in range(10):
             pump = await broker.connect(b"pump\n%d" % number)
             for request in range(20):
-                await pump.deliver(b"$iothub/\n%s/%d" % (b"x" * 1000, request), b"{}")
+                await pump.deliver(b"$CONTROL/\n%s/%d" % (b"x" * 1000, request), b"{}")
         texts = await drops(broker)
         assert texts.keys() == {f"pump\n{number}" for number in range(5, 10)}
         (warning,) = warnings()
@@ -147,3 +150,33 @@ async def test_a_flood_adds_one_warning_and_stays_within_the_table(warnings, mon
         assert [one["state"] for one in after["checks"]] == [
             one["state"] for one in before["checks"]
         ]
+
+
+@pytest.mark.parametrize("has_plugin", [False, True])
+@pytest.mark.parametrize("topic", [AWS, b"$SYSTEM/x", b"$shared/x"])
+async def test_other_dollar_topics_are_delivered_but_not_to_a_leading_wildcard(topic, has_plugin):
+    async with running() as broker:
+        broker.slow = has_plugin
+        await broker.offline_session(b"offline", topic)
+        online = await broker.subscriber(b"online", topic, clean=True)
+        everything = await broker.subscriber(b"everything", b"#", clean=True)
+        pump = await broker.connect(b"pump", version=5, will=will(topic))
+        await pump.deliver(topic, b"0", qos=0)
+        await pump.deliver(topic, b"1")
+        pump.abort()
+        assert await online.payloads(3) == [b"0", b"1", b"gone"]
+        assert await (await broker.connect(b"offline")).payloads(3) == [b"0", b"1", b"gone"]
+        await everything.quiet()
+        assert await drops(broker) == {}
+
+
+async def test_a_dollar_topic_without_a_subscriber_is_listed():
+    async with running() as broker:
+        await broker.subscriber(b"everything", b"#")
+        await (await broker.connect(b"plain")).deliver(b"lamp", b"on")
+        await (await broker.connect(b"timer")).deliver(b"$delayed/5/lamp", b"on")
+        (await broker.connect(b"pump", will=will(AWS))).abort()
+        await until(lambda: broker.core.metrics.wills)
+        texts = await drops(broker)
+    assert texts.keys() == {"timer", "pump"}
+    assert texts["timer"].startswith("1 message reached nobody, because '$delayed/5/lamp' has no")

@@ -3,7 +3,7 @@
 import pytest
 
 from broker_ext.config.settings import read_settings
-from broker_ext.wire import Puback
+from broker_ext.wire import Properties, Property, Puback
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, send
 from tests.support.mqtt import running
 
@@ -40,7 +40,7 @@ async def test_only_an_expired_qos_1_message_is_not_resent(
 @pytest.mark.parametrize("topic_filter", [OWN, SHARED])
 @pytest.mark.parametrize("outage", ["cut", "checkpoint", "takeover", "restart", "crash"])
 async def test_a_late_puback_settles_nothing_and_the_receipt_says_in_flight(topic_filter, outage):
-    async with running(expire_in_flight=True, **OPTIONS) as broker:
+    async with running(**OPTIONS) as broker:
         await listen(broker)
         locker = await broker.subscriber(b"locker", topic_filter)
         await send(broker, b"cmd/1", b"open", expiry=10)
@@ -67,3 +67,21 @@ async def test_a_late_puback_settles_nothing_and_the_receipt_says_in_flight(topi
         outcomes = [(one["id"], one.get("reason"), one.get("in_flight")) for one in events]
         assert outcomes == [(b"open", "expired", True)]
         assert await (await broker.connect(b"locker")).payloads(1) == [b"next"]
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+async def test_an_expiry_of_0_reaches_only_online_subscribers(qos):
+    async with running() as broker:
+        await broker.offline_session(b"offline", OWN)
+        online = [
+            await broker.subscriber(b"%d-%d" % (n, clean), (name, 2), clean=clean)
+            for n, (name, clean) in enumerate([(OWN, True), (OWN, False), (SHARED, True)])
+        ]
+        backend = await broker.connect(b"backend", version=5)
+        now_or_never = Properties(((Property.MESSAGE_EXPIRY_INTERVAL, 0),))
+        backend.publish(b"cmd/1", b"open", qos, retain=True, properties=now_or_never)
+        for locker in online:
+            assert await locker.payloads(1) == [b"open"]
+        broker.clock.advance(ms=1000)
+        await (await broker.connect(b"offline")).quiet()
+        await (await broker.subscriber(b"new", OWN)).quiet()

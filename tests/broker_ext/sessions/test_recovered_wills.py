@@ -79,10 +79,57 @@ async def test_recovered_wills_that_share_a_topic_are_all_published(broker):
 async def test_a_will_without_retain_is_published(broker):
     await application(broker, b"first", retain=False)
     await broker.restart()
-    await application(broker, b"second")
+    await set_state(await broker.connect(b"second", clean=True))
     assert await recover(broker) == ([b"offline"], b"online")
     (event,) = broker.core.events.after(kind="will_recovered")
     assert event.about == {"outcome": "published", "topic": "state"}
+
+
+@pytest.mark.parametrize("outage", ["restart", "crash_and_restart", "node lost", "noticed late"])
+async def test_a_program_under_a_new_id_supersedes_its_will(broker, outage):
+    await application(broker, b"first", retain=False)
+    if outage == "node lost":
+        broker.session(b"first").peer.finish(NODE_LOST)
+    elif outage != "noticed late":
+        await getattr(broker, outage)()
+    await application(broker, b"second", retain=False)
+    if outage == "noticed late":
+        broker.session(b"first").peer.finish(NODE_LOST)
+    assert await recover(broker) == ([], b"online")
+    assert outcomes(broker) == [("first", "superseded")]
+    assert await wills(broker) == [b"offline"]  # that of the second connection
+
+
+@pytest.mark.parametrize("other", ["old id", "other user", "other payload", "has left"])
+async def test_another_client_does_not_supersede_a_will(broker, other):
+    async def device(client_id, payload=b"offline", user=b"fleet"):
+        return await broker.connect(client_id, clean=True, will=will(b"state", payload), user=user)
+
+    await set_state(await device(b"dead"))
+    if other == "old id":
+        await device(b"other")
+    await broker.crash_and_restart()
+    client = await device(
+        b"other",
+        payload=b"other" if other == "other payload" else b"offline",
+        user=b"guest" if other == "other user" else b"fleet",
+    )
+    if other == "has left":
+        await client.disconnect()
+        await client.closed()
+    assert await recover(broker) == ([b"offline"], b"online")
+    assert outcomes(broker) == [("dead", "published")]
+
+
+@pytest.mark.parametrize(("client_id", "delay_s"), [(b"device", 150), (b"", 10)])
+async def test_a_will_waits_for_a_client_that_can_return(broker, client_id, delay_s):
+    client = await broker.dial()
+    await client.connect(client_id, clean=True, will=will(b"w"))
+    await broker.crash_and_restart()
+    pass_time(broker, delay_s - 1)
+    assert await wills(broker) == [b"gone"]
+    pass_time(broker, 1)
+    assert await wills(broker) == []
 
 
 @pytest.mark.parametrize("returns", [False, True])

@@ -244,7 +244,7 @@ def _wrong(evidence, outcomes, arrival):
         yield "refused", "which the broker had refused"
     if all(time.denials(link.client, message.topic, link.opened, arrival.at)):
         yield "forbidden", "which the ACL denies"
-    expires_in_flight = set(time.values("expire_in_flight", link.opened, arrival.at)) == {True}
+    expires_in_flight = all(time.values("expire_in_flight", link.opened, arrival.at, True))
     must_be_fresh = not packet.dup or (packet.qos == 1 and expires_in_flight)
     if packet.retain:
         if must_be_fresh and 0 < message.expiry_s < link.opened - message.routed:

@@ -397,7 +397,7 @@ class Evidence:
             )
             self._published[link].append(message)
             message.has_id = bool(key_of(packet))
-            message.expiry_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf)
+            message.expiry_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf) or 1
             message.has_correlation = given.get(Property.CORRELATION_DATA) == key.encode()
         else:
             was_copied = any(one.at > message.sent for one in self.of(Copied))
@@ -408,7 +408,7 @@ class Evidence:
             if link.version != message.link.version:  # the copies differ
                 message.has_correlation = False
                 message.expiry_s = -abs(message.expiry_s)
-            left_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf)
+            left_s = given.get(Property.MESSAGE_EXPIRY_INTERVAL, inf) or 1
             if left_s < abs(message.expiry_s):  # it is repeated with the time that is left
                 message.expiry_s = -min(abs(message.expiry_s), at + left_s - message.sent)
         message.last_link = link
@@ -513,7 +513,7 @@ class Evidence:
     def _bound_message(self, message):
         if message.is_will:
             link = message.link
-            recovery_s = max(self.time.values("will_recovery_delay", default=10))
+            recovery_s = max(self.time.values("will_recovery_delay", default=150))
             message.sent = min(link.alive, self.time.last)
             wait_s = link.will_delay_s + recovery_s + 2
             message.routed = self.time.by(link.gone, wait_s)

@@ -149,7 +149,7 @@ class _Session:
                 ):
                     return True
         ends = self._ends(arrival, until)
-        may_expire = any(evidence.time.values("expire_in_flight", arrival.link.opened, until))
+        may_expire = any(evidence.time.values("expire_in_flight", arrival.link.opened, until, True))
         if may_expire and arrival.packet.qos == 1 and manual.EXPIRED in ends:
             evidence.grants(manual.NOT_RESENT)
             return True

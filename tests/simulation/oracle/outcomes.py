@@ -252,7 +252,7 @@ class DeliveryOutcomes:
         clients = self.members(subscription.group) or {subscription.client}
         if subscription.group and self._is_on_disk(message, subscription.group):
             return False
-        if not subscription.group and self.time.lowest("max_total_queued_bytes") < inf:
+        if self.time.lowest("max_total_queued_bytes") < inf:
             return True  # later messages, also those for other clients, may displace it
         before = [
             other
@@ -271,6 +271,6 @@ class DeliveryOutcomes:
             before += (one for one in self.takers if one.sent <= message.routed and feed.takes(one))
         count = sum(one.copies + 4 * one.retain for one in before) * 2  # own and shared
         size = sum((one.size + OVERHEAD_BYTES) * one.copies for one in before)
-        return count > self.time.lowest("max_queued_messages", default=1000) or size > (
+        return count > self.time.lowest("max_queued_messages", default=65_000) or size > (
             self.time.lowest("max_queued_bytes")
         )

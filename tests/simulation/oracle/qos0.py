@@ -58,7 +58,7 @@ def _stored(evidence, message):
         is_behind = later.link is link and later.sent > message.sent and later.copies == 1
         if is_behind and later.accepted < link.left and later.qos == 2 and link.expiry_s:
             stored = min(stored, later.accepted)
-    is_sure = link.accepted < message.sent and message.has_id and message.topic[0] != "$"
+    is_sure = link.accepted < message.sent and message.has_id
     is_calm = not time.has_trouble(message.sent - GRACE_S, stored)
     if stored < inf and time.has_fault(message.sent - GRACE_S, stored):
         evidence.grants(manual.QOS0_NOT_QUEUED)

@@ -85,7 +85,7 @@ def _is_in_time(time, link, following):
         delay_s = min(link.will_delay_s, link.last_expiry_s)
         return following.is_present and following.accepted < link.alive + delay_s - 0.05
     up = time.next_up(down)
-    due = min(up + time.lowest("will_recovery_delay", default=10) - 0.2, time.next_down(up))
+    due = min(up + time.lowest("will_recovery_delay", default=150) - 0.2, time.next_down(up))
     return link.alive == down and up < following.opened and following.accepted < due
 
 
