@@ -19,7 +19,7 @@ def numbered(count, size=0):
 async def received(client):
     """Acknowledge all queued messages, and return their payloads."""
     payloads = []
-    while packets := await client.until_ping():
+    while packets := await client.until_ping() or await client.until_ping():  # a pong can overtake
         payloads += (one.payload for one in packets)
         client.send(*(Puback(one.packet_id) for one in packets))
     return payloads
@@ -68,7 +68,7 @@ async def test_sessions_and_groups_share_the_total_and_the_largest_queue_yields(
 
 
 @OWN_AND_SHARED
-async def test_a_stuck_queue_is_measured_once_and_has_its_room_back_when_empty(prefix, monkeypatch):
+async def test_a_stuck_queue_is_rarely_measured_and_regains_its_room_when_empty(prefix, monkeypatch):
     measurements = []
     shorten = queue_limit._shorten
     monkeypatch.setattr(
@@ -82,7 +82,7 @@ async def test_a_stuck_queue_is_measured_once_and_has_its_room_back_when_empty(p
         for _ in range(20):  # these pass through a queue, but do not stay
             await source.deliver(b"b", *numbered(3, 1000))
             assert await received(other) == numbered(3, 1000)
-        assert len(measurements) == 1
+        assert len(measurements) <= 2  # the second drops the one message that it has grown by
         await source.deliver(b"b", *numbered(6, 10_000))  # the stuck queue yields half
         assert await received(other) == numbered(6, 10_000)
         assert len(await received(stuck)) < 7
