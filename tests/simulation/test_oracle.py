@@ -197,8 +197,6 @@ ALLOWED = [
     "send a; connect sub brief; leave; wait 2.5; connect sub absent",
     "connect sub brief; leave; wait 9; restart; wait 1; connect sub",
     "send brief; wait 2",
-    "send brief; restart; wait 5; connect sub; deliver brief dup",
-    "send brief; send b; wait 5; arrive b; restart; connect sub; deliver brief dup; deliver b dup",
     "send old; subscribe state; deliver old retained; subscribe state; deliver old retained",
     "send old unanswered; send new2 unanswered; connect pub; send old; send new2; retains old",
     "send brief-state; wait 5; retains",
@@ -286,6 +284,21 @@ BROKEN = {
 @pytest.mark.parametrize("steps", ALLOWED)
 def test_the_oracle_accepts_behaviour_that_the_manual_allows(steps):
     assert rules_broken_by(steps, {}) == set()
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "send brief; restart; wait 5; connect sub; deliver brief dup",
+        (
+            "send brief; send b; wait 5; arrive b; restart; connect sub; deliver brief dup; "
+            "deliver b dup"
+        ),
+    ],
+)
+def test_an_expired_message_may_be_resent_only_without_expire_in_flight(steps):
+    assert rules_broken_by(steps, {"expire_in_flight": False}) == set()
+    assert rules_broken_by(steps, {}) == {"expired"}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from broker_ext.wire import Puback, Pubrec
 from tests.support.mqtt import running
 
 
-@pytest.mark.parametrize("topic", [b"forbidden", b"$reserved"])
+@pytest.mark.parametrize("topic", [b"forbidden", b"$SYS/reserved"])
 @pytest.mark.parametrize(
     ("version", "qos", "counted"),
     [(4, 0, 1), (4, 1, 1), (4, 2, 1), (5, 0, 1), (5, 1, 0), (5, 2, 0)],

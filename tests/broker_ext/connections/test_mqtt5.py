@@ -39,7 +39,7 @@ def connack_properties(client: Client) -> Properties:
 async def test_connack_announces_the_default_limits(broker: Broker) -> None:
     client = await broker.connect(b"dev", version=5, keep_alive=60)
     assert dict(connack_properties(client).pairs) == {
-        Property.RECEIVE_MAXIMUM: 1000,
+        Property.RECEIVE_MAXIMUM: 65_535,
         Property.MAXIMUM_PACKET_SIZE: 16 << 20,
         Property.TOPIC_ALIAS_MAXIMUM: 16,
     }
@@ -48,7 +48,7 @@ async def test_connack_announces_the_default_limits(broker: Broker) -> None:
 async def test_connack_announces_every_configured_limit() -> None:
     async with running(
         max_qos=1,
-        receive_maximum=65_535,
+        receive_maximum=7,
         topic_alias_maximum=0,
         max_retained_messages=0,
         max_packet_bytes=2048,
@@ -63,6 +63,7 @@ async def test_connack_announces_every_configured_limit() -> None:
         assigned = connack_properties(client).get(Property.ASSIGNED_CLIENT_IDENTIFIER)
         assert dict(connack_properties(client).pairs) == {
             Property.SESSION_EXPIRY_INTERVAL: 100,
+            Property.RECEIVE_MAXIMUM: 7,
             Property.MAXIMUM_QOS: 1,
             Property.RETAIN_AVAILABLE: 0,
             Property.MAXIMUM_PACKET_SIZE: 2048,

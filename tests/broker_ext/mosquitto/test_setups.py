@@ -176,10 +176,12 @@ async def test_users_of_dynamic_security_log_in_and_keep_their_rights():
 @pytest.mark.parametrize(
     ("line", "option", "value"),
     [
-        ("max_queued_messages 8192", "max_queued_messages", 8192),
+        ("max_queued_messages 8192", "max_queued_messages", 65_000),
+        ("max_queued_messages 90000", "max_queued_messages", 90_000),
         ("max_queued_messages 0", "max_queued_messages", Settings().max_held_messages),
         ("max_queued_messages 20000000", "max_held_messages", 20_000_000),
-        ("max_queued_bytes 99000000", "max_queued_bytes", 99_000_000),
+        ("max_queued_bytes 99000000", "max_queued_bytes", 128 << 20),
+        ("max_queued_bytes 199000000", "max_queued_bytes", 199_000_000),
         ("queue_qos0_messages true", "queue_qos0", True),
     ],
 )
@@ -205,14 +207,15 @@ def test_a_tls_listener_keeps_its_ciphers(line, ciphers):
 @pytest.mark.parametrize(
     ("line", "is_named"),
     [
-        ("pattern write $fleet/units/%u/readings", True),
-        ("topic readwrite $fleet/#", True),
-        ("topic\t$fleet/#", True),
-        ("topic write $CONTROLLER/a", True),
-        ("topic read $fleet/#", False),
-        ("topic deny $fleet/#", False),
+        ("pattern write $events/units/%u/readings", True),
+        ("topic readwrite $events/#", True),
+        ("topic\t$events/#", True),
+        ("topic write $eventsource/a", False),
+        ("topic write $aws/a", False),
+        ("topic read $events/#", False),
+        ("topic deny $events/#", False),
         ("topic a/$state", False),
-        ("user $fleet", False),
+        ("user $events", False),
         ("topic $SYS/#", False),
         ("pattern write $SYS/broker/connection/%c/state", False),
         ("topic $share/#", False),
@@ -225,11 +228,11 @@ def test_a_line_that_lets_clients_publish_to_a_reserved_topic_is_named(line, is_
 
 
 def test_a_role_that_lets_clients_publish_to_a_reserved_topic_is_named():
-    rules = [(dynsec.SEND, topic) for topic in ("!$off/#", "$fleet/#", "$CONTROL/#")]
-    role = dynsec.role("unit", *rules, (dynsec.RECEIVE, "$news/#"))
+    rules = [(dynsec.SEND, topic) for topic in ("!$shard/#", "$events/#", "$CONTROL/#")]
+    role = dynsec.role("unit", *rules, (dynsec.RECEIVE, "$shadow/#"))
     write("dynsec.json", dynsec.content([dynsec.user(name, "unit") for name in "ab"], [role]))
     notes = [note for note in translated(OPEN + DYNSEC).notes if "this broker drops" in note]
-    assert [note.partition(": ")[0] for note in notes] == ["role 'unit', '$fleet/#'"]
+    assert [note.partition(": ")[0] for note in notes] == ["role 'unit', '$events/#'"]
 
 
 def test_patterns_that_mosquitto_2_1_reads_otherwise_are_named():

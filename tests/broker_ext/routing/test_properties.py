@@ -308,15 +308,14 @@ async def test_the_expiry_interval_of_a_will_starts_at_its_publication(broker: B
     await listener.quiet()
 
 
-async def test_a_message_with_no_time_to_live_is_delivered_to_nobody(broker: Broker) -> None:
+async def test_a_message_with_no_time_to_live_is_forwarded_with_one_second(broker: Broker) -> None:
     client = await broker.connect(b"s", version=5)
     await client.subscribe((b"t", 1))
     sender = await publisher(broker)
     for qos in (0, 1):
         sender.publish(b"t", b"m", qos, properties=expiring(0))
-    await sender.next(Puback)
-    await broker.turns(lambda: broker.is_idle(b"s"))
-    await client.quiet()
+    for packet in await client.publishes(2):
+        assert packet.properties.get(Property.MESSAGE_EXPIRY_INTERVAL) == 1
 
 
 # ------------------------------------------------------------------------ maximum packet size

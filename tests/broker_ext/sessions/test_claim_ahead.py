@@ -12,7 +12,7 @@ PAYLOADS = [b"%d" % number for number in range(200)]
 
 
 async def test_a_kill_delivers_no_expired_message_that_was_never_sent(disk):
-    async with running(disk) as broker:
+    async with running(disk, expire_in_flight=False) as broker:  # the default would drop all
         device = await broker.subscriber(b"dev", b"t", version=5, properties=ONE_AT_A_TIME)
         publisher = await broker.connect(b"publisher", clean=True, version=5)
         for payload in PAYLOADS[:20]:

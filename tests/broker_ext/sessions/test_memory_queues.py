@@ -68,7 +68,7 @@ async def test_sessions_and_groups_share_the_total_and_the_largest_queue_yields(
 
 
 @OWN_AND_SHARED
-async def test_a_stuck_queue_is_rarely_measured_and_regains_its_room_when_empty(prefix, monkeypatch):
+async def test_a_stuck_queue_is_rarely_measured_and_regains_its_room(prefix, monkeypatch):
     measurements = []
     shorten = queue_limit._shorten
     monkeypatch.setattr(

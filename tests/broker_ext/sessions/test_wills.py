@@ -348,7 +348,7 @@ async def test_a_will_due_during_downtime_still_waits_for_the_recovery_delay(
     await broker.stop()
     broker.clock.advance(ms=1_000_000)
     await broker.start()
-    pass_time(broker, 9)
+    pass_time(broker, 149)
     assert await broker.history() == []
     pass_time(broker, 1)
     assert await broker.history() == [b"gone"]
@@ -424,7 +424,7 @@ async def test_a_delayed_will_is_published_no_later_than_the_next_will_of_its_cl
     else:
         await client.cut()
     await reconnect_and_crash(broker, b"next", version=5)
-    pass_time(broker, 9)
+    pass_time(broker, 149)
     assert await broker.history() == []
     pass_time(broker, 1)
     assert await broker.history() == [b"gone", b"next"]

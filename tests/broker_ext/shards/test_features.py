@@ -24,7 +24,7 @@ GROUP = b"$share/g/t/#"
 
 @pytest.mark.promise("P17")
 async def test_one_bridge_carries_the_messages_of_all_shards_both_ways(tmp_path):
-    reserved = {"pattern": "#", "qos": 1, "local_prefix": "$aws/", "remote_prefix": "cloud/"}
+    reserved = {"pattern": "#", "qos": 1, "local_prefix": "$shadow/", "remote_prefix": "cloud/"}
     async with running() as hub:
         bridges = bridged(hub.port, OUT, IN, reserved, local_state_topic="uplink")
         async with sharded(tmp_path, bridges=bridges) as shards:
@@ -33,7 +33,7 @@ async def test_one_bridge_carries_the_messages_of_all_shards_both_ways(tmp_path)
             there = await hub.subscriber(b"backend", (b"out/#", 2), b"cloud/#")
             device = await shards.subscriber(1, (b"in/#", 2))
             await device.deliver(b"out/a", b"up", qos=2)
-            await device.deliver(b"$aws/shadow", b"reserved")
+            await device.deliver(b"$shadow/pump", b"reserved")
             assert await there.payloads(2) == [b"up", b"reserved"]
             await there.deliver(b"in/a", b"1", b"2", qos=2)
             assert await device.payloads(2) == [b"1", b"2"]

@@ -143,7 +143,7 @@ async def test_a_restarted_publisher_reuses_an_unreleased_packet_id(shards, only
 
 async def test_a_refusal_waits_for_the_acknowledgements_before_it(shards):
     publisher = await shards.connect(0, version=5)
-    ids = [publisher.publish(topic) for topic in (b"t", b"$reserved", b"a/" * 200, b"t")]
+    ids = [publisher.publish(topic) for topic in (b"t", b"$SYS/reserved", b"a/" * 200, b"t")]
     answers = [await publisher.next(Puback) for _ in ids]
     assert [answer.packet_id for answer in answers] == ids
     invalid = Reason.TOPIC_NAME_INVALID
