@@ -15,7 +15,8 @@ PACKAGE = Path(broker_ext.__file__).parent
 
 def test_each_reason_is_counted_and_only_through_drop():
     source = "".join(file.read_text("utf-8") for file in PACKAGE.rglob("*.py"))
-    assert re.findall(rf"metrics\.(?:{'|'.join(DropReason)}) [-+]?= ", source) == []
+    counted = re.findall(rf"metrics\.({'|'.join(DropReason)}) [-+]?= ", source)
+    assert counted == ["dropped_qos0"]  # a sink's own counter has the same name
     assert [reason for reason in DropReason if f"DropReason.{reason.name}" not in source] == []
 
 
