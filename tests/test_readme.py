@@ -9,15 +9,24 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+import yaml
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    PublicFormat,
+    load_pem_private_key,
+)
 from typer.main import get_command
 from typer.testing import CliRunner
 
 from broker_ext.cli import app
 from broker_ext.cli.configuration import serving_config
 from broker_ext.cli.manual import PATH
+from broker_ext.config.data_directory import DEFAULT_DATA
 from broker_ext.config.settings import OPTIONS, read_settings
 from broker_ext.config.yaml_file import read_config
-from broker_ext.hosting.configuration import our_plugin
+from broker_ext.hosting.configuration import plugin_options
+from tests.support.certificates import self_signed
+from tests.support.processes import run
 
 ROOT: Final = Path(__file__).parent.parent
 DOCS: Final = {
@@ -25,6 +34,7 @@ DOCS: Final = {
     for path in (ROOT / "README.md", *sorted((ROOT / "broker_ext" / "docs").glob("*.md")))
 }
 CODE_COLUMNS: Final = 88
+PLUGIN: Final = "broker_ext.DurableSessionPlugin"
 EVERYTHING: Final = "\n".join(DOCS.values())
 
 
@@ -76,16 +86,56 @@ def test_every_page_is_reached_by_links_from_the_readme():
     assert set(reached) == DOCS.keys()
 
 
-@pytest.mark.parametrize("text", blocks("yaml"))
-def test_every_yaml_block_is_a_valid_configuration(text: str, tmp_path: Path) -> None:
-    (tmp_path / "broker.yaml").write_text(textwrap.dedent(text))
-    loaded = read_config(tmp_path / "broker.yaml")
+def configuration(text: str, folder: Path) -> dict[str, Any]:
+    """The whole configuration for a block, which may show only a part."""
+    (folder / "block.yaml").write_text(textwrap.dedent(text))
+    loaded = read_config(folder / "block.yaml")
     if text.startswith("# broker.yaml, under access"):
-        loaded = {"broker_ext.DurableSessionPlugin": {"access": loaded}}
+        loaded = {PLUGIN: {"access": {"password_file": "passwd", **loaded}}}
     if not loaded.keys() & {"plugins", "listeners", "session_expiry_interval"}:
         loaded = {"plugins": loaded}
-    plugins = serving_config(loaded)["plugins"]
-    read_settings(plugins[our_plugin(plugins)])
+    return loaded
+
+
+@pytest.mark.parametrize("text", blocks("yaml"))
+def test_every_yaml_block_stores_its_data_where_the_commands_look(text, tmp_path):
+    """An absolute directory comes with `--data`, `--config` or the variable in its guide."""
+    data = Path(read_settings(plugin_options(serving_config(configuration(text, tmp_path)))).data)
+    assert data.is_absolute() or data == DEFAULT_DATA
+
+
+@pytest.fixture(scope="module")
+def named_files(tmp_path_factory):
+    """A folder with each file that a configuration of the manual names."""
+    folder = tmp_path_factory.mktemp("named")
+    certificate, key = (path.read_text() for path in self_signed(folder))
+    public = load_pem_private_key(key.encode(), None).public_key()
+    contents = {
+        "ca.crt server.crt site-7.crt": certificate,
+        "server.key site-7.key": key,
+        "issuer.pub": public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode(),
+        "hub.password upstream.password webhook.secret webhook.token": "sixteen-or-more-bytes",
+        "acl": (ROOT / "interop" / "examples" / "fleet.acl").read_text(),
+        "denied": "",
+    }
+    for names, content in contents.items():
+        for name in names.split():
+            (folder / name).write_text(content)
+    assert run("passwd", str(folder / "passwd"), "--generate", "backend").code == 0
+    assert run("keygen", str(folder / "broker.keys")).code == 0
+    return folder
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("text", blocks("yaml"))
+def test_every_yaml_block_passes_the_check_of_a_start(text, named_files, monkeypatch):
+    if "amqtt.contrib" in text:
+        pytest.importorskip("sqlalchemy")
+    monkeypatch.chdir(named_files)
+    in_this_folder = re.sub(r"/(etc|var/lib|mnt)/([\w-]+/)*", "", text)
+    Path("broker.yaml").write_text(yaml.safe_dump(configuration(in_this_folder, named_files)))
+    checked = run("serve", "--config", "broker.yaml", "--check-config")
+    assert checked.code == 0, checked.err
 
 
 def test_the_manual_mentions_exactly_the_commands_that_exist() -> None:
