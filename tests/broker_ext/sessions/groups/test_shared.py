@@ -1349,6 +1349,7 @@ async def test_an_operator_sees_how_far_groups_are_behind(broker: Broker) -> Non
         "durable": True,
         "members": 1,
         "durable_members": 1,
+        "backlog": 3,
         "lag": 0,
         "waiting": 0,
         "under_way": 3,
