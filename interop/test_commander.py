@@ -287,7 +287,8 @@ def test_a_commander_queues_no_disconnects_even_in_the_session_of_an_earlier_rel
 
     with broker(port):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("broker_ext.client.commander.ASKS_FOR_RECEIPTS", ("tell", "nothing"))
+            stored = [*command_protocol.FILTERS, "$events/disconnected/#"]
+            patch.setattr(command_protocol, "FILTERS", stored)
             with Commander("j.db", port=port) as commander:
                 device = subscribe_and_leave(port, 1)
                 queued = commander.send("dev-1", "open")

@@ -17,7 +17,7 @@ ASKS_FOR_RECEIPTS: Final = ("tell", "receipts")
 class SetupCheck:
     """Logs each kind of mistake once for a connection.
 
-    connack: the properties of the CONNACK. A broker before 0.5.0 says nothing about receipts.
+    connack: the properties of the CONNACK.
     replies: the topic filter for replies that the connection subscribes to.
     """
 

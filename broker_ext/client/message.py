@@ -32,8 +32,8 @@ class Message:
     position: store this position after handling the message, and resume from there. A QoS 0 message
         repeats the position of the previous message.
     properties: the MQTT 5 properties. With QoS 1, the broker adds the first two User Properties.
-    time: when the message arrived at the broker, in UTC, to about a second. None if the broker is
-        older than 0.6.0.
+    time: when the message arrived at the broker, in UTC, to about a second. None if the broker does
+        not send the time.
     """
 
     topic: str

@@ -1,13 +1,10 @@
-"""The oracle lets `max_age` delete a webhook's message only if a backlog has held the message up.
-
-No broker runs. Ten messages are acknowledged together, and the endpoint never gets the last one.
-"""
+"""The oracle finds a webhook's lost messages, and its repeated QoS 0 messages. No broker runs."""
 
 from __future__ import annotations
 
 import pytest
 
-from broker_ext.wire import Connack, Connect, Puback, Publish
+from broker_ext.wire import Connack, Connect, Pingreq, Pingresp, Puback, Publish
 from tests.simulation.facts import Ended, Facts, Got, Posted, Sent, Up
 from tests.simulation.oracle import find_violations
 
@@ -15,6 +12,7 @@ LINK = 0
 
 
 def broken_rules(options, post_s):
+    """Ten messages are acknowledged together, and the endpoint never gets the last one."""
     now = 0.0
     facts = Facts(lambda: now)
     facts.add(Up, {"sinks": {"hook": {"filters": ["t"]}}, **options})
@@ -37,3 +35,31 @@ def broken_rules(options, post_s):
 )
 def test_a_missing_message_is_lost_unless_the_backlog_outlasts_max_age(options, post_s, rules):
     assert broken_rules(options, post_s) == rules
+
+
+@pytest.mark.parametrize(
+    ("options", "posts", "rules"),
+    [
+        ({}, 1, []),
+        ({}, 0, ["lost"]),
+        ({}, 2, ["duplicate"]),
+        ({"qos0": True}, 2, []),
+        ({"qos0": False}, 0, []),
+        ({"qos0": False}, 1, ["duplicate"]),
+    ],
+)
+def test_qos_0_is_posted_once_by_default(options, posts, rules):
+    now = 0.0
+    facts = Facts(lambda: now)
+    facts.add(Up, {"sinks": {"hook": {"filters": ["t"], **options}}})
+    now = 30.0
+    facts.add(Sent, LINK, Connect(4, b"publisher", True))
+    facts.add(Got, LINK, Connack(False, 0))
+    facts.add(Sent, LINK, Publish(0, b"t", 0, b"m1"))
+    facts.add(Sent, LINK, Pingreq())
+    facts.add(Got, LINK, Pingresp())
+    for _ in range(posts):
+        facts.add(Posted, b"m1", "accepted")
+    now += 30
+    facts.add(Ended)
+    assert [finding.rule for finding in find_violations(facts)] == rules

@@ -12,7 +12,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage.api import Position
+from broker_ext.history.subscription import HistorySubscription
+from storage.api import Position, Prune
 from storage.api.errors import DatabaseGenerationChanged, ResumeHistoryUnavailable
 from tests.broker_ext.history.steps import publish, take
 from tests.support.mqtt import Broker, running
@@ -72,6 +73,24 @@ async def test_previous_returns_the_last_matching_messages(history_broker: Broke
         assert [m.payload for m in await take(messages, 2)] == [b"2", b"3"]
     async with history_broker.core.history.subscribe(["kept/#"], previous=100) as messages:
         assert [m.payload for m in await take(messages, 4)] == [b"1", b"2", b"3", b"x"]
+
+
+async def test_previous_leaves_out_what_is_deleted_while_it_counts(
+    history_broker, monkeypatch
+) -> None:
+    count_back = HistorySubscription._back
+
+    async def count_and_delete(self, count):
+        start = await count_back(self, count)
+        await history_broker.core.committer.apply(Prune(before_ms=0, blocks_max=100, through=1))
+        return start
+
+    await publish(history_broker, b"kept/a", b"old")
+    await publish(history_broker, b"kept/a", b"new")
+    await history_broker.restart(history_filters=KEPT, retain_for_s=1_000_000.0)  # no cache
+    monkeypatch.setattr(HistorySubscription, "_back", count_and_delete)
+    async with history_broker.core.history.subscribe(["kept/a"], previous=100) as messages:
+        assert [m.payload for m in await take(messages, 1)] == [b"new"]
 
 
 @pytest.mark.parametrize("previous", [0, 3])

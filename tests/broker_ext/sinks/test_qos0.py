@@ -9,6 +9,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from broker_ext.admin.metrics import exposition
+from broker_ext.admin.outbox import outbox_backlog
+from broker_ext.admin.trace import trace
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import bridge
 from broker_ext.sinks.dispatcher import BLOCKING_MS
@@ -191,6 +194,21 @@ async def test_messages_wait_while_the_endpoint_is_unreachable_or_throttles():
         await advance(broker, ms=1000)
         await receiver.count(6)
         assert bodies(receiver)[1:] == numbered(5)
+
+
+async def test_the_backlog_the_metrics_and_trace_know_of_qos_0():
+    async with webhook(workers=1) as (broker, receiver):
+        await broker.offline_session(b"offline", b"alerts/#")  # so that trace finds the messages
+        receiver.answers.append(Answer(400))
+        answers = stall(receiver)
+        await publish(broker, *numbered(5), qos=0)
+        await receiver.count(2)
+        assert [row["backlog"] for row in await outbox_backlog(broker.core)] == [4]
+        metrics, _ = await exposition(broker.core, "", {})
+        assert b'amqtt_durable_sink_dropped_qos0_total{sink="alerts"} 1.0' in metrics
+        rows = (await trace(broker.core, topic="alerts/a"))["subscribers"]
+        assert sorted(row["outcome"] for row in rows) == ["delivered or given up", "waits"]
+        answers.set()
 
 
 async def test_an_expired_message_is_not_sent():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from math import inf
 
 from tests.simulation.facts import Answering
@@ -30,6 +31,7 @@ def findings(evidence, outcomes):
                 text = f"{answer.name} says that {row['client_id']} {problem}"
                 yield Finding("wrong-count", text, answer.at, row["client_id"])
     yield from _posted(evidence, outcomes)
+    yield from _posted_qos0(evidence)
 
 
 def _wrong_row(evidence, outcomes, answer, row):
@@ -118,6 +120,37 @@ def _posted(evidence, outcomes):
                 manual.RETENTION if outcomes.limits_on(message, SINK, due) else None
             ):
                 yield Finding("lost", f"the webhook never got {message}", time.ended, SINK, message)
+
+
+def _posted_qos0(evidence):
+    """QoS 0 is posted unless something goes wrong, and is retried only with ``qos0: true`` (P18)."""
+    time = evidence.time
+    sinks = time.values("sinks")
+    if not all(sinks) or time.restores or time.ended == inf:
+        return
+    (sink,) = sinks[0].values()
+    mode = sink.get("qos0")
+    posts = Counter(post.key.decode() for post in evidence.posts)
+    failures = [one.at for one in evidence.of(Answering) if one.outcome != "accepted"]
+    for message in evidence.messages.values():
+        is_matched = any(matches(name, message.topic) for name in sink["filters"])
+        if message.qos or not (message.has_id and is_matched):
+            continue
+        count, due = posts[message.key], time.by(message.routed)
+        evidence.reached["QoS 0 posted"] += count > 0
+        if count > {None: message.copies, True: inf, False: 0}[mode]:
+            text = f"the webhook got {message} {count} times"
+            yield Finding("duplicate", text, time.ended, SINK, message)
+        may_be_dropped = (
+            message.is_refused
+            or due > time.ended
+            or min(failures, default=inf) < due
+            or time.has_trouble(message.sent - GRACE_S, due)
+            or evidence.lifetime_s(message)[0] < inf
+            or time.lowest("max_queued_bytes") < inf
+        )
+        if mode is not False and not (count or may_be_dropped):
+            yield Finding("lost", f"the webhook never got {message}", time.ended, SINK, message)
 
 
 def _due_at_endpoint(evidence, message):

@@ -26,6 +26,7 @@ from storage.api import (
     Subscription,
     Unsubscribe,
 )
+from storage.api.reports import REPORTING
 from tests.storage.harness import NOW_MS, A, B, Database, counts, message
 
 SHARED = b"$share/g/t"
@@ -61,6 +62,16 @@ async def test_a_claim_stores_its_member(db: Database, group_id: int) -> None:
     await db.do(Advance(group_id, A, cursor=7, claims=made))
     await db.reopen()
     assert await claims(db) == made
+
+
+async def test_the_dropped_backlog_of_a_group_is_no_damage(db: Database, group_id: int) -> None:
+    reporting = (await db.acquire(REPORTING, A)).consumer.id
+    await db.do(Subscribe(reporting, A, (Subscription(b"t", 0, 0),)))
+    one, two = await member(db), await member(db, b"other")
+    made = [Claim(1, (Delivery(1, 7, 1),), one), Claim(2, (Delivery(2, 7, 1),), two)]
+    await db.do(Advance(group_id, A, cursor=2, claims=made))
+    await db.do(Discard(group_id, A))
+    assert await db.store.check() == []
 
 
 async def test_a_delivery_goes_from_one_member_to_another_in_one_write(

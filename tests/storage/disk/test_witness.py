@@ -61,7 +61,7 @@ async def test_each_rollback_to_one_snapshot_is_noticed_once(db, files, lost):
     elif lost == "boot":
         await db.reopen()
     else:
-        await db.write(PutState(b"key", b"1"), stored_ms=NOW_MS + 2000)
+        await db.write(PutState(b"key", b"1"), stored_ms=NOW_MS + 1)
     for _ in range(2):
         await db.store.close()
         snapshot.roll_back()
