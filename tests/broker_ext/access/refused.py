@@ -1,0 +1,241 @@
+"""Configurations that only look protected, each with the cures that its refusal names."""
+
+from dataclasses import dataclass, field
+
+from amqtt.plugins.base import BaseAuthPlugin, BasePlugin, BaseTopicPlugin
+
+from tests.broker_ext.access.deployment import FILE_AUTH, MTLS, TCP, TLS
+from tests.support.amqtt_broker import ACL_PLUGIN, ANONYMOUS, ANONYMOUS_PLUGIN
+
+SERVE, SCRIPT, AMQTT, PROGRAM = "serve", "amqtt -c", "Broker", "DurableBroker"
+CHECK, SHARDS = "--check-config", "shards"
+COMPLETING = (SERVE, CHECK, SHARDS, PROGRAM)
+"""The ways that add a listener and guests on loopback, and convert text to amqtt's enums."""
+FROM_A_FILE = (SERVE, CHECK, SHARDS, SCRIPT)
+EVERY_WAY = (*FROM_A_FILE, AMQTT, PROGRAM)
+STATED = (*FROM_A_FILE, PROGRAM)
+"""The ways in which the broker sees the listeners as they were written."""
+
+
+@dataclass
+class Case:
+    """hole and cures: the parts of a configuration. A cure replaces parts of the hole."""
+
+    refusal: str
+    hole: dict
+    cures: list = field(default_factory=list)
+    ways: tuple = EVERY_WAY
+
+
+async def refuse(self, *, session, **_):  # noqa: ARG001
+    return False
+
+
+class LoginOnPlainBase(BasePlugin):
+    authenticate = refuse
+
+
+class TopicsOnLoginBase(BaseAuthPlugin):
+    authenticate = topic_filtering = refuse
+
+
+class MisspelledLogin(BaseAuthPlugin):
+    authenticate_user = refuse
+
+
+class MisspelledTopics(BaseTopicPlugin):
+    topic_filter = refuse
+
+
+class Both(BaseAuthPlugin, BaseTopicPlugin):
+    authenticate = topic_filtering = refuse
+
+
+class Method(BasePlugin):
+    authentication_method = "TOKEN"
+
+    def authentication_exchange(self, *, client_id): ...
+
+
+def own(plugin):
+    return {"plugins": {f"{__name__}.{plugin.__name__}": {}}}
+
+
+def on(listener, common=None, **options):
+    return {"access": {**(common or {}), "listeners": {listener: options}}}
+
+
+def http(**options):
+    server = {"host": "127.0.0.1", "port": 1, "user_uri": "/"}
+    return {"plugins": {"amqtt.contrib.http.UserAuthHttpPlugin": server | options}}
+
+
+def jwt(key):
+    options = {"secret_key": key, "user_claim": "sub"}
+    return {"plugins": {"amqtt.contrib.jwt.UserAuthJwtPlugin": options}}
+
+
+def partners(**section):
+    default = {**TLS, "cafile": "ca.crt"}
+    return {"listeners": {"default": default, "partners": TCP | {"capath": "."} | section}}
+
+
+LOGIN = {"password_file": "passwd"}
+ACL = {"acl_file": "acl"}
+PROTECTED = {"access": LOGIN | ACL}
+BARE = {ANONYMOUS_PLUGIN: {}}
+FOR_USERS, BY_ID = "user admin\ntopic #", "pattern write doors/%c"
+OWN_ID, ANY_ID = {"*": ["%u"]}, {"*": ["*"]}
+WEB = {"default": TCP, "web": TCP | {"type": "ws"}}
+CERTFILE = TCP | {"certfile": "server.crt", "keyfile": "server.key"}
+NAMED_DEFAULT = [
+    {"listeners": {"devices": TLS, "default": {"bind": None}}},
+    {"listeners": {"devices": TLS, "default": TCP}},
+]
+FOR_SENSORS = {"acl": {"sensor": ["a"]}, "publish_acl": {"sensor": ["sensors/#"]}}
+NAME_CURES = [on("default", ACL, **LOGIN), on("default", ACL, allow_anonymous=True)]
+
+ADDED = "no listener is named 'default'"
+CLAIMS = "has rules for users, but the clients of listener 'default' could claim any name"
+CHOOSES = "acl grants topics by %c, but the clients of listener 'default' may choose"
+WEB_PAGE = "any web page in a browser could connect to listener 'web'"
+PLAIN_TEXT = "would be used as plain text"
+OWN_CA = "'partners' has a CA of its own, but would also trust the cafile of 'default'"
+
+
+def added(**options):
+    hole = {"listeners": {"devices": TLS}, **on("devices", **options)}
+    return Case(ADDED, hole, NAMED_DEFAULT, COMPLETING)
+
+
+def slip(lines, cure):
+    text = f"acl:{len(lines.splitlines())}: the line would have no effect: {cure}"
+    return Case(text, PROTECTED | {"acl": lines})
+
+
+CASES = {
+    "added listener, login": added(**LOGIN),
+    "added listener, certificate": added(require_certificate=True, allow_anonymous=True),
+    "added listener, ACL": added(**ACL, allow_anonymous=True),
+    "added listener, guests": Case(
+        ADDED,
+        {"listeners": {"devices": TLS}, "plugins": ANONYMOUS, **on("devices", **MTLS)},
+        [on("devices", LOGIN, **MTLS) | NAMED_DEFAULT[0]],
+        COMPLETING,
+    ),
+    "WebSocket": Case(WEB_PAGE, {"listeners": WEB}, [on("web", allow_anonymous=True)], COMPLETING),
+    "WebSocket, bare plugin": Case(
+        WEB_PAGE,
+        {"listeners": WEB, "plugins": BARE},
+        [on("web", **LOGIN), on("web", allow_anonymous=True), {"plugins": ANONYMOUS}],
+    ),
+    "users, no login": Case(
+        CLAIMS, {"access": ACL, "acl": FOR_USERS}, [*NAME_CURES, own(Method)], COMPLETING
+    ),
+    "users, guests": Case(
+        CLAIMS, {"access": ACL, "acl": FOR_USERS, "plugins": ANONYMOUS}, NAME_CURES
+    ),
+    "%u, names without passwords": Case(
+        CLAIMS,
+        {
+            "access": ACL,
+            "acl": "pattern a/%u",
+            "plugins": {ANONYMOUS_PLUGIN: {"allow_anonymous": False}},
+        },
+        NAME_CURES,
+    ),
+    "users of amqtt's ACL": Case(
+        f"TopicAccessControlListPlugin {CLAIMS}",
+        {"plugins": BARE | {ACL_PLUGIN: FOR_SENSORS}},
+        [on("default", **LOGIN), on("default", allow_anonymous=True)],
+    ),
+    "no publish_acl": Case(
+        "has no publish_acl",
+        {"plugins": FILE_AUTH | {ACL_PLUGIN: {"acl": {"sensor": ["a"]}}}},
+        [{"plugins": FILE_AUTH | {ACL_PLUGIN: FOR_SENSORS}}, {"access": ACL}],
+    ),
+    "%c": Case(
+        CHOOSES,
+        PROTECTED | {"acl": BY_ID},
+        [
+            {"acl": "pattern write doors/%u/%c\npattern write $SYS/broker/connection/%c/state"},
+            on("default", LOGIN | ACL, client_ids=OWN_ID),
+            on("default", LOGIN | ACL, client_ids=ANY_ID),
+        ],
+    ),
+    "%c, events": Case(CHOOSES, PROTECTED | {"acl": "pattern read $events/connected/%c"}),
+    "%c, guests beside a login": Case(
+        CHOOSES,
+        {
+            "listeners": {"default": TCP, "devices": TCP},
+            "plugins": ANONYMOUS,
+            "acl": BY_ID,
+            **on("devices", ACL, **LOGIN, client_ids=OWN_ID),
+        },
+        [on("devices", ACL | {"client_ids": ANY_ID}, **LOGIN, client_ids=OWN_ID)],
+    ),
+    "invisible character": slip("topic a\npattern deny a/b\u200b", "retype it"),
+    "comment": slip("topic a\nuser alice # intern", "put the comment on a line of its own"),
+    "quotes": slip('topic a\npattern deny "a/b"', "remove the quotes"),
+    "empty file": Case(
+        "access.password_file is empty", {"access": {"password_file": ""}}, [{"access": LOGIN}]
+    ),
+    "empty exemption": Case(
+        "access.listeners.default.acl_file is empty.*write false",
+        on("default", LOGIN | ACL, acl_file=""),
+        [on("default", LOGIN | ACL, acl_file=False), PROTECTED],
+    ),
+    "empty bind": Case(
+        "listener 'default' has an empty bind",
+        {"listeners": {"default": {"bind": ""}}},
+        [{"listeners": {"default": TCP}}],
+        (SCRIPT, AMQTT),
+    ),
+    "empty key": Case("has an empty secret_key", jwt(""), [jwt("k" * 32)]),
+    "reference": Case(PLAIN_TEXT, jwt("${KEY}"), [{"options": {"expand_env": False}}]),
+    "reference in a file": Case(
+        PLAIN_TEXT,
+        {"access": {"password_file": "${FILE:-passwd}"}},
+        [{"options": {"expand_env": True}}],
+        FROM_A_FILE,
+    ),
+    "GET": Case(
+        "UserAuthHttpPlugin would send GET.*`request_method: post`",
+        http(),
+        [http(request_method="post"), http(request_method="get")],
+        COMPLETING,
+    ),
+    "GET, script": Case("would send GET.*start with `amqtt-durable serve", http(), [], (SCRIPT,)),
+    "GET, enum": Case("would send GET.*RequestMethod.POST", http(), [], (AMQTT,)),
+    "login, base class": Case(r"authenticate\(\) is never called", own(LoginOnPlainBase)),
+    "topics, base class": Case(
+        r"topic_filtering\(\) is never called", own(TopicsOnLoginBase), [own(Both)]
+    ),
+    "login, method name": Case("does not define authenticate", own(MisspelledLogin)),
+    "topics, method name": Case("does not define topic_filtering", own(MisspelledTopics)),
+    "certfile": Case(
+        "listener 'default' has a certfile and a keyfile, but would serve plain text",
+        {"listeners": {"default": CERTFILE}, "access": LOGIN},
+        [{"listeners": {"default": CERTFILE | {"ssl": True}}}],
+    ),
+    "certfile, on purpose": Case(
+        "plain text.*`ssl: false`",
+        {"listeners": {"default": CERTFILE}, "access": LOGIN},
+        [{"listeners": {"default": CERTFILE | {"ssl": False}}}],
+        STATED,
+    ),
+    "CRL": Case(
+        "ca.crl would revoke nothing",
+        {"listeners": {"default": TLS}, **on("default", LOGIN, crl_file="ca.crl")},
+        [on("default", LOGIN, crl_file="ca.crl", require_certificate=True)],
+    ),
+    "inherited CA": Case(
+        OWN_CA, partners() | on("partners", LOGIN, **MTLS), [partners(cafile="ca.crt")]
+    ),
+    "inherited CA, null": Case(
+        f"{OWN_CA}.*`cafile: null`",
+        partners() | on("partners", LOGIN, **MTLS),
+        [partners(cafile=None)],
+        STATED,
+    ),
+}
