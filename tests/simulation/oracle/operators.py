@@ -123,7 +123,7 @@ def _posted(evidence, outcomes):
 
 
 def _posted_qos0(evidence):
-    """QoS 0 is posted unless something goes wrong, and is retried only with ``qos0: true`` (P18)."""
+    """QoS 0 is posted if nothing fails, and is retried only with ``qos0: true`` (P18)."""
     time = evidence.time
     sinks = time.values("sinks")
     if not all(sinks) or time.restores or time.ended == inf:
