@@ -22,6 +22,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from broker_ext.client import AsyncCommander, CommandConflict, Commander, JournalError, Refused
+from broker_ext.client.command_protocol import FILTERS, CommandProtocol
 from broker_ext.client.journal_file import FORMAT, JournalFile
 from interop.support.commander import (
     broker,
@@ -119,13 +120,18 @@ def test_many_may_create_a_journal_at_once_and_one_gets_the_connection_lock():
         file.close()
 
 
+def subscribe_without_identifier(protocol, *_):
+    protocol._filters = [*FILTERS, "$events/disconnected/#"]
+    protocol._client.subscribe([(name, 1) for name in protocol._filters])
+
+
 @pytest.mark.parametrize("journal_format", [1, 2])
 def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, journal_format):
     unpack(f"commands/{journal_format}", tmp_path)
     with broker(port), running([device := FleetDevice(1, port, qos=2)]):
         wait_until(lambda: device.is_subscribed)
         with pytest.MonkeyPatch.context() as patch:  # subscribe as those releases did
-            patch.setattr("broker_ext.client.commander.ASKS_FOR_RECEIPTS", ("tell", "nothing"))
+            patch.setattr(CommandProtocol, "_send_subscribe", subscribe_without_identifier)
             with Commander("makes-the-session.db", port=port) as commander:
                 wait_until_accepted(commander)
         with Commander("commands.db", port=port) as commander:

@@ -65,6 +65,7 @@ async def test_a_claim_stores_its_member(db: Database, group_id: int) -> None:
 
 
 async def test_the_dropped_backlog_of_a_group_is_no_damage(db: Database, group_id: int) -> None:
+    await db.do(Subscribe(group_id, A, (Subscription(SHARED, 0, 0),)))  # its name in receipts
     reporting = (await db.acquire(REPORTING, A)).consumer.id
     await db.do(Subscribe(reporting, A, (Subscription(b"t", 0, 0),)))
     one, two = await member(db), await member(db, b"other")
