@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 from amqtt.contexts import Action
-from amqtt.contrib.http import ResponseMode, TopicAuthHttpPlugin, UserAuthHttpPlugin
+from amqtt.contrib.http import RequestMethod, ResponseMode, TopicAuthHttpPlugin, UserAuthHttpPlugin
 
 from broker_ext.access.errors import LoginRefusedError
 from broker_ext.plugin import consent
@@ -97,6 +97,7 @@ async def allowed_topics(answer):
 async def test_a_broker_behind_a_login_page_admits_nobody_and_logs_the_page(caplog):
     async with access_server(routes(user=lambda _: redirect("/accounts/login/"))) as server:
         options = {"host": "127.0.0.1", "port": server.port, "response_mode": ResponseMode.STATUS}
+        options["request_method"] = RequestMethod.POST
         async with deployed(plugins={"amqtt.contrib.http.UserAuthHttpPlugin": options}) as broker:
             client = await broker.login(b"alice", version=5)
     assert client.connack.reason == Reason.SERVER_UNAVAILABLE
@@ -126,9 +127,13 @@ async def test_a_login_page_for_wrong_passwords_does_not_lock_the_user_out():
         assert await server.login("wrong", RIGHT) == [FAILED, True]
 
 
-@pytest.mark.parametrize("yes", [page, lambda: redirect("/welcome", 303)])
+@pytest.mark.parametrize(
+    "yes", [page, lambda: redirect("/welcome", 303), lambda: redirect("/empty")]
+)
 async def test_a_check_that_consents_with_a_page_gets_one_control_question_for_a_fleet(yes):
-    async with logins(routes(user=lambda one: yes() if is_alice(one) else 401)) as server:
+    async with logins(
+        routes(user=lambda one: yes() if is_alice(one) else 401, empty=200)
+    ) as server:
         assert await server.login(*[RIGHT] * 20) == [True] * 20
         assert sum(getattr(one, "password", RIGHT) != RIGHT for one in server.questions) == 1
         await assert_checks_logins(server)
@@ -215,13 +220,10 @@ async def test_a_topic_check_that_consents_with_a_page_may_crash_at_an_unknown_u
         lambda: web.json_response({"admin": False}),
         lambda: web.json_response({"ok": "<yes>"}),
         lambda: web.Response(body=b"\xff[" * 3),
-        lambda: redirect("/empty"),
     ],
 )
 async def test_a_check_that_consents_without_a_page_gets_no_control_question(yes):
-    async with logins(
-        routes(user=lambda one: yes() if is_alice(one) else 403, empty=200)
-    ) as server:
+    async with logins(routes(user=lambda one: yes() if is_alice(one) else 403)) as server:
         assert await server.login(RIGHT) == [True]
         assert [one.request.path for one in server.questions].count("/user") == 1
 
@@ -231,6 +233,28 @@ async def test_a_check_that_has_moved_still_decides(status, method):
     answer = routes(user=lambda _: redirect("/moved", status), moved=real_check)
     async with logins(answer, request_method=method) as server:
         await assert_checks_logins(server)
+
+
+def redirecting(status, location, target):
+    """Redirect the first request of each check, and let ``target`` answer the second."""
+    return lambda one: target(one) if one.request.query else redirect(f"{location}?next", status)
+
+
+@pytest.mark.parametrize("mode", ["status", "json"])
+@pytest.mark.parametrize(
+    ("status", "location"), [(302, "/login"), (307, "/"), (307, "/accounts/user"), (301, "/user/")]
+)
+async def test_a_redirect_to_a_route_that_answers_everybody_admits_nobody(status, location, mode):
+    answer = redirecting(status, location, lambda _: web.json_response({"ok": True}))
+    async with logins(answer, request_method="post", response_mode=mode) as server:
+        assert await server.login(RIGHT, "wrong") == [FAILED, FAILED]
+
+
+@pytest.mark.parametrize("location", ["/user/", "/pt-br/user/"])
+async def test_a_redirect_that_adds_a_slash_or_a_language_needs_no_control_question(location):
+    async with logins(redirecting(307, location, real_check), request_method="post") as server:
+        assert await server.login(RIGHT) == [True]
+        assert all(map(is_alice, server.questions))
 
 
 async def test_a_redirect_to_a_403_is_a_denial():

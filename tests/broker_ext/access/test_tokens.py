@@ -5,6 +5,7 @@ import json
 import logging
 import ssl
 import time
+from base64 import b64encode
 from pathlib import Path
 
 import jwt
@@ -74,7 +75,7 @@ async def test_one_fleet_has_tokens_and_passwords_under_one_acl():
     write("passwd", users("backend", "meter") + users("odd", password=b"eva.maria.1990"))
     write("acl", "pattern write meters/%u\nuser backend\ntopic read meters/#\n")
     access = {"jwt": FROM_FILE, "password_file": "passwd", "acl_file": "acl"}
-    access["listeners"] = {"local": {"jwt": None}}
+    access["listeners"] = {"local": {"jwt": False}}
     async with deployed({"default": TCP, "local": TCP}, access) as broker:
         backend = await broker.login(b"backend")
         await backend.subscribe(b"meters/#")
@@ -120,6 +121,11 @@ async def test_a_bad_token_is_refused_with_its_reason(caplog):
             (problem,) = (await problems(broker.core))["problems"]
             assert why in problem["text"]
             assert password.split(b".")[1].decode() not in caplog.text
+        whole = token("RS256")
+        for length in (20, whole.index(b".") + 9, whole.rindex(b".") + 1, len(whole) - 4):
+            assert await answer(broker, whole[:length], b"cut") == 0x86
+            rows = (await problems(broker.core))["problems"]
+            assert "cut off" in next(one["text"] for one in rows if one["client_id"] == "cut")
         soon = time.time() + 30
         assert await answer(broker, token(nbf=soon, iat=soon, exp=10**400)) == 0
 
@@ -275,6 +281,23 @@ def test_keys_are_parsed_from_certificates_pem_jwk_and_jwks():
     assert [one.key_id for one in parse_keys(listed, is_served=True)] == ["ES256"]
     with pytest.raises(ValueError, match="key 2 in it is not"):
         parse_keys(listed)
+
+
+@pytest.mark.parametrize("nothing", [None, ""])
+def test_a_key_may_have_empty_members(nothing):
+    members = dict.fromkeys(["alg", "crv", "d", "p", "q", "use", "x", "x5c"], nothing)
+    (parsed,) = parse_keys(json.dumps({"keys": [members | jwk("RS256")]}))
+    assert parsed.key_id == "RS256"
+
+
+async def test_the_url_of_the_key_server_is_requested_as_written():
+    query = "?credential=site%2F7&expires=12%3A00"
+    async with serving_keys("ES256") as server:
+        url = server.options["jwks_url"].replace("//", "//site:p%40ss@") + query
+        async with deployed(access={"jwt": server.options | {"jwks_url": url}}) as broker:
+            assert await answer(broker, token()) == 0
+    assert server.request.raw_path == "/keys" + query
+    assert server.request.headers["Authorization"] == "Basic " + b64encode(b"site:p@ss").decode()
 
 
 def test_a_key_file_that_cannot_be_used_says_why():

@@ -100,6 +100,12 @@ async def losses(broker):
     return [(one.client_id, one.code, one.reason) for one in await broker.store.losses()]
 
 
+async def grant(end):
+    """Grant the bridge's next SUBSCRIBE, and keep it in ``subscribed``."""
+    end.subscribed = await end.next(Subscribe)
+    end.send(Suback(end.subscribed.packet_id, bytes(one.qos for one in end.subscribed.filters)))
+
+
 class Scripted:
     """A fake remote broker. Each accepted connection is a raw ``Client`` that the test drives."""
 
@@ -131,9 +137,7 @@ class Scripted:
         end = await self.dialled()
         end.send(Connack(present, 0, Properties(pairs) if pairs else None))
         if subscribes:
-            end.subscribed = await end.next(Subscribe)
-            granted = bytes(one.qos for one in end.subscribed.filters)
-            end.send(Suback(end.subscribed.packet_id, granted))
+            await grant(end)
         return end
 
     def close(self):

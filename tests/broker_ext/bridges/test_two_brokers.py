@@ -96,14 +96,28 @@ async def test_properties_cross_both_ways(hub):
 
 @pytest.mark.parametrize("asks_plugins", [False, True])
 async def test_clients_may_publish_to_a_reserved_topic_that_is_bridged(hub, asks_plugins):
-    aws = {"pattern": "+/update", "local_prefix": "$aws/things/", "remote_prefix": "things/"}
-    async with gateway(hub, aws) as edge:
+    shadow = {"pattern": "+/update", "local_prefix": "$shadow/", "remote_prefix": "things/"}
+    async with gateway(hub, shadow) as edge:
         edge.slow = asks_plugins
         there, pump = await hub.subscriber(b"b", b"#"), await edge.connect(version=5)
-        pump.publish(b"$aws/things/pump/delete", b"no")
-        pump.publish(b"$aws/things/pump/update", b"yes")
+        pump.publish(b"$shadow/pump/delete", b"no")
+        pump.publish(b"$shadow/pump/update", b"yes")
         assert [(await pump.next(Puback)).reason for _ in range(2)] == [0x90, 0]
         assert (await there.next(Publish)).topic == b"things/pump/update"
+
+
+async def test_other_dollar_topics_cross_both_ways_and_are_queued_with_any_qos(hub, remote):
+    patterns = {"pattern": "$aws/#", "direction": "both"}, {"pattern": "#"}
+    async with gateway(remote, *patterns) as edge:  # it never answers
+        await publish(edge, b"$other/a", b"no pattern")
+        for qos in (0, 1):
+            await publish(edge, b"$aws/up", b"%d" % qos, qos=qos)
+        there = await hub.subscriber(b"b", b"$aws/up", b"$other/#")
+        await edge.restart(bridges=bridged(hub.port, *patterns))
+        assert await there.payloads(2) == [b"0", b"1"]
+        here = await edge.subscriber(b"a", b"$aws/down")
+        await there.deliver(b"$aws/down", b"command")
+        assert await here.payloads(1) == [b"command"]
 
 
 async def test_the_backlog_from_before_the_first_connection_crosses_in_order(hub, remote, disk):

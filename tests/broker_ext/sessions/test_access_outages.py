@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from aiohttp import test_utils, web
-from amqtt.contrib.http import ResponseMode
+from amqtt.contrib.http import RequestMethod, ResponseMode
 from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext.admin.client import readiness
@@ -56,6 +56,7 @@ async def http(tmp_path, request):
     async with test_utils.RawTestServer(answer) as server:
         mode = ResponseMode(request.param)
         options = {"host": server.host, "port": server.port, "response_mode": mode}
+        options["request_method"] = RequestMethod.POST
         plugins = {**amqtt_broker.ANONYMOUS, "amqtt.contrib.http.TopicAuthHttpPlugin": options}
         async with amqtt_broker.running(tmp_path, plugins=plugins) as http.broker:
             yield http

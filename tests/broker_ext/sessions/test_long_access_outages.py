@@ -5,6 +5,7 @@ amqtt's HTTP plugin asks a real server, and the broker runs on a manual clock.
 
 import asyncio
 from collections import Counter, defaultdict
+from functools import partial
 
 import pytest
 from amqtt.contexts import Action
@@ -18,6 +19,7 @@ from broker_ext.sessions.denials import CONFIRM_MS
 from broker_ext.wire import Puback
 from tests.broker_ext.sessions.acl import HOUR_MS, topics
 from tests.support.access_server import RECEIVE, SUBSCRIBE, access_server, http_plugin
+from tests.support.clock import ManualClock
 from tests.support.mqtt import Hooks, running
 from tests.support.waiting import until
 
@@ -37,7 +39,7 @@ class Deployment:
 
     def _view_of(self, hooks):
         view = self._views[id(hooks)]
-        view.username = "device" if hooks else "superuser"
+        view.client_id = view.username = "device" if hooks else "superuser"
         return view
 
     async def ask(self, topic, action=Action.PUBLISH, hooks=None):
@@ -309,16 +311,85 @@ async def test_a_denial_or_a_failure_of_one_filter_still_drops_the_backlog(deplo
 
 
 async def test_a_denial_after_an_outage_has_to_be_confirmed(deployment):
-    """A proxy may answer 404 while the server starts."""
+    """A server may deny everything while it starts."""
     await deployment.backlog()
     deployment.fail()
     await deployment.broker.connect(b"c")
     await deployment.subscriber_waits(3 * HOUR_MS)
-    deployment.fail(status=404)
+    deployment.fail(status=403)
     await deployment.subscriber_waits(CONFIRM_MS - MINUTE_MS, step_ms=MINUTE_MS)
     assert not deployment.core.losses.recent
     await deployment.subscriber_waits(MINUTE_MS, step_ms=MINUTE_MS)
     assert [lost.messages for lost in deployment.core.losses.recent] == [5]
+
+
+# ------------------------------------------------------------------------- a proxy's 404
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("status", [404, 405])
+async def test_a_publish_waits_while_a_deploy_has_removed_the_route(deployment, status):
+    device = await deployment.broker.connect(b"device")
+    await device.deliver(b"a", b"before")
+    deployment.fail(status=status)
+    device.publish(b"a", b"reading", 1, retain=True)
+    await deployment.publisher_waits(2 * HOUR_MS)
+    assert deployment.outages.is_failing()
+    deployment.recover()
+    await device.next(Puback)
+    assert deployment.core.retained.get(b"a").payload == b"reading"
+
+
+async def test_a_backlog_outlasts_a_404_after_an_outage(deployment):
+    await deployment.backlog()
+    deployment.fail()
+    client = await deployment.broker.connect(b"c")
+    await deployment.subscriber_waits(2 * HOUR_MS)
+    deployment.fail(status=404)
+    await deployment.subscriber_waits(2 * HOUR_MS)
+    deployment.recover()
+    await deployment.subscriber_waits(MINUTE_MS, step_ms=MINUTE_MS)
+    assert await client.payloads(5) == topics(b"a", 5)
+
+
+async def test_a_404_is_a_denial_before_any_consent_and_for_a_single_topic(deployment):
+    deployment.fail(lambda question: question.topic == "secret", 404)
+    verdicts = [await deployment.ask(topic) for topic in (b"secret", b"a", b"secret")]
+    assert verdicts == [False, True, False]
+    assert not deployment.outages.is_failing()
+
+
+async def test_a_404_for_all_topics_of_one_client_is_a_denial(deployment):
+    await deployment.ask(b"a")
+    for topic in (b"b", b"c", b"d"):
+        await deployment.ask(topic, hooks=deployment)
+    deployment.fail(lambda question: question.username == "device", 404)
+    assert await deployment.ask(b"d", hooks=deployment) is False
+
+
+async def test_the_last_404_of_a_deploy_is_no_denial(deployment):
+    await deployment.ask(b"a")
+    statuses = iter([404])
+    deployment.server.answer = lambda _: next(statuses, 200)
+    assert await deployment.ask(b"b") is True
+
+
+class Caching(TopicAuthHttpPlugin):
+    allowed = frozenset()
+
+    async def topic_filtering(self, *, topic, **question):
+        if topic not in self.allowed and await super().topic_filtering(topic=topic, **question):
+            self.allowed |= {topic}
+        return topic in self.allowed
+
+
+async def test_a_404_is_a_denial_if_a_cache_answers_the_earlier_questions():
+    async with (
+        access_server(lambda question: 200 if question.topic == "a" else 404) as server,
+        http_plugin(Caching, server) as plugin,
+    ):
+        ask = partial(HttpTopics(plugin, ManualClock()).ask, session=SessionView())
+        assert [await ask(topic=one, action=Action.PUBLISH) for one in "ab"] == [True, False]
 
 
 # ----------------------------------------------------------------------------------- health

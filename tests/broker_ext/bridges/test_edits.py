@@ -1,0 +1,203 @@
+"""A bridge keeps its backlog when the operator edits a pattern, or renames the bridge."""
+
+import pytest
+
+from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
+from broker_ext.history.followers import UNUSED_S
+from broker_ext.wire import Pubcomp, Publish, Pubrec, Pubrel
+from tests.broker_ext.bridges.steps import (
+    IN,
+    OUT,
+    SESSION,
+    bridge,
+    bridged,
+    connected,
+    dead_letters,
+    gateway,
+    grant,
+    in_time,
+    losses,
+    options,
+    publish,
+)
+from tests.support.mqtt import running
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+TOPICS = (b"up/a/1", b"up/a/2", b"up/b/1")
+RENAMED = BRIDGE_PREFIX + b"cloud"
+
+
+def patterns(*filters, **more):
+    return [{"pattern": one, "qos": 1} | more for one in filters]
+
+
+def renamed(remote, *topics, **more):
+    return bridges_settings({"cloud": options(remote.port, *topics, **more)})
+
+
+async def backlog(edge, session=SESSION):
+    await edge.core.committer.drain()
+    return (await edge.store.backlog(session, edge.clock.now_ms())).messages
+
+
+# ---------------------------------------------------------------------------------- patterns
+
+
+@pytest.mark.parametrize("restarts", [1, 2])
+@pytest.mark.parametrize(
+    ("old", "new", "kept"),
+    [
+        ("up/a/#", ["up/#"], [b"up/a/1", b"up/a/2"]),
+        pytest.param("up/#", ["up/a/#"], [b"up/a/1", b"up/a/2"], marks=pytest.mark.main_path),
+        ("up/#", ["up/a/#", "up/b/#"], TOPICS),
+        ("up/#", ["up/a/#", "up/+/1"], TOPICS),
+        ("up/a/#", ["up/+/1"], [b"up/a/1"]),
+        ("up/#", ["other/#"], []),
+    ],
+)
+async def test_an_edited_pattern_keeps_the_backlog_that_both_patterns_match(
+    broker, remote, disk, old, new, kept, restarts
+):
+    async with gateway(remote, *patterns(old), backend=disk) as edge:  # it never answers
+        await edge.offline_session(b"archive", b"#")
+        for topic in 2 * TOPICS:
+            await publish(edge, topic, topic)
+        for _ in range(restarts):
+            await edge.restart(bridges=bridged(remote.port, *patterns(*new, "end")))
+        await publish(edge, b"end", b"end")
+        assert await backlog(edge) == 2 * len(kept) + 1
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns(*new, "end")))
+        assert await there.payloads(2 * len(kept) + 1) == [*kept, *kept, b"end"]
+        assert await losses(edge) == await dead_letters(edge) == []
+
+
+async def test_the_filter_of_a_kept_backlog_ends_after_that_backlog(broker, remote):
+    async with gateway(remote, *patterns("up/a/#")) as edge:
+        await publish(edge, b"up/a/1", b"kept")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/+/1")))
+        await until(lambda: bridge(edge).metrics.sent == 1)
+        bridge(edge).link.connection.abort("cut")
+        await connected(edge, 2)
+        assert [one.filter for one in (await edge.snapshot(SESSION)).subscriptions] == [b"up/+/1"]
+
+
+async def test_an_edited_pattern_with_qos_0_still_sends_the_backlog(broker, remote):
+    async with gateway(remote, *patterns("up/#")) as edge:
+        await publish(edge, b"up/a/1", b"kept")
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/a/#", qos=0)))
+        assert await there.payloads(1) == [b"kept"]
+
+
+async def test_an_edited_inbound_pattern_gets_what_the_hub_has_queued(broker):
+    payloads = [b"%d" % n for n in range(300)]
+    async with gateway(broker, IN, client_id="edge") as edge:
+        await connected(edge)
+        await edge.offline_session(b"valve", b"in/#")
+        await edge.stop()
+        await publish(broker, b"in/a/1", *payloads)
+        narrower = IN | {"pattern": "in/a/#"}
+        await edge.start(bridges=bridged(broker.port, narrower, client_id="edge"))
+        assert await (await edge.connect(b"valve")).payloads(300) == payloads
+
+
+# ----------------------------------------------------------------------------------- renames
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("more", [{}, {"client_id": "edge"}, {"clean_start": True}], ids=str)
+async def test_a_renamed_bridge_keeps_its_backlog(broker, remote, disk, more):
+    async with gateway(remote, backend=disk, **more) as edge:
+        for qos in (1, 0, 2):
+            await publish(edge, b"out/a", b"%d" % qos, qos=qos)
+        await edge.restart(bridges=renamed(remote, **more))
+        assert await edge.snapshot(SESSION) is None
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=renamed(broker, **more))
+        await publish(edge, b"out/a", b"end")
+        assert await there.payloads(4) == [b"1", b"0", b"2", b"end"]
+        assert await losses(edge) == []
+
+
+async def test_a_bridge_may_be_renamed_and_edited_at_once(remote):
+    async with gateway(remote, *patterns("up/#")) as edge:
+        for topic in TOPICS:
+            await publish(edge, topic, b"x")
+        await edge.restart(bridges=renamed(remote, *patterns("up/+/1")))
+        assert await backlog(edge, RENAMED) == 2
+
+
+@pytest.mark.parametrize("change", [{"client_id": "other"}, {"addresses": ["mqtt://127.0.0.1:1"]}])
+async def test_another_client_id_or_address_leaves_the_backlog_under_the_old_name(remote, change):
+    async with gateway(remote, client_id="edge") as edge:
+        await publish(edge, b"out/a", b"x")
+        await edge.restart(bridges=renamed(remote, **{"client_id": "edge"} | change))
+        assert (await backlog(edge), await backlog(edge, RENAMED)) == (1, 0)
+        assert (await edge.snapshot(SESSION)).consumer.expiry_s == UNUSED_S
+
+
+async def test_two_bridges_to_one_address_are_told_apart_by_their_client_ids(remote):
+    def both(first, second):
+        topics = {first: ("one", "up/a/#"), second: ("two", "up/#")}
+        return bridges_settings(
+            {
+                name: options(remote.port, *patterns(pattern), client_id=client_id)
+                for name, (client_id, pattern) in topics.items()
+            }
+        )
+
+    async with running(bridges=both("b", "a")) as edge:
+        for topic in TOPICS:
+            await publish(edge, topic, b"x")
+        await edge.restart(bridges=both("c", "d"))
+        assert [await backlog(edge, BRIDGE_PREFIX + name) for name in (b"c", b"d")] == [2, 3]
+
+
+@pytest.mark.promise("P5")
+async def test_a_renamed_bridge_completes_its_exchanges_and_sends_nothing_back(remote, disk):
+    topics, more = [OUT | {"direction": "both"}], {"client_id": "edge", "inflight": 2}
+    async with gateway(remote, *topics, backend=disk, **more) as edge:
+        await edge.offline_session(b"archive", b"#")
+        end = await remote.accept(subscribes=True)
+        await publish(edge, b"out/a", b"received", b"sent", b"queued", qos=2)
+        received, sent = await end.next(Publish), await end.next(Publish)
+        end.send(Pubrec(received.packet_id))
+        await end.next(Pubrel)
+        inbound = Publish(2 << 1, b"out/b", 7, b"inbound")
+        end.send(inbound)
+        await end.next(Pubrec)
+        await publish(edge, b"out/a", b"last", qos=2)
+
+        await edge.restart(bridges=renamed(remote, *topics, **more))
+        end = await remote.accept(present=True)
+        assert (await end.next(Pubrel)).packet_id == received.packet_id
+        await grant(end)
+        assert await end.next(Publish) == sent._replace(flags=sent.flags | 8)
+        end.send(inbound._replace(flags=inbound.flags | 8))
+        await end.next(Pubrec)
+        end.send(Pubcomp(received.packet_id))
+        end.send(Pubrec(sent.packet_id))
+        await until(lambda: bridge(edge).metrics.sent == 1)
+        rest = []
+        while len(rest) < 2:
+            match packet := await end.next():
+                case Publish():
+                    rest.append(packet.payload)
+                    end.send(Pubrec(packet.packet_id))
+                case Pubrel():
+                    end.send(Pubcomp(packet.packet_id))
+        assert rest == [b"queued", b"last"]
+        assert (await edge.history()).count(b"inbound") == 1
+        assert await losses(edge) == await dead_letters(edge) == []
+
+
+async def test_a_rename_causes_no_receipts(remote, disk):
+    async with running(disk, bridges=bridged(remote.port), receipts=("out/#",)) as edge:
+        await edge.offline_session(b"backend", b"$events/#")
+        await publish(edge, b"out/a", b"x")
+        await edge.restart(bridges=renamed(remote))
+        await in_time(edge, lambda: True)
+        assert await edge.history() == [b"x"]
