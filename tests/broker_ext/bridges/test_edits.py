@@ -183,7 +183,7 @@ async def test_a_renamed_bridge_completes_its_exchanges_and_sends_nothing_back(r
         await until(lambda: bridge(edge).metrics.sent == 1)
         rest = []
         while len(rest) < 2:
-            match packet := await end.next():
+            match packet := await end.any():
                 case Publish():
                     rest.append(packet.payload)
                     end.send(Pubrec(packet.packet_id))

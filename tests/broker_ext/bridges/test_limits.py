@@ -14,12 +14,14 @@ from tests.broker_ext.bridges.steps import (
     IN,
     OUT,
     bridge,
+    bridged,
     connected,
     dead_letters,
     gateway,
     publish,
 )
 from tests.support.clock import pass_time
+from tests.support.mqtt import running
 from tests.support.turns import turns_withheld
 from tests.support.waiting import until
 
@@ -194,3 +196,9 @@ async def test_the_pause_between_rounds_doubles_with_jitter(remote, monkeypatch)
     for pause_s, limit_s in zip(pauses_s, [1, 2, 4, 8, 16, 16, 16, 16], strict=True):
         assert limit_s / 2 <= pause_s <= limit_s
     assert all(one != other for one, other in pairwise(pauses_s))
+
+
+@pytest.mark.parametrize(("settings", "asked"), [({}, 1000), ({"receive_maximum": 20}, 20)])
+async def test_a_bridge_asks_for_a_receive_maximum_of_at_most_1000(remote, settings, asked):
+    async with running(bridges=bridged(remote.port), **settings):
+        assert (await remote.dialled()).hello.properties.get(Property.RECEIVE_MAXIMUM) == asked

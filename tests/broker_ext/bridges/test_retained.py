@@ -734,3 +734,18 @@ async def test_bridge_state_has_no_topic_in_its_keys_and_expires_with_the_sessio
         await edge.restart()
         await edge.restart()
         assert not any(key.startswith(STATE_PREFIX) for key in edge.core.opened.states)
+
+
+async def test_after_an_import_queued_values_arrive_unless_the_gateway_has_changed_them(remote):
+    async with gateway(remote, {"pattern": "#", "direction": "both"}) as edge:
+        stored_state = bridge(edge).parts.stored_state
+        stored_state.add(PendingTask.DRAIN)
+        await retain(edge, changed=b"ours")
+        panel = await edge.subscriber(b"panel", b"#")
+        assert await panel.payloads(1) == [b"ours"]
+        end = await remote.accept(subscribes=True)
+        assert PendingTask.DOWNLOAD in stored_state
+        values = (b"changed", b"theirs"), (b"mode", b"1"), (b"mode", b"2"), (b"end", b"3")
+        for packet_id, (topic, payload) in enumerate(values, 1):
+            end.send(Publish(1 << 1 | 1, topic, packet_id, payload))
+        assert await panel.payloads(3) == [b"1", b"2", b"3"]

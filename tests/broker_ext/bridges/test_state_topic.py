@@ -23,7 +23,7 @@ async def is_silent(edge, end):
     """Whether the bridge has written nothing before the answer to an inbound message."""
     await edge.core.committer.drain()
     end.send(Publish(1 << 1, b"unmatched", 9, b""))
-    return await end.next() == Puback(9)
+    return await end.any() == Puback(9)
 
 
 @pytest.mark.main_path
@@ -46,7 +46,7 @@ async def test_a_hub_that_ignores_the_state_gets_the_messages(remote):
         await publish(edge, b"out/a", b"x")
         end = await remote.accept()
         await expect_state(end)
-        pass_time(edge, state_topic.WAIT_S + 1)
+        pass_time(edge, int(state_topic.WAIT_S) + 1)
         assert await end.payloads(1) == [b"x"]
 
 
@@ -76,4 +76,5 @@ async def test_a_stop_without_send_quota_leaves_the_state_to_the_will(remote):
         await publish(edge, b"out/a", b"x")
         await end.next(Publish)
     assert end.hello.will.payload == b"0"
-    assert await end.closed() == []
+    await end.closed()
+    assert not end._packets, "neither the state nor a DISCONNECT"

@@ -17,11 +17,12 @@ pytestmark = pytest.mark.campaign
 
 
 @pytest.mark.promise("P6", "P19")
-async def test_the_next_owner_resumes_the_remote_session(trio, remote):
+@pytest.mark.parametrize("next_name", ["up", pytest.param("renamed", marks=pytest.mark.nightly)])
+async def test_the_next_owner_resumes_the_remote_session(trio, remote, next_name):
     a, b, _ = trio
-    for host in (a, b):
+    for host, name in ((a, "up"), (b, next_name)):
         with host.config() as (_, ours):
-            ours["bridges"] = {"up": options(remote.port, connect_timeout=120)}
+            ours["bridges"] = {name: options(remote.port, connect_timeout=120, client_id="edge")}
     await start(a)
     await start(b)
     first = await remote.accept()

@@ -28,7 +28,7 @@ LOST_SESSION = cite(
 CLEAN_START = cite(
     "clean start", "options", "the remote broker queues nothing, and QoS 2 is at least once"
 )
-RENAMED = cite("renamed bridge", "bridges", "If you remove or rename a bridge")
+NEW_PATTERN = cite("new pattern", "bridges", "the bridge forwards the existing retained messages")
 LOST_CONNACK = cite(
     "lost CONNACK", "broker_ext/bridges/README.md", "With other brokers that loss is not recorded."
 )
@@ -68,7 +68,7 @@ def _is_outbound(message):
 
 
 def _upsets(bridged, message):
-    """Return the session losses and renames of the bridge in the round of a message."""
+    """Return the session losses of the bridge in the round of a message."""
     begin, end = bridged.round_of(message.sent)[0], bridged.round_of(message.routed)[1]
     return [one for one in bridged.upsets if begin < one.begin < end]
 
@@ -299,9 +299,7 @@ def _why_lost(bridged, message):
     if not _is_outbound(message) and not bridged.round_of(message.sent)[0]:
         return FIRST_CONNECTION
     if _is_outbound(message) and (message.qos < 2 or bridged.bridge.get("clean_start")):
-        is_recorded = message.qos == 2 and bridged.losses
-        is_renamed = any(one.what == "renamed" for one in _upsets(bridged, message))
-        return RENAMED if is_renamed else LOST_SESSION if is_recorded else None
+        return LOST_SESSION if message.qos == 2 and bridged.losses else None
     return _why_not_once(bridged, message)
 
 
@@ -316,6 +314,8 @@ def _why_twice(bridged, message):
 
 def _why_value_twice(bridged, message):
     if _is_outbound(message):
+        if any(message.sent < at < message.arrivals[-1].at for at in bridged.edits):
+            return NEW_PATTERN
         return SENT_AGAIN if _may_lack_its_session(bridged) or bridged.forgotten else None
     last = message.arrivals[-1].at
     if bridged.clears_retain and any(message.sent < one.begin < last for one in bridged.upsets):
@@ -328,8 +328,6 @@ def _why_not_once(bridged, message):
     if bridged.bridge.get("clean_start"):
         return CLEAN_START
     for upset in _upsets(bridged, message):
-        if upset.what == "renamed" and _is_outbound(message):
-            return RENAMED
         if any(loss["reason"].startswith("remote-") for loss in bridged.losses):
             return LOST_SESSION
         if bridged.bridge.get("version") == 3:

@@ -20,6 +20,8 @@ SHARED = ("state/shared/a", "state/shared/b")
 """The retained topics that the second gateway has, too."""
 KEPT = {"sensor": "up/kept", "office": "down/kept"}
 """Publisher -> a topic whose retained messages have a subscriber."""
+SPELLINGS = (["up/#"], ["up/+"], ["up/+/#"], ["up/a", "up/+"])
+"""Lists of outbound patterns that all match every published topic under ``up/``."""
 LARGE_BYTES = 3000
 LATEST = {name: {"keep": "latest"} for name in ("state/#", "seen/#", "set/#")}
 OF_GATEWAY = {"encryption", "windows", "pacing", "retain_for"}
@@ -77,6 +79,7 @@ FEATURES = {
     "renames": 0.2,
     "disk_faults": 0.12,
     "two_gateways": 0.3,
+    "edits": 0.2,
 }
 
 
@@ -98,6 +101,7 @@ class BridgeScript:
             "renames": self.rename,
             "disk_faults": self.disk,
             "two_gateways": self.write_at_once,
+            "edits": self.edit,
         }
         self.moves = [moves[name] for name in plan.features if name in moves]
         self.traffic = [move for move in self.moves if move in list(moves.values())[:3]]
@@ -241,6 +245,13 @@ class BridgeScript:
         self.send_up()
         self.add("operator", "rename", 0.3)
         self.add("operator", "settle", 1)
+        self.send_up()
+
+    def edit(self):
+        self.add("operator", "cut", at=self.chance.choice(["", "PUBREC", "PUBLISH"]), down_s=2)
+        for _ in range(self.chance.choice([1, 1, 2])):
+            self.send_up()
+            self.add("operator", "edit", 0.3, patterns=self.chance.choice(SPELLINGS))
         self.send_up()
 
     def disk(self):
