@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import Final
+from typing import Any, Final
 
 from broker_ext.admin.all_shards.paging import (
     expired_bookmark,
@@ -63,7 +63,7 @@ async def _poll(shards: ShardSet, given: Result) -> Result:
     asked = [shards.home(given["client_id"])] if given.get("client_id") else range(shards.count)
     found = await shards.ask_each("events", {shard: arguments(shard) for shard in asked})
     pages = found.results | {supervisor: _own_page(shards, arguments(supervisor))}
-    by_source = {source: page["events"] for source, page in pages.items()}
+    by_source: dict[int, Any] = {source: page["events"] for source, page in pages.items()}
     passed = oldest_first(by_source, "at_ms", limit if after else None)
     listed, bounds = passed[-limit:], [1] * len(places)
     for source, event in passed:
