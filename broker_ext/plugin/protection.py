@@ -19,6 +19,7 @@ from broker_ext.plugin.authenticators import (
     Authenticator,
     decides_as,
     is_anonymous_plugin,
+    is_certificate_plugin,
     verifies_only_client_id,
 )
 from broker_ext.plugin.login_function import ProgramLogin
@@ -148,7 +149,7 @@ class Protection:
             unverified,
             is_open=not (is_closed or options.user_from) and self.host is None,
             binds_client_ids=bool(options.client_ids)
-            or (not options.user_from and any(map(verifies_only_client_id, verifiers))),
+            or (not options.user_from and any(map(is_certificate_plugin, verifiers))),
             abstaining_logins=list(filter(_abstains, verifiers)) if is_closed else [],
             may_lack_approval=(
                 self.needs_name and has_only_plugins and is_closed and self.function is None

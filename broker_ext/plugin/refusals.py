@@ -24,7 +24,12 @@ from broker_ext.config.access import AccessSettings
 from broker_ext.config.review import CA_OPTIONS
 from broker_ext.plugin.amqtt_config import allows_anonymous, stated_listeners
 from broker_ext.plugin.amqtt_plugins import Plugins, declared
-from broker_ext.plugin.authenticators import BASE_PLUGIN, JWT_PLUGIN, leaves_user_name_open
+from broker_ext.plugin.authenticators import (
+    BASE_PLUGIN,
+    CERTIFICATE_PLUGIN,
+    JWT_PLUGIN,
+    is_certificate_plugin,
+)
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.process import script_config_file
@@ -166,7 +171,7 @@ class Refusals:
                 )
         elif _is_jwt_plugin(plugin) and not getattr(options, "secret_key", True):
             yield f"{name} has an empty secret_key, so anybody could sign a token: set the key"
-        elif leaves_user_name_open(plugin):
+        elif _leaves_user_name_open(plugin):
             yield (
                 f"{name} overrides authenticate() of UserAuthCertPlugin, which verifies only the "
                 "client id: give the class `verifies_user_name = True` if it checks or sets "
@@ -283,6 +288,13 @@ def _function(plugin: object, method: str) -> object:
 
 def _module_of(plugin: object, method: str) -> str:
     return getattr(declared(plugin, method), "__module__", "")
+
+
+def _leaves_user_name_open(plugin: object) -> bool:
+    """Whether a subclass of UserAuthCertPlugin does not say what its ``authenticate`` verifies."""
+    if not is_certificate_plugin(plugin) or hasattr(type(plugin), "verifies_user_name"):
+        return False
+    return _module_of(plugin, "authenticate") != CERTIFICATE_PLUGIN
 
 
 def _is_jwt_plugin(plugin: object) -> bool:
