@@ -149,7 +149,7 @@ def test_a_follower_raises_410_after_pruning(tmp_path):
 
 
 def test_one_denied_filter_is_an_error(tmp_path):
-    acl = {"acl": {"anonymous": ["sensors/#"]}}
+    acl = {"acl": {"anonymous": ["sensors/#"]}, "publish_acl": {"anonymous": []}}
     plugins = {"amqtt.plugins.topic_checking.TopicAccessControlListPlugin": acl}
     with running(tmp_path, plugins) as broker, pytest.raises(Refused, match="'secret/#'"):
         next(Follower(["sensors/#", "secret/#"], port=broker.port))

@@ -136,7 +136,8 @@ class Kind:
     ) -> Sequence[str]:
         config = directory / "broker.yaml"
         if self.acl:
-            options = options | {"access": {"acl_file": str(_write_acl(directory))}}
+            access = {"acl_file": str(_write_acl(directory)), "allow_anonymous": True}
+            options = options | {"access": access}
         plugins = {
             "amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True},
             "broker_ext.DurableSessionPlugin": options,

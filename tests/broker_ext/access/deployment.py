@@ -33,6 +33,7 @@ MTLS = {"require_certificate": True, "user_from": "cn"}
 DAY = dt.timedelta(days=1)
 ARGON2 = Argon2Hasher(time_cost=1, memory_cost=8, parallelism=1).hash("pw")
 FILES = {"password_file": "passwd", "acl_file": "acl"}
+ANY_ID = {"client_ids": {"*": ["*"]}}
 FILE_AUTH = {"amqtt.plugins.authentication.FileAuthPlugin": {"password_file": "passwd"}}
 
 
@@ -141,7 +142,7 @@ class Deployment(Running):
 
 
 def deployed(listeners=None, access=None, plugins=None, **options):
-    ours = {"data": "data", "access": access, **options}
+    ours = {"data": "data", "access": access or {}, **options}
     plugins = {**(plugins or {}), DURABLE: ours}
     return started({"listeners": listeners or {"default": TCP}, "plugins": plugins})
 

@@ -1,17 +1,16 @@
-"""The broker warns if the listener `default`, which nobody has configured, bypasses a login."""
+"""The listener `default`, which nobody has configured, must not bypass a login."""
 
 import pytest
 import yaml
 
-from broker_ext import DurableBroker
 from broker_ext.hosting import configuration
-from tests.broker_ext.access.deployment import FILE_AUTH, MTLS, TCP, TLS, dial, users, write
+from tests.broker_ext.access.deployment import FILE_AUTH, MTLS, TCP, TLS, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.processes import run
 
 pytestmark = pytest.mark.thorough
 
-WARNING = "no listener is named 'default'"
+REFUSAL = "no listener is named 'default'"
 OPEN = "listener 'default' admits anyone"
 ANONYMOUS = {configuration.ANONYMOUS: {"allow_anonymous": True}}
 PASSWORDS = {"password_file": "passwd"}
@@ -28,9 +27,7 @@ def _files(ca):  # noqa: ARG001
 def checked(listeners, access, *flags, plugins=None):
     plugins = {**(plugins or {}), DURABLE: {"data": "data", "access": access}}
     write("broker.yaml", yaml.safe_dump({"listeners": listeners, "plugins": plugins}))
-    ended = run("serve", "--config", "broker.yaml", "--check-config", *flags)
-    assert ended.code == 0, ended.err
-    return ended
+    return run("serve", "--config", "broker.yaml", "--check-config", *flags)
 
 
 @pytest.mark.parametrize(
@@ -45,27 +42,22 @@ def checked(listeners, access, *flags, plugins=None):
         ({"listeners": {"devices": {"allow_anonymous": False}}}, ANONYMOUS | FILE_AUTH),
     ],
 )
-def test_the_check_warns_of_an_added_listener_that_is_open(access, plugins):
+def test_the_check_refuses_an_added_listener_that_is_open(access, plugins):
     ended = checked(DEVICES, access, plugins=plugins)
-    assert ended.err.count(WARNING) == 1
+    assert ended.code == 1
+    assert REFUSAL in ended.err
     assert "`default: {bind: 127.0.0.1:1883}`" in ended.err
 
 
 @pytest.mark.linux("shards")
-def test_the_check_also_warns_with_shards():
-    assert checked(DEVICES, CERTIFIED, "--shards", "2").err.count(WARNING) == 1
+def test_the_check_also_refuses_with_shards():
+    assert REFUSAL in checked(DEVICES, CERTIFIED, "--shards", "2").err
 
 
-@pytest.mark.main_path
-async def test_the_start_warns_and_leaves_the_listener_open(monkeypatch, caplog):
-    monkeypatch.setattr(configuration, "DEFAULT_BIND", TCP["bind"])
-    broker = DurableBroker("data", listeners=DEVICES, access=CERTIFIED)
-    assert WARNING not in caplog.text, "a program may not have set up its logging yet"
-    async with broker:
-        assert caplog.text.count(WARNING) == 1
-        client = await dial(broker.port)
-        assert (await client.connect(b"local")).reason == 0
-        client.abort()
+def test_a_default_without_an_address_opens_nothing_and_causes_no_warning():
+    ended = checked(DEVICES | {"default": {"bind": None}}, CERTIFIED)
+    assert (ended.code, ended.err) == (0, "")
+    assert "'default'" not in ended.out
 
 
 @pytest.mark.parametrize(
@@ -78,16 +70,16 @@ async def test_the_start_warns_and_leaves_the_listener_open(monkeypatch, caplog)
         ({}, {}, ()),
     ],
 )
-def test_an_intended_open_listener_causes_no_warning(listeners, access, flags):
+def test_an_intended_open_listener_is_accepted(listeners, access, flags):
     ended = checked(listeners, access, *flags)
     assert OPEN in ended.out
-    assert WARNING not in ended.err
+    assert (ended.code, ended.err) == (0, "")
 
 
 @pytest.mark.parametrize(
     ("access", "plugins"), [(CERTIFIED | PASSWORDS, {}), (CERTIFIED, FILE_AUTH)]
 )
-def test_an_added_listener_with_a_login_causes_no_warning(access, plugins):
+def test_an_added_listener_with_a_login_is_accepted(access, plugins):
     ended = checked(DEVICES, access, plugins=plugins)
     assert "anyone" not in ended.out
-    assert WARNING not in ended.err
+    assert (ended.code, ended.err) == (0, "")

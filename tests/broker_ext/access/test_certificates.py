@@ -60,14 +60,14 @@ async def test_the_certificate_names_the_user_whatever_connect_says(ca, field, u
     write("passwd", users("admin"))
     async with with_tls(user_from=field, password_file="passwd") as broker:  # noqa: S106 - a file
         for claimed in (b"admin", b"unknown", None):
-            assert await broker.admits(claimed, tls=tls)
+            assert await broker.admits(claimed, tls=tls, client_id=b"device")
             assert (await broker.event("connected")).user == user
 
 
 @pytest.mark.main_path
 async def test_without_user_from_both_certificate_and_password_are_needed(ca):
     write("passwd", users("alice"))
-    async with with_tls(user_from=None, password_file="passwd") as broker:  # noqa: S106 - a file
+    async with with_tls(user_from=False, password_file="passwd") as broker:  # noqa: S106 - a file
         tls = ca.issue("device")
         assert await broker.admits(b"alice", tls=tls)
         assert not await broker.admits(b"device", tls=tls)
@@ -163,7 +163,7 @@ async def test_an_encrypted_key_and_files_saved_on_windows(ca):
     write("wrong", "another")
     for name in ("phrase", "server.key", "server.crt", "ca.crt", "ca.crl"):
         write(name, "\ufeff" + read(name).replace("\n", " \r\n"))
-    for file, told in (("", "server.key is encrypted"), ("wrong", "wrong does not decrypt")):
+    for file, told in ((False, "server.key is encrypted"), ("wrong", "wrong does not decrypt")):
         with pytest.raises(BrokerError, match=told):
             await with_tls(key_password_file=file).__aenter__()
     async with with_tls(key_password_file="phrase", crl_file="ca.crl") as broker:  # noqa: S106

@@ -42,7 +42,7 @@ MISTAKES = {
     "b.yaml:4: 'plugins' is already set in line 1": OURS + "data: a\nplugins: {}",
     "b.yaml:4: 'data' is already set in line 3": OURS + "data: a\n    'data': b",
     "b.yaml:3: 'a.B' is already set in line 2": "plugins:\n- a.B: {c: 1}\n- a.B",
-    "are the same plugin": OURS + "\n  broker_ext.plugin.DurableSessionPlugin:",
+    "cannot import plugin 'broker_ext.p": OURS + "\n  broker_ext.plugin.DurableSessionPlugin:",
     "b.yaml:3: max_age is 24:00": OURS + "max_age: 24:00",
     "max_inflight is 010": OURS + "max_inflight: 010",
     "months as days": OURS + "max_age: 6M",
@@ -52,7 +52,7 @@ MISTAKES = {
     "'a' and 'default' both bind port 1883": "listeners: {a: {bind: 'localhost:1883'}}",
     "'b' and 'default' both bind port 1883": "listeners: {b: {type: ws}}",
     "ca.crt is not a directory": OURS + "data: ca.crt/data",
-    "'default' has a certfile but serves plain text": f"listeners: {{default: {{{CERTIFICATE}}}}}",
+    "'default' has a certfile": f"listeners: {{default: {{{CERTIFICATE}}}}}",
     "'a' has a certfile": f"listeners:\n a: {{bind: '127.0.0.1:1', {CERTIFICATE}}}\n"
     f" b: {{bind: '127.0.0.1:2', ssl: true, {CERTIFICATE}}}",
     "belongs under access.listeners.default": "listeners: {default: {require_certificate: true}}",

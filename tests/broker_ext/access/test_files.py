@@ -85,11 +85,47 @@ def test_a_nul_in_a_comment_or_a_password_file_is_no_error():
 
 @pytest.mark.parametrize("code", [0xA0, 0xAD, 0x2009, 0x200B, 0x200E, 0x202F, 0x3000, 0xFEFF, 0xC])
 @pytest.mark.parametrize("line", ["topic deny{}vault/#", "pattern\tdeny {}vault/#", "user {}bob"])
-def test_an_invisible_character_in_an_acl_line_gets_a_warning(caplog, line, code):
-    read_acl(write("acl", "topic #\n\n" + line.format(chr(code))))
-    (warning,) = caplog.records
-    assert warning.levelname == "WARNING"
-    assert warning.message.startswith(f"acl:3: the invisible character U+{code:04X} ")
+def test_an_invisible_character_in_a_restricting_line_is_refused(line, code):
+    with pytest.raises(ValueError, match=f"^acl:3: .* the invisible character U\\+{code:04X}$"):
+        read_acl(write("acl", "topic #\n\n" + line.format(chr(code))))
+
+
+@pytest.mark.parametrize(
+    ("line", "cure"),
+    [
+        ("user bob\u3000", "retype"),
+        ("user\u3000bob", "retype"),
+        ("pattern\u3000deny a", "retype"),
+        ("topic de\xadny a", "retype"),
+        ("topic deny a\u200d", "retype"),
+        ("user bob\t# intern", "put the comment"),
+        ("topic deny a/# # private", "put the comment"),
+        ("topic deny a // private", "put the comment"),
+        ("user 'bob'", "remove the quotes"),
+        ("pattern deny \u201ca\u201d", "remove the quotes"),
+        ("topic deny", "add the name or the topic filter"),
+        ("topic deny keys/%u", "write the name itself"),
+    ],
+)
+def test_a_slip_that_disables_a_restricting_line_is_refused(line, cure):
+    with pytest.raises(ValueError, match=f"^acl:2: the line would have no effect: {cure}"):
+        read_acl(write("acl", f"topic #\n{line}"))
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["会議\u3000室", "Room\u3000A", "می\u200cشود", "o'brien", "CN=a,O=c", "%c3%a9"],
+)
+def test_an_unusual_name_is_no_slip(name, caplog):
+    acl = read_acl(write("acl", f"pattern #\nuser {name}\ntopic deny {name}"))
+    assert not acl.of(name.encode(), b"id").may_publish(name.encode())
+    assert not caplog.records
+
+
+def test_an_invisible_character_in_a_line_that_grants_gets_a_warning(caplog):
+    read_acl(write("acl", "topic read news\xa0"))
+    (warning,) = caplog.messages
+    assert warning.startswith("acl:1: the invisible character U+00A0 ")
 
 
 def test_an_ordinary_acl_file_gets_no_warning(caplog):

@@ -5,7 +5,7 @@ from concurrent.futures import Future
 
 import pytest
 from amqtt.broker import Broker
-from amqtt.contrib.http import TopicAuthHttpPlugin, UserAuthHttpPlugin
+from amqtt.contrib.http import RequestMethod, TopicAuthHttpPlugin, UserAuthHttpPlugin
 from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
 
 from broker_ext.plugin.answers import final_answer
@@ -13,7 +13,7 @@ from tests.broker_ext.access.deployment import may_publish
 from tests.broker_ext.access.host_program import hosting, make
 
 RIGHT = "pw"
-NEVER_ASKED = {"host": "127.0.0.1", "port": 0}
+NEVER_ASKED = {"host": "127.0.0.1", "port": 0, "request_method": RequestMethod.POST}
 
 
 async def later(answer):
@@ -83,7 +83,7 @@ def plugins_with(plugin):
     ],
 )
 async def test_a_wrong_password_is_refused(host, plugin):
-    async with hosting(make(host, None, plugins_with(plugin))) as broker:
+    async with hosting(make(host, {}, plugins_with(plugin))) as broker:
         assert not await broker.admits(b"alice", password=b"wrong")
         assert await broker.admits(b"alice")
 

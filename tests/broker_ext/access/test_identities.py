@@ -9,7 +9,7 @@ from broker_ext.access.identities import may_use_client_id, read_denied_users
 from broker_ext.cli import app
 from broker_ext.config.access import access_settings
 from broker_ext.wire import Disconnect
-from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
+from tests.broker_ext.access.deployment import FILE_AUTH, MTLS, TCP, TLS, deployed, users, write
 from tests.broker_ext.access.tokens import FROM_FILE, pem, token
 
 
@@ -142,5 +142,26 @@ async def test_the_users_of_online_and_offline_sessions_are_known():
 async def test_patterns_in_another_syntax_get_a_warning(caplog):
     foreign = ["%c", "${username}", "{user}-*", "$user", "^a[0-9]+$", "a/#", "a, b"]
     usual = ["%u", "%u:*", "%u.*", "app-1", "*"]
-    async with deployed(access={"allow_anonymous": True, "client_ids": {"*": foreign + usual}}):
+    access = {"allow_anonymous": True, "client_ids": {"*": foreign + usual}}
+    async with deployed(access=access, expand_env=False):
         assert [one for one in foreign + usual if f"pattern {one!r}" in caplog.text] == foreign
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("way", [{"access": {"password_file": "passwd"}}, {"plugins": FILE_AUTH}])
+async def test_a_user_cannot_create_a_session_under_the_name_of_another_user(way):
+    write("passwd", users("alice", "bob"))
+    async with deployed(**way) as broker:
+        assert not await broker.admits(b"alice", client_id=b"bob")
+        await (await broker.login(b"alice", client_id=b"bob", clean=True)).disconnect()
+        assert await broker.admits(b"bob")
+        await (await broker.login(b"alice", client_id=b"pump")).disconnect()
+        write("passwd", users("alice", "pump"))
+        assert await broker.admits(b"alice", client_id=b"pump"), "the session is older"
+
+
+async def test_client_ids_can_permit_the_name_of_another_user():
+    write("passwd", users("alice", "bob"))
+    access = {"password_file": "passwd", "client_ids": {"alice": ["bob"]}}
+    async with deployed(access=access) as broker:
+        assert await broker.admits(b"alice", client_id=b"bob")

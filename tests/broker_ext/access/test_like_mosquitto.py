@@ -8,6 +8,7 @@ import pytest
 
 from broker_ext.wire import Puback, Publish
 from tests.broker_ext.access.deployment import (
+    ANY_ID,
     TCP,
     deployed,
     dial,
@@ -53,6 +54,8 @@ def acl_file(chance):
             levels = chance.choices([*LEVELS, "+", "+", "x%u", "$SYS"], k=chance.randint(0, 2))
             name = "/".join(levels + ["#"] * (not levels or chance.random() < 0.4))
             access = ["read", "write", "readwrite", "deny"] + [""] * (" " not in name)
+            if kind == "topic" and {"%u", "%c"} & {*levels}:
+                access.remove("deny")  # such a line is refused
             words = [chance.choice(access), name]
         lines.append(chance.choice(["", "", "", "  ", "\n", "#"]) + " ".join([kind, *words]))
     return chance.choice(["\n", " \r\n"]).join([*lines, "user root", "topic #", ""])
@@ -108,7 +111,7 @@ async def test_acl_files_grant_the_same_permissions_as_in_mosquitto(seeds):
         options = "".join(f"{option} {file}\n" for option, file in files.items())
         async with mosquitto(port := free_port(), options + "allow_anonymous true\n"):
             expected = await permissions(port)
-        async with deployed(access=files | {"allow_anonymous": True}) as broker:
+        async with deployed(access=files | ANY_ID | {"allow_anonymous": True}) as broker:
             assert await permissions(broker.port()) == expected, f"seed {seed}:\n{read('acl')}"
         sizes |= {len(received) for _, received in expected.values()}
     assert len(sizes) > 5, "the files differ in what they permit"

@@ -6,6 +6,7 @@ configuration: the old `auth` section, or amqtt's anonymous plugin.
 
 from itertools import product
 
+import jwt
 import pytest
 import yaml
 from amqtt.broker import Broker
@@ -14,6 +15,7 @@ from amqtt.plugins.base import BaseAuthPlugin, BasePlugin
 
 from broker_ext import Accepted, DurableSessionPlugin
 from broker_ext.cli.configuration import CannotServe, serving_config
+from broker_ext.hosting.broker import checked_config
 from broker_ext.hosting.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import (
     MTLS,
@@ -190,7 +192,7 @@ async def test_a_second_anonymous_plugin_verifies_no_name(allow_anonymous):
 
 
 async def test_a_claimed_name_gets_no_rights_from_a_topic_plugin():
-    acl = {"acl": {"alice": ["secret"]}}
+    acl = {"acl": {"alice": ["secret"]}, "publish_acl": {"alice": []}}
     plugins = {"amqtt.plugins.topic_checking.TopicAccessControlListPlugin": acl}
     async with deployed(access=OPTIONS["jwt"] | ALLOW["true"], plugins=plugins) as broker:
         alice = await broker.login(b"alice", password=token(sub="alice"))
@@ -233,13 +235,37 @@ class Bans(BaseAuthPlugin):
 
 @pytest.mark.parametrize(
     ("access", "leftover", "is_open"),
-    [({}, {}, True), (ALLOW["false"], {}, False), ({}, LEFTOVERS["anonymous off"], False)],
+    [
+        ({}, {}, False),
+        (ALLOW["false"], {}, False),
+        ({}, LEFTOVERS["anonymous off"], False),
+        ({}, {"amqtt.plugins.authentication.AnonymousAuthPlugin": {}}, True),
+    ],
 )
-async def test_a_check_says_if_a_plugin_can_bypass_the_password_file(access, leftover, is_open):
+async def test_a_ban_list_is_no_way_around_the_password_file(access, leftover, is_open):
     plugins = PLUGINS["file"] | leftover | {f"{__name__}.Bans": {}}
     async with deployed(access=access, plugins=plugins) as broker:
         assert await cell(broker, "default") == ("a--U-" if is_open else "---U-")
-        assert ("without a user name or password, if Bans" in broker.plugin.check()[0]) is is_open
+        assert ("anyone" in broker.plugin.check()[0]) is is_open
+
+
+async def test_a_ban_list_is_no_way_around_amqtts_jwt_plugin():
+    options = {"secret_key": "k" * 32, "user_claim": "sub"}
+    plugins = {"amqtt.contrib.jwt.UserAuthJwtPlugin": options, f"{__name__}.Bans": {}}
+    async with deployed(plugins=plugins) as broker:
+        assert not await broker.admits(None)
+        for password in (None, b"", b"wrong"):
+            assert not await broker.admits(b"alice", password=password)
+        signed = jwt.encode({"sub": "alice"}, "k" * 32, "HS256")
+        assert await broker.admits(b"alice", password=signed.encode())
+
+
+@pytest.mark.parametrize("has_guests", [False, True])
+async def test_an_authentication_method_is_required_unless_guests_are_invited(has_guests):
+    plugins = {"tests.broker_ext.plugin.auth_plugins.Riddle": {}}
+    plugins |= {"amqtt.plugins.authentication.AnonymousAuthPlugin": {}} if has_guests else {}
+    async with started(checked_config("data", "127.0.0.1:0", {"plugins": plugins}, {})) as broker:
+        assert await broker.admits(None) is has_guests
 
 
 class Vetoes(BaseAuthPlugin):

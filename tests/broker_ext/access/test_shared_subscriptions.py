@@ -11,7 +11,7 @@ from broker_ext.plugin.topic_checks import TopicChecks
 from broker_ext.plugin.views import SessionView
 from broker_ext.sessions.groups.member import GroupRecord
 from broker_ext.wire import Puback
-from tests.broker_ext.access.deployment import TCP, deployed, users, write
+from tests.broker_ext.access.deployment import ANY_ID, TCP, deployed, users, write
 from tests.support.amqtt_broker import DURABLE
 from tests.support.waiting import until
 
@@ -126,7 +126,7 @@ async def test_a_denied_message_waits_for_a_member_with_other_rights(
     monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", 2)
     write("passwd", users("worker", "other", "sender"))
     write("acl", "pattern read jobs/%c\nuser sender\ntopic write jobs/#\n")
-    async with deployed(access=ACCESS) as broker:
+    async with deployed(access=ACCESS | ANY_ID) as broker:
         await add_offline_member(broker, offline_user, b"retired")
         worker, sender = await broker.login(b"worker"), await broker.login(b"sender")
         await worker.subscribe(JOBS)

@@ -9,12 +9,11 @@ from unittest.mock import MagicMock
 
 import pytest
 from amqtt.contrib.cert import UserAuthCertPlugin
-from amqtt.plugins.base import BaseAuthPlugin
+from amqtt.errors import BrokerError
 from cryptography import x509
 
 from broker_ext.hosting.configuration import ANONYMOUS
-from tests.broker_ext.access.deployment import MTLS, TCP, TLS, deployed, users, write
-from tests.broker_ext.access.tokens import FROM_FILE, pem
+from tests.broker_ext.access.deployment import ANY_ID, MTLS, TCP, TLS, deployed, users, write
 from tests.support.mqtt import will
 
 pytestmark = [pytest.mark.thorough, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -24,7 +23,8 @@ NEEDS_NAME = {ANONYMOUS: {"allow_anonymous": False}}
 PASSWORDS = {"password_file": "passwd"}
 TOPIC_PLUGIN = {
     "amqtt.plugins.topic_checking.TopicAccessControlListPlugin": {
-        "acl": {"backend": ["secret"], "sensor": ["secret"], "anonymous": ["public"]}
+        "acl": {"backend": ["secret"], "sensor": ["secret"], "anonymous": ["public"]},
+        "publish_acl": {"backend": ["#"]},
     }
 }
 
@@ -49,7 +49,7 @@ def device(broker, ca, client_id, user):
 
 def beside(devices, plugins=NEEDS_NAME):
     """A broker whose default listener verifies nobody, beside a listener with these options."""
-    access = {"acl_file": "acl", "listeners": {"devices": devices}}
+    access = {"acl_file": "acl", **ANY_ID, "listeners": {"devices": devices}}
     return deployed({"default": TCP, "devices": TLS}, access, plugins)
 
 
@@ -100,7 +100,7 @@ async def test_the_user_of_a_certified_device(ca, access, name, user):
 
 @pytest.mark.promise("P14")
 async def test_a_certified_device_keeps_the_session_of_its_claimed_name(ca):
-    async with fleet(NEEDS_NAME) as broker:
+    async with fleet(NEEDS_NAME, allow_anonymous=True) as broker:
         await (await device(broker, ca, "lamp", b"sensor")).subscribe(b"cmd/lamp")
     for access in {}, PASSWORDS:
         async with fleet(**access) as broker:
@@ -121,11 +121,11 @@ async def test_a_certified_device_is_denied_by_either_name(ca, denied, name):
 
 async def test_a_backlog_that_only_the_claimed_name_may_read_waits_for_a_corrected_acl(ca):
     write("acl", "pattern cmd/%c\nuser sensor\ntopic news\n")
-    async with fleet(NEEDS_NAME) as broker:
+    async with fleet(NEEDS_NAME, allow_anonymous=True) as broker:
         lamp = await device(broker, ca, "lamp", b"sensor")
         await lamp.subscribe(b"news")
         await lamp.subscribe(b"cmd/lamp")
-    async with fleet(NEEDS_NAME) as broker:
+    async with fleet(NEEDS_NAME, allow_anonymous=True) as broker:
         await (await device(broker, ca, "door", b"sensor")).deliver(b"news", b"queued")
     async with fleet() as broker:
         lamp = await device(broker, ca, "lamp", b"sensor")
@@ -136,31 +136,35 @@ async def test_a_backlog_that_only_the_claimed_name_may_read_waits_for_a_correct
         assert await lamp.payloads(1) == [b"queued"]
 
 
-class WithoutCheck(BaseAuthPlugin):
-    pass
-
-
-async def test_a_plugin_without_a_check_does_not_replace_a_token(caplog):
-    write("keys", pem("ES256"))
-    plugins = {f"{__name__}.WithoutCheck": {}}
-    async with deployed(access={"jwt": FROM_FILE}, plugins=plugins) as broker:
-        assert not await broker.admits(b"backend")
-    async with deployed(access={}, plugins=plugins) as broker:
-        assert await broker.admits(b"backend")
-    assert "WithoutCheck does not define authenticate()" in caplog.text
-
-
 class WithRoles(UserAuthCertPlugin):
+    verifies_user_name = True
+
     async def authenticate(self, *, session):
         session.username = "lights"
         return await super().authenticate(session=session)
 
 
-async def test_a_subclass_of_the_certificate_plugin_can_name_the_user(ca, caplog):
+async def test_a_subclass_of_the_certificate_plugin_can_name_the_user(ca):
     async with fleet({f"{__name__}.WithRoles": {"uri_domain": "fleet"}}) as broker:
         await device(broker, ca, "lamp", b"backend")
         assert user_of(broker, "lamp") == b"lights"
-        assert "must check or set session.username" in caplog.text
+
+
+class Undeclared(UserAuthCertPlugin):
+    async def authenticate(self, *, session):
+        return await super().authenticate(session=session)
+
+
+class Declared(Undeclared):
+    verifies_user_name = False
+
+
+async def test_a_subclass_of_the_certificate_plugin_must_say_what_it_verifies(ca):
+    with pytest.raises(BrokerError, match="`verifies_user_name = False`"):
+        await fleet({f"{__name__}.Undeclared": {"uri_domain": "fleet"}}).__aenter__()
+    async with fleet({f"{__name__}.Declared": {"uri_domain": "fleet"}}) as broker:
+        await device(broker, ca, "lamp", b"backend")
+        assert user_of(broker, "lamp") == b"lamp"
 
 
 async def test_the_ldap_plugin_needs_a_password_and_a_literal_name(monkeypatch):
@@ -245,7 +249,7 @@ async def test_anonymous_rules_apply_where_the_rules_of_a_trusted_name_do_not_de
 async def test_a_stored_will_has_anonymous_rights_only_for_a_trusted_name(has_plugin):
     rules = {"anonymous": ["public"]}
     plugins = {name: {"acl": rules, "publish_acl": rules} for name in TOPIC_PLUGIN if has_plugin}
-    access = {"acl_file": "acl", "listeners": {"devices": PASSWORDS}}
+    access = {"acl_file": "acl", **ANY_ID, "listeners": {"devices": PASSWORDS}}
     deployment = {"default": TCP, "devices": TCP}, access, NEEDS_NAME | plugins
     async with deployed(*deployment) as broker:
         await (await broker.login(b"reader")).subscribe(b"public")

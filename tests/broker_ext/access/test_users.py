@@ -99,7 +99,7 @@ async def test_a_reload_disconnects_the_deleted_user_and_applies_the_acl_to_the_
         gone, stays = [await broker.login(user, version=5) for user in (b"1", b"2")]
         assert await may_publish(stays, b"d/2/x")
         assert not await may_publish(stays, b"new/2")
-        write("passwd", users("2", "3", password=b"changed"))
+        write("passwd", users("2") + users("3", password=b"changed"))
         write("acl", "pattern new/%u")
         assert await broker.admits(b"3", password=b"changed"), "a login needs no reload"
         await broker.reload()
@@ -107,6 +107,7 @@ async def test_a_reload_disconnects_the_deleted_user_and_applies_the_acl_to_the_
         assert not await may_publish(stays, b"d/2/x")
         assert await may_publish(stays, b"new/2")
         assert not await broker.admits(b"1")
+        write("passwd", users("2", password=b"changed"))
         assert not await broker.admits(b"2")
 
 
@@ -135,7 +136,7 @@ async def test_file_auth_plugin_still_starts_and_reloads_with_a_bad_line(caplog)
 @pytest.mark.parametrize("plugins", [{}, ANONYMOUS])
 async def test_each_listener_has_its_own_users_and_acl(plugins):
     write("staff", users("alice"))
-    own = {"password_file": "staff", "acl_file": "", "allow_anonymous": True}
+    own = {"password_file": "staff", "acl_file": False, "allow_anonymous": True}
     access = FILES | {"listeners": {"local": own}}
     async with deployed({"default": TCP, "local": TCP}, access, plugins) as broker:
         everybody = [None, b"", b"1", b"alice"]

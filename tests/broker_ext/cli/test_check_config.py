@@ -50,11 +50,11 @@ def test_a_directory_without_a_store_is_mentioned(tmp_path):
         ),
         (
             {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "secret_file": "none"}}}}},
-            "sinks.hook: secret_file none: No such file or directory",
+            "sinks.hook: secret_file must name a file: No such file or directory",
         ),
         (
             {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "header_files": {"a": "none"}}}}}},
-            "sinks.hook: header_files: a none: No such file or directory",
+            "sinks.hook: header_files: a must name a file: No such file or directory",
         ),
         (
             {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "tls": {"ca_file": "broker.yaml"}}}}}},

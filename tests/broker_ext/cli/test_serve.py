@@ -182,7 +182,9 @@ def test_command_line_options_are_merged_with_the_configuration_file(tmp_path: P
         "  web: {type: ws, bind: '127.0.0.1:0'}\n"
         "plugins:\n"
         "  - amqtt.plugins.authentication.AnonymousAuthPlugin: {allow_anonymous: false}\n"
-        "  - broker_ext.DurableSessionPlugin: {store: sqlite}\n"
+        "  - broker_ext.DurableSessionPlugin:\n"
+        "      store: sqlite\n"
+        "      access: {listeners: {web: {allow_anonymous: true}}}\n"
     )
     data = tmp_path / "data"
     options = ("--bind", "127.0.0.1:0", "--data", str(data), "--admin", "off")
@@ -276,7 +278,10 @@ def test_running_out_of_file_descriptors_is_logged_once_and_the_broker_recovers(
     tmp_path: Path, kind: str, is_served: Callable[[Serving], bool]
 ) -> None:
     config, data = tmp_path / "config.yaml", tmp_path / "data"
-    config.write_text(f"listeners: {{default: {{type: {kind}, bind: '127.0.0.1:0'}}}}")
+    config.write_text(
+        f"listeners: {{default: {{type: {kind}, bind: '127.0.0.1:0'}}}}\n"
+        "plugins: {broker_ext.DurableSessionPlugin: {access: {allow_anonymous: true}}}"
+    )
     options = ("--config", str(config), "--data", str(data), "--durability", "os")
     with serving(*options) as broker, contextlib.ExitStack() as strangers:
         process = broker.process

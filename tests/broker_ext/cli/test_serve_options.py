@@ -83,7 +83,7 @@ def test_without_a_file_any_user_is_accepted_on_loopback(
     assert serving_config({}) == {
         "listeners": {"default": {"type": "tcp", "bind": "127.0.0.1:1883"}},
         "plugins": {
-            ANONYMOUS: {"allow_anonymous": True},
+            ANONYMOUS: {},
             PLUGIN: {"data": str(tmp_path / "amqtt-durable-data"), "admin": True},
         },
     }
@@ -142,13 +142,6 @@ def test_a_file_with_authentication_gets_our_plugin_and_may_listen_anywhere(plug
     config = serving_config({"plugins": plugins}, bind=BindAddress("", 1883))
     assert list(config["plugins"]) == [FILE_AUTH_PLUGIN, PLUGIN]
     assert [str(bind) for _, bind in bound(config["listeners"])] == [":1883"]
-
-
-def test_our_plugin_under_its_longer_name_is_not_added_twice(tmp_path: Path) -> None:
-    name = "broker_ext.plugin.DurableSessionPlugin"
-    config = serving_config({"plugins": {name: {}}}, data=tmp_path)
-    assert config["plugins"][name] == {"data": str(tmp_path), "admin": True}
-    assert PLUGIN not in config["plugins"]
 
 
 def test_times_of_amqtt_may_have_a_unit() -> None:

@@ -11,9 +11,9 @@ from broker_ext import DurableBroker
 from broker_ext.config.settings import read_settings
 from tests.broker_ext.access.deployment import Authority, write
 from tests.support.amqtt_broker import DURABLE, running
-from tests.support.processes import run, serving
+from tests.support.processes import run
 
-REFUSAL = "acl_file is empty, but the store in"
+REFUSAL = "access.acl_file is empty"
 
 
 @pytest.fixture(autouse=True)
@@ -32,40 +32,16 @@ def arguments(acl_file, **options):
     return "--config", "broker.yaml", "--bind", "127.0.0.1:0"
 
 
-async def test_a_program_does_not_start_with_an_emptied_option(caplog):
-    async with embedded(""):
-        assert "access.acl_file is empty, so it protects nothing" in caplog.text
-    async with embedded("acl"):
-        # a second broker fails at the lock, and must leave the record alone
-        with pytest.raises(BrokerError, match="in use"):
-            await running(Path("data")).__aenter__()
-    with pytest.raises(BrokerError, match=REFUSAL):
-        await embedded("").__aenter__()
-    with pytest.raises(Exception, match=REFUSAL):
-        await DurableBroker("data", bind="127.0.0.1:0", access={"acl_file": ""}).__aenter__()
-
-
 @pytest.mark.campaign
 @pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.linux("shards"))])
 def test_serve_and_its_check_refuse_an_emptied_option(shards):
-    checked = run("serve", *arguments("", shards=shards, max_age=7), "--check-config")
+    checked = run("serve", *arguments("acl", shards=shards, max_age=7), "--check-config")
     assert checked.code == 0
-    assert checked.err.count("acl_file is empty") == checked.err.count("read as 7 seconds") == 1
-    with serving(*arguments("acl", shards=shards)):
-        checked = run("serve", *arguments("", shards=shards), "--check-config")
+    assert checked.err.count("read as 7 seconds") == 1
+    checked = run("serve", *arguments("", shards=shards), "--check-config")
     for ended in (checked, run("serve", *arguments("", shards=shards))):
         assert ended.code == 1
         assert REFUSAL in ended.err
-
-
-@pytest.mark.campaign
-@pytest.mark.linux("shards")
-def test_a_restored_and_a_split_store_keep_the_record():
-    with serving(*arguments("acl")):
-        assert run("backup", "--data", "data", "backup").code == 0
-    assert run("restore", "--data", "restored", "backup").code == 0
-    assert run("split", "--data", "restored", "--shards", "2", "split").code == 0
-    assert REFUSAL in run("serve", *arguments("", data="split", shards=2), "--check-config").err
 
 
 @pytest.mark.campaign
@@ -97,7 +73,7 @@ plugins:
 """
 
 
-async def test_a_listener_loses_tls_only_on_purpose(monkeypatch, caplog):
+async def test_a_listener_loses_tls_only_on_purpose(monkeypatch):
     async def start(tls, text=TLS_FROM_A_VARIABLE):
         monkeypatch.setenv("TLS", tls)
         write("broker.yaml", text)
@@ -106,13 +82,11 @@ async def test_a_listener_loses_tls_only_on_purpose(monkeypatch, caplog):
 
     Authority("ca").issue("server")
     await start("true")
-    with pytest.raises(BrokerError, match=r"listeners\.default\.ssl is empty, but"):
+    with pytest.raises(BrokerError, match=r"listeners\.default\.ssl is empty"):
         await start("")
     with pytest.raises(BrokerError, match="ssl"):
         await start("", TLS_FROM_A_VARIABLE.replace("${TLS:-}", ""))
     await start("false")
-    await start("")
-    assert "listeners.default.ssl is empty, so" in caplog.text
 
 
 @pytest.mark.linux("a file name that is a space")

@@ -88,12 +88,13 @@ def test_an_invalid_reference_is_reported_with_its_line(monkeypatch, written, va
         read(f"{ON}    option: {written}\n")
 
 
-@pytest.mark.parametrize(("option", "warns"), [("", True), ("    expand_env: false\n", False)])
-def test_references_are_plain_text_without_expand_env(monkeypatch, caplog, option, warns):
+def test_references_are_plain_text_only_if_expand_env_is_false(monkeypatch):
     monkeypatch.setenv("X", "replaced")
-    text = f"{HEAD}    data: ${{X}}/$${{UNSET}}\n{option}"
+    text = f"{HEAD}    data: ${{X}}/$${{UNSET}}\n"
+    with pytest.raises(ValueError, match=r"^broker\.yaml:3: .* would be used as plain text"):
+        read(text)
+    text += "    expand_env: false\n"
     assert read(text) == yaml.safe_load(text)
-    assert ("broker.yaml:3: ${...} is plain text" in caplog.text) is warns
 
 
 async def test_an_embedded_broker_refuses_expand_env():

@@ -7,6 +7,7 @@ import time
 import jwt
 import pytest
 from aiohttp import test_utils, web
+from amqtt.contrib.http import RequestMethod
 
 from broker_ext.admin.problems import problems_of
 from broker_ext.plugin import topic_checks
@@ -14,6 +15,8 @@ from broker_ext.wire import Puback, Publish
 from broker_ext.wire.properties import Properties, Property
 from tests.support.amqtt_broker import ACL_PLUGIN, ANONYMOUS, SYS_PLUGIN, running
 from tests.support.mqtt import will
+
+ANY_NAME = "tests.broker_ext.plugin.auth_plugins.AnyName"
 
 SECRET = "s" * 32
 JWT = {
@@ -40,7 +43,7 @@ async def answer_to(client, topic, payload=b""):
 
 async def test_the_acl_plugin_decides_for_each_user_and_action(tmp_path):
     rules = {"publish_acl": {"alice": ["a/#"]}, "acl": {"bob": ["a/#"]}}
-    async with running(tmp_path, plugins={**ANONYMOUS, ACL_PLUGIN: rules}) as broker:
+    async with running(tmp_path, plugins={ANY_NAME: {}, ACL_PLUGIN: rules}) as broker:
         alice = await broker.connect(b"a", user=b"alice", version=5, clean=True)
         bob = await broker.connect(b"b", user=b"bob", version=5)
         assert await bob.subscribe(b"a/1", b"b", b"$share/g/b") == b"\x01\x87\x87"
@@ -53,7 +56,7 @@ async def test_the_acl_plugin_decides_for_each_user_and_action(tmp_path):
 async def test_a_host_program_may_change_the_lists_of_the_acl_plugin(tmp_path, monkeypatch):
     monkeypatch.setattr(topic_checks, "ANSWERS_S", 0.01)
     async with running(
-        tmp_path, plugins={**ANONYMOUS, ACL_PLUGIN: {"publish_acl": {"u": []}}}
+        tmp_path, plugins={ANY_NAME: {}, ACL_PLUGIN: {"publish_acl": {"u": []}}}
     ) as broker:
         allowed = plugin_of(broker, ACL_PLUGIN).config.publish_acl["u"]
         client = await broker.connect(b"c", user=b"u", version=5)
@@ -157,9 +160,8 @@ async def test_a_backlog_outlives_a_503_behind_the_http_plugin(tmp_path):
 
     payloads = [b"%d" % n for n in range(50)]
     async with test_utils.RawTestServer(answer) as server:
-        http = {
-            "amqtt.contrib.http.TopicAuthHttpPlugin": {"host": server.host, "port": server.port}
-        }
+        options = {"host": server.host, "port": server.port, "request_method": RequestMethod.POST}
+        http = {"amqtt.contrib.http.TopicAuthHttpPlugin": options}
         async with running(tmp_path, plugins={**ANONYMOUS, **http}) as broker:
             await (await broker.subscriber(b"device", b"cmd/#")).disconnect()
             backend = await broker.connect(b"backend", clean=True)

@@ -11,6 +11,7 @@ from broker_ext.config.access import access_settings
 from broker_ext.config.settings import read_settings
 from broker_ext.mosquitto import conf, directives
 from broker_ext.mosquitto.translate import translate
+from tests.broker_ext.access.deployment import deployed, users, write
 from tests.broker_ext.mosquitto.translation import access
 
 pytestmark = pytest.mark.thorough
@@ -180,3 +181,33 @@ def test_no_file_opens_a_listener_to_anonymous_clients_unasked(lines):
         return
     if any(listener["allow_anonymous"] for listener in access(found)):
         assert any(one.name.endswith("allow_anonymous") and one.flag() for one in given)
+
+
+@pytest.mark.parametrize(
+    ("line", "pattern", "admitted"),
+    [
+        ("", "doors/%c", [True, True]),
+        ("clientid_prefixes dev-", "doors/%c", [True, False]),
+        ("", "doors/%u/%c", None),
+        ("", "$SYS/broker/connection/%c/state", None),
+    ],
+)
+async def test_an_acl_with_client_ids_is_imported_with_mosquittos_choice_of_ids(
+    translated, tmp_path, monkeypatch, line, pattern, admitted
+):
+    monkeypatch.chdir(tmp_path)
+    write("passwd", users("alice"))
+    write("acl", f"pattern write {pattern}")
+    translation = translated(f"{line}\nlistener 1\npassword_file passwd\nacl_file acl")
+    options = translation.options["access"]
+    assert ("'client_ids'" in str(options)) is (admitted is not None)
+    assert ("may choose any client id" in str(translation.notes)) is (admitted == [True, True])
+    async with deployed(access=options) as broker:
+        found = [await broker.admits(b"alice", client_id=one) for one in (b"dev-1", b"vault")]
+    assert found == (admitted or [True, True])
+
+
+def test_a_crl_that_revokes_nothing_is_reported(translated):
+    translation = translated("listener 1\ncertfile c\nkeyfile k\ncafile ca\ncrlfile crl")
+    assert [one.directive.name for one in translation.dropped] == ["crlfile"]
+    assert "crl_file" not in access(translation)[0]

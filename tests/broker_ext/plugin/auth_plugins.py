@@ -6,13 +6,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from amqtt.broker import BrokerContext
-from amqtt.plugins.base import BasePlugin
+from amqtt.plugins.base import BaseAuthPlugin, BasePlugin
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin
 
 from broker_ext.connections.authentication import Accepted, Challenge
 from broker_ext.wire import Properties
 from broker_ext.wire.properties import Property
-from tests.support.amqtt_broker import ANONYMOUS_PLUGIN
 
 
 class Lists(TopicAccessControlListPlugin):
@@ -25,11 +24,18 @@ class Lists(TopicAccessControlListPlugin):
         receive_acl: dict[str, list[str]] = field(default_factory=dict)
 
 
+class AnyName(BaseAuthPlugin):
+    """A login that takes each client for the user that it names."""
+
+    async def authenticate(self, *, session: Any) -> bool:
+        return bool(session.username)
+
+
 def lists(**acl: dict[str, list[str]]) -> dict[str, Any]:
     everything = {user: ["#"] for user in ("alice", "bob")}
     given = {"publish_acl": everything, "subscribe_acl": everything, "receive_acl": everything}
     return {
-        ANONYMOUS_PLUGIN: {"allow_anonymous": False},
+        "tests.broker_ext.plugin.auth_plugins.AnyName": {},
         "tests.broker_ext.plugin.auth_plugins.Lists": given | acl,
     }
 
