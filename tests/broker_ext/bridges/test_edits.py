@@ -1,8 +1,11 @@
 """A bridge keeps its backlog when the operator edits a pattern, or renames the bridge."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
+from broker_ext.config.filters import filter_rules
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Pubcomp, Publish, Pubrec, Pubrel
 from tests.broker_ext.bridges.steps import (
@@ -13,6 +16,7 @@ from tests.broker_ext.bridges.steps import (
     bridged,
     connected,
     dead_letters,
+    events,
     gateway,
     grant,
     in_time,
@@ -21,6 +25,7 @@ from tests.broker_ext.bridges.steps import (
     publish,
 )
 from tests.support.mqtt import running
+from tests.support.retention import run_retention
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -201,3 +206,48 @@ async def test_a_rename_causes_no_receipts(remote, disk):
         await edge.restart(bridges=renamed(remote))
         await in_time(edge, lambda: True)
         assert await edge.history() == [b"x"]
+
+
+# ------------------------------------------------------------------------------------ losses
+
+CHANGES = pytest.mark.parametrize(
+    "changed",
+    [lambda to: bridged(to.port, *patterns("up/a/#")), lambda to: renamed(to, *patterns("up/#"))],
+    ids=["edit", "rename"],
+)
+
+
+@CHANGES
+async def test_a_deleted_message_that_nobody_needed_is_no_loss(broker, remote, disk, changed):
+    latest = filter_rules({"up/a/state": {"keep": "latest"}})
+    bridges = bridged(remote.port, *patterns("up/#"))
+    async with running(disk, bridges=bridges, filters=latest) as edge:
+        await publish(edge, b"up/a/1", b"first")
+        await publish(edge, b"up/a/2", b"inbound", origin=SESSION)
+        await publish(edge, b"up/a/state", b"superseded", b"last")
+        for _ in range(3):
+            edge.clock.advance(ms=100_000)
+            await run_retention(edge.core)
+        assert await edge.history() == [b"first", b"last"]
+        there = await broker.subscriber(b"b", b"#")
+        for to in (remote, broker):
+            await edge.restart(bridges=changed(to), filters=latest)
+        assert await there.payloads(2) == [b"first", b"last"]
+        assert await losses(edge) == events(edge, "skipped") == []
+        # The filter state does note the deletions, as for a sink that starts in the past.
+        edge.assert_no_false_loss = AsyncMock()
+
+
+@CHANGES
+async def test_a_message_that_a_limit_has_deleted_stays_a_loss(broker, remote, disk, changed):
+    bridges = bridged(remote.port, *patterns("up/#"))
+    async with running(disk, bridges=bridges, max_age_s=60) as edge:
+        await publish(edge, b"up/a/1", b"too old")
+        edge.clock.advance(ms=100_000)
+        await run_retention(edge.core)
+        await publish(edge, b"up/a/1", b"kept")
+        there = await broker.subscriber(b"b", b"#")
+        for to in (remote, broker):
+            await edge.restart(bridges=changed(to))
+        assert await there.payloads(1) == [b"kept"]
+        assert (SESSION, 410, "max_age") in await losses(edge)

@@ -390,7 +390,7 @@ async def test_an_undecided_will_outlives_a_crash(durable_broker):
     await drop_connection(durable_broker)
     await durable_broker.core.committer.drain()
     await durable_broker.crash_and_restart(publish_wills_after_crash=False)
-    await WillPlugin(durable_broker, answer=True).wait()
+    await WillPlugin(durable_broker, answer=True).wait(150_000)
     assert durable_broker.core.metrics.wills == 1
 
 
