@@ -80,7 +80,8 @@ def test_each_wake_gets_its_command_and_the_retained_flag(broker, flag):
 
 
 @pytest.mark.linux("TCP_QUICKACK")
-def test_a_reading_that_is_written_in_pieces_is_not_held_back_until_the_close(broker):
+@pytest.mark.parametrize("clean", [False, True])
+def test_a_reading_that_is_written_in_pieces_is_not_held_back_until_the_close(broker, clean):
     """With an unread flag, the close is a reset, which discards what Nagle has held back."""
     readings = []
     broker.handler("readings", "devices/+/reading")(readings.append)
@@ -88,7 +89,7 @@ def test_a_reading_that_is_written_in_pieces_is_not_held_back_until_the_close(br
     for _ in range(5):
         options = {"client_id": "device-7", "socket_pool": socket, "is_ssl": False}
         client = minimqtt.MQTT(broker=broker.host, port=broker.port, **options)
-        client.connect(clean_session=False)
+        client.connect(clean_session=clean)
         client.subscribe(FLAG, qos=0)
         time.sleep(0.01)
         client.publish("devices/7/reading", "21.5", qos=0)

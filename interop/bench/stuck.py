@@ -2,13 +2,13 @@
 
 Half of the subscribers are clean sessions, and each of the others is the only member of a group.
 They subscribe with QoS 1, and never read. A publisher then sends more than the queues can take.
-Each row starts a new broker, and shows how far its peak resident memory has risen.
+Each row starts a new broker, and shows how far its peak resident memory has risen. The CPU time
+shows how long measuring the full queues blocks the event loop.
 """
 
 from __future__ import annotations
 
 import argparse
-import time
 
 from broker_ext.wire import Publish, encode
 from interop.bench.brokers import fresh, kind_of_store
@@ -19,6 +19,7 @@ LOADS = (
     ("20 B to all", 20, 10_000, False),
     ("20 B to each", 20, 400_000, True),
     ("2 kB to each", 2000, 150_000, True),
+    ("100 kB to all", 100_000, 2000, False),
     ("100 kB to each", 100_000, 10_000, True),
 )
 """Name, payload size, number of messages, and whether each subscriber has its own topic."""
@@ -27,7 +28,7 @@ PUBACK_BYTES = 4
 
 
 def measure(subscribers: int, size: int, count: int, *, has_own_topics: bool) -> list[str]:
-    """Return the added MiB, and the publisher's longest wait for one window of messages."""
+    """Return the added MiB, and the most CPU time that one window of messages has taken."""
     topics = [f"t/{n if has_own_topics else 0}" for n in range(subscribers)]
     with fresh(kind_of_store("sqlite")) as broker:
         stuck = [Link(broker.port, f"stuck{n}", clean=True) for n in range(subscribers)]
@@ -38,10 +39,10 @@ def measure(subscribers: int, size: int, count: int, *, has_own_topics: bool) ->
         for first in range(0, count, WINDOW):
             names = (topics[(first + n) % subscribers].encode() for n in range(WINDOW))
             packets = (Publish(2, name, n, payload, None) for n, name in enumerate(names, 1))
-            data, began = b"".join(map(encode, packets)), time.monotonic()
+            data, began = b"".join(map(encode, packets)), broker.cpu_s()
             source.send(data)
             source.take(WINDOW * PUBACK_BYTES)
-            longest_s = max(longest_s, time.monotonic() - began)
+            longest_s = max(longest_s, broker.cpu_s() - began)
         added = broker.peak_bytes() - before
         for link in (*stuck, source):
             link.sock.close()
@@ -57,7 +58,7 @@ def main() -> None:
         [name, *measure(options.subscribers, size, int(count * options.scale), has_own_topics=own)]
         for name, size, count, own in LOADS
     ]
-    print(table(["messages", "added MiB", f"longest {WINDOW} messages, ms"], rows))
+    print(table(["messages", "added MiB", f"most CPU for {WINDOW} messages, ms"], rows))
 
 
 if __name__ == "__main__":

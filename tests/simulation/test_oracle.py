@@ -66,6 +66,7 @@ class Scenario:
     def __init__(self, options):
         self.now = 1.0
         self.facts = Recording(lambda: self.now)
+        self.options = options
         self.facts.add(Up, options)
         self.links, self.sent, self.made = {}, set(), 0.0
         self.to = "sub"
@@ -147,7 +148,7 @@ class Scenario:
 
     def restart(self):
         self.facts.add(Down, "killed")
-        self.facts.add(Up, {})
+        self.facts.add(Up, self.options)
         self.connect("pub")
 
     def wait(self, seconds):

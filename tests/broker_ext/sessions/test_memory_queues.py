@@ -78,13 +78,13 @@ async def test_a_stuck_queue_is_rarely_measured_and_regains_its_room(prefix, mon
         stuck = await broker.subscriber(b"stuck", prefix + b"a", clean=True)
         other = await broker.subscriber(b"other", b"b", clean=True)
         source = await broker.connect(clean=True)
-        await source.deliver(b"a", *numbered(30, 10_000))
-        for _ in range(20):  # these pass through a queue, but do not stay
-            await source.deliver(b"b", *numbered(3, 1000))
-            assert await received(other) == numbered(3, 1000)
-        assert len(measurements) <= 2  # the second drops the one message that it has grown by
-        await source.deliver(b"b", *numbered(6, 10_000))  # the stuck queue yields half
-        assert await received(other) == numbered(6, 10_000)
-        assert len(await received(stuck)) < 7
-        await source.deliver(b"a", *numbered(9, 10_000))
-        assert await received(stuck) == numbered(9, 10_000)
+        await source.deliver(b"a", *numbered(200, 1000))
+        for _ in range(10):  # these pass through a queue, but do not stay
+            await source.deliver(b"b", *numbered(2, 1000))
+            assert await received(other) == numbered(2, 1000)
+        assert len(measurements) == 1
+        await source.deliver(b"b", *numbered(30, 1000))  # the stuck queue yields
+        assert await received(other) == numbered(30, 1000)
+        assert len(await received(stuck)) < 55
+        await source.deliver(b"a", *numbered(60, 1000))
+        assert await received(stuck) == numbered(60, 1000)
