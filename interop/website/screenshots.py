@@ -19,6 +19,7 @@ from selenium import webdriver
 
 from broker_ext import DurableBroker, InlineMessage
 from broker_ext.wire import Puback, Publish
+from tests.broker_ext.admin.dashboard import link_to
 from tests.support.mqtt import Client
 from tests.support.ports import free_port
 from tests.support.remote import Remote
@@ -118,6 +119,8 @@ def capture(url: str, file: Path, height: int) -> None:
     options.binary_location = shutil.which("chromium") or shutil.which("google-chrome")
     for argument in ("--headless=new", "--disable-dev-shm-usage", "--hide-scrollbars"):
         options.add_argument(argument)
+    for feature in ("background-networking", "component-update", "sync", "quic"):
+        options.add_argument(f"--disable-{feature}")
     if os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # its sandbox does not work for root
     with webdriver.Chrome(options, webdriver.ChromeService(shutil.which("chromedriver"))) as page:
@@ -135,7 +138,8 @@ async def take_screenshots(folder: Path, target: Path) -> None:
 
         async def screenshot(after_s: float, name: str, height: int) -> None:
             await fleet.run(after_s)
-            url = f"http://127.0.0.1:{admin_port}/"
+            token = (folder / "data" / "admin.token").read_text().strip()
+            url = link_to(f"http://127.0.0.1:{admin_port}", token)
             taking = asyncio.create_task(asyncio.to_thread(capture, url, target / name, height))
             while not taking.done():
                 await fleet.run(1)

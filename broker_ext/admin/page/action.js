@@ -1,21 +1,57 @@
 // A button that changes something in the broker.
 
 import { useState } from "./vendor/preact.js";
-import { html } from "./markup.js";
+import { popUp } from "./dialog.js";
+import { html, Sentence } from "./markup.js";
+
+const DOUBLE_CLICK_MS = 500;
+let lastClickMs = -Infinity;
+
+/** Cancel the second click of a double click, and return whether the click counts.
+
+    The second click may hit another button, because a dialog has opened or a row has gone. So all buttons
+    share the time of the last click. That time also covers taps and keys, whose `detail` does not count up. */
+export function acceptClick(event) {
+  const isRepeat = event.detail > 1 || event.timeStamp - lastClickMs < DOUBLE_CLICK_MS;
+  lastClickMs = event.timeStamp;
+  if (isRepeat) event.preventDefault();
+  return !isRepeat;
+}
+
+const Question = ({ title, loss, verb, onConfirm }) => html`
+  <form method="dialog">
+    <h2 class="brief">${title}</h2>
+    <p>${loss}</p>
+    <menu>
+      <button autofocus>Cancel</button>
+      <button class="loss" onClick=${(event) => acceptClick(event) && onConfirm()}>${verb}</button>
+    </menu>
+  </form>`;
+
+const Failure = ({ text }) => html`
+  <form method="dialog">
+    <h2>The request has failed</h2>
+    <p><${Sentence} text=${text} /></p>
+    <menu><button autofocus>Close</button></menu>
+  </form>`;
 
 /** run: Makes the change.
-    sure: A confirmation text, for a change that cannot be undone. The first click only shows this text. */
-export function Action({ children, run, sure }) {
-  const [state, setState] = useState("");
-  const click = async () => {
-    if (sure && state !== sure) return setState(sure);
-    setState("...");
+    question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`. */
+export function Action({ children, run, question }) {
+  const [isBusy, setIsBusy] = useState(false);
+  const act = async () => {
+    setIsBusy(true);
     try {
       await run();
-      setState("");
     } catch (error) {
-      setState(error.message);
+      popUp("Failure", html`<${Failure} text=${error.message} />`);
     }
+    setIsBusy(false);
   };
-  return html`<button class=${state === sure && sure ? "loss" : ""} onClick=${click} onBlur=${() => setState("")}>${state || children}</button>`;
+  const click = (event) => {
+    if (!acceptClick(event) || isBusy) return;
+    if (question) popUp("Confirmation", html`<${Question} ...${question} verb=${children} onConfirm=${act} />`);
+    else act();
+  };
+  return html`<button aria-disabled=${isBusy} onClick=${click}>${children}</button>`;
 }

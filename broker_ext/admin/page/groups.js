@@ -2,30 +2,37 @@
 
 import { count } from "./format.js";
 import { html, Name } from "./markup.js";
+import { Listing, useList } from "./paging.js";
 import { useSorting } from "./table.js";
 
-export function Groups({ groups, next }) {
-  const { head, sorted } = useSorting([
+const PAGE = 20;
+
+export function Groups({ now }) {
+  const sorting = useSorting([
     { title: "Group", by: (one) => one.name },
     { title: "Members", by: (one) => one.members },
+    { title: "Backlog", by: (one) => one.backlog, isNumber: true },
     { title: "In flight", by: (one) => one.under_way, isNumber: true },
     { title: "Unassigned", by: (one) => one.waiting, isNumber: true },
     { title: "Lag", by: (one) => one.lag, isNumber: true, hint: "Offsets behind the newest message, whether they match or not" },
   ]);
-  return groups.length > 0 && html`
+  const list = useList("groups", {}, PAGE, sorting);
+  return list.rows.length > 0 && html`
     <section aria-labelledby="groups">
       <h2 id="groups">Shared subscriptions</h2>
-      <table>
-        ${head}
-        <tbody>${sorted(groups).map((one) => html`
-          <tr key=${one.name}>
-            <th scope="row"><${Name} text=${one.name} /></th>
-            <td><span class=${one.members > 0 ? "here" : "warning"}>${count(one.members)} online</span>, ${count(one.durable_members)} persistent</td>
-            <td class="number" data-unit="in flight">${count(one.under_way)}</td>
-            <td class="number" data-unit="unassigned">${count(one.waiting)}</td>
-            <td class="number" data-unit="behind">${count(one.lag)}</td>
-          </tr>`)}</tbody>
-      </table>
-      ${next && html`<p class="soft"><code>amqtt-durable groups</code> lists the others.</p>`}
+      <${Listing} list=${list} now=${now}>
+        <table>
+          ${sorting.head}
+          <tbody>${list.rows.map((one) => html`
+            <tr key=${one.name}>
+              <th scope="row"><${Name} text=${one.name} /></th>
+              <td><span class=${one.members > 0 ? "here" : "warning"}>${count(one.members)} online</span>, ${count(one.durable_members)} persistent</td>
+              <td class="number" data-unit="queued">${count(one.backlog)}</td>
+              <td class="number" data-unit="in flight">${count(one.under_way)}</td>
+              <td class="number" data-unit="unassigned">${count(one.waiting)}</td>
+              <td class="number" data-unit="behind">${count(one.lag)}</td>
+            </tr>`)}</tbody>
+        </table>
+      <//>
     </section>`;
 }

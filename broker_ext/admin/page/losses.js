@@ -5,7 +5,9 @@ import { html, Name } from "./markup.js";
 import { ClientName } from "./problems.js";
 import { useSorting } from "./table.js";
 
-export const cause = ({ kind, code, reason }) => kind === reason ? kind : `${kind}: ${code || ""} ${reason}`;
+export const cause = ({ kind, code, reason, is_certain }) => (
+  `${is_certain === false ? "possible loss, " : ""}${kind === reason ? kind : `${kind}: ${code || ""} ${reason}`}`
+);
 
 /** The clients that had published the most when a limit deleted a backlog. */
 export const Culprits = ({ publishers = [] }) => publishers.length > 0 && html`

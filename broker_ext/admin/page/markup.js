@@ -34,7 +34,7 @@ export const Sentence = ({ text }) => text.split(COMMAND).map((part, i) => i % 3
 /** Return such a sentence for a tooltip, which cannot have markup. */
 export const plain = (text) => text.replace(COMMAND, '$1"$2"');
 
-/** A client id, user or topic in a table. A long name is truncated, and its tooltip shows the full name. */
+/** A client id, user or topic in a table. On a wide screen a long name is truncated, and its tooltip shows the full name. */
 export const Name = ({ text, href }) => href
   ? html`<a class="name" href=${href} title=${text}>${text}</a>`
   : html`<span class="name" title=${text}>${text}</span>`;

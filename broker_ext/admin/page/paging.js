@@ -1,60 +1,121 @@
-// A list that the broker returns in pages.
+// Loads what the page shows, and keeps it current. Every list that the broker returns in pages is loaded here.
 
-import { useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask } from "./api.js";
+import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
+import { Age } from "./age.js";
+import { ask, brokerTime, pause } from "./api.js";
 import { count } from "./format.js";
-import { html } from "./markup.js";
+import { html, Sentence } from "./markup.js";
+import { Missing } from "./shards.js";
 
+const REFRESH_MS = 2000;
+const PAUSE_FACTOR = 20; // all refreshes together take at most a twentieth of the broker's time
+const WORK_MS_MAX = 500; // a request does bounded work, so a slower request has waited for an outage
+const REQUEST_ROWS_MAX = 100;
 const SORTED_MAX = 5000; // sorting happens in the browser, which must first load the rows
 
-/** Load the first rows of an operation, again whenever its arguments or the limit change.
-    operation: Its name is also the key of the rows in its result.
-    query: The arguments of the operation, or null to load nothing.
-    limit: How many rows are loaded at first, and by each call of `loadMore`.
-    version: The rows are reloaded when this value changes.
-    Returns { rows, next, page, isLoading, found, failure, loadedAt, loadMore, reload }.
-    page is the last result, and found counts the rows while they load. */
-export function usePages(operation, query, limit, version) {
-  const [state, setState] = useState({ rows: [] });
-  const current = useRef(0); // the results of an older request are ignored
-  const load = async (rows, after, wanted) => {
-    const request = ++current.current;
-    setState((before) => ({ ...before, isLoading: true }));
-    try {
-      let page;
-      do { // a search reads a bounded number of sessions, so a page may be short or empty
-        page = await ask(operation, { ...query, after, limit: Math.min(wanted - rows.length, 100) });
-        if (request !== current.current) return;
-        rows = [...rows, ...page[operation]];
-        after = page.next;
-        setState((before) => ({ ...before, found: rows.length }));
-      } while (after && rows.length < wanted);
-      setState({ rows, next: after, page, loadedAt: Date.now() });
-    } catch (error) {
-      if (request === current.current) setState({ rows: [], failure: error.message });
-    }
-  };
-  const reload = () => query && load([], "", Math.max(state.rows.length, limit));
+/** The operations that return a list.
+    id: The field that identifies a row.
+    rows: Returns the rows of a result.
+    after, next: The argument and the field of the result that continue the list, if they have other names. */
+const LISTS = {
+  sessions: { id: "client_id", rows: (page) => page.sessions },
+  groups: { id: "name", rows: (page) => page.groups },
+  retained: { id: "topic", rows: (page) => page.retained },
+  users: { id: "user", rows: (page) => page.users },
+  outbox_dead_letters: { id: "id", rows: (page) => page.dead_letters },
+  events: { id: "number", rows: (page) => page.events.toReversed(), after: "before", next: "earlier" },
+};
+
+let refreshers = 0; // they share the twentieth equally
+
+/** Call `load` at once, and again and again while the tab is visible. The longer it takes, the longer is the pause.
+    load: Returns the value. It must make its requests with its argument, which works like `ask`.
+    inputs: When one of these changes, `load` is called at once, and a result for the old inputs is ignored.
+    Returns { value, loadedAt, failure, reload }. The last value stays through a failure. */
+export function useCurrent(load, inputs) {
+  const [state, setState] = useState({});
+  const [reloads, setReloads] = useState(0);
   useEffect(() => {
-    current.current++;
-    setState(({ page }) => ({ rows: [], page }));
-    if (query) load([], "", limit);
-  }, [JSON.stringify(query), limit]);
-  useEffect(() => { if (state.loadedAt && !state.isLoading) reload(); }, [version]);
-  return { ...state, reload, loadMore: () => load(state.rows, state.next, state.rows.length + limit) };
+    let isWanted = true;
+    let workMs;
+    const timedAsk = async (name, given) => {
+      if (!isWanted) throw new Error("cancelled");
+      const begun = performance.now();
+      return ask(name, given).finally(() => { workMs += Math.min(performance.now() - begun, WORK_MS_MAX); });
+    };
+    const refresh = async () => {
+      while (isWanted) {
+        workMs = 0;
+        const outcome = await load(timedAsk).then(
+          (value) => ({ value, loadedAt: brokerTime(), failure: "" }),
+          (error) => ({ failure: error.message }),
+        );
+        if (isWanted) setState((before) => ({ ...before, ...outcome }));
+        await pause(Math.max(REFRESH_MS, PAUSE_FACTOR * refreshers * workMs));
+      }
+    };
+    refreshers++;
+    setState((before) => ({ ...before, failure: "" }));
+    refresh();
+    return () => {
+      refreshers--;
+      isWanted = false;
+    };
+  }, [...inputs, reloads]);
+  return { ...state, reload: () => setReloads((times) => times + 1) };
 }
 
-/** Like usePages. While `sorting` (see useSorting) sorts, all rows are loaded, and shown page by page.
-    Returns also `hasMore`, and a `note` for the case that there were too many to sort. */
-export function useSortedPages(operation, query, limit, version, { isSorted, sorted }) {
-  const pages = usePages(operation, query, isSorted ? SORTED_MAX : limit, version);
-  const [shown, setShown] = useState(limit);
-  if (!isSorted) return { ...pages, hasMore: Boolean(pages.next) };
+/** Return the first `limit` rows of a list, whether more follow, and the last result. */
+async function firstRows(ask, operation, query, limit) {
+  const { id, rows: rowsOf, after = "after", next = "next" } = LISTS[operation];
+  const rows = new Map(); // a row that moves between two requests is returned twice
+  let page;
+  do { // a search reads a bounded number of sessions, so a page may be short or empty
+    page = await ask(operation, { ...query, [after]: page?.[next], limit: Math.min(limit - rows.size, REQUEST_ROWS_MAX) });
+    for (const row of rowsOf(page)) rows.set(row[id], row);
+  } while (page[next] && rows.size < limit);
+  return { rows: [...rows.values()], isCut: Boolean(page[next]), page };
+}
+
+/** Keep the first rows of a list current.
+    operation: One of LISTS.
+    query: The arguments of the operation.
+    step: How many rows are shown at first, and added by each call of `showMore`.
+    sorting: See useSorting. While it sorts, all rows are loaded.
+    Returns `rows`, `page` (the last result), `reload`, and the other properties that `Listing` needs. */
+export function useList(operation, query, step, sorting = { sorted: (rows) => rows }) {
+  const asked = JSON.stringify(query);
+  const [more, setMore] = useState({});
+  const shown = more.asked === asked ? more.shown : step;
+  const limit = sorting.isSorted ? SORTED_MAX : shown;
+  const { value, ...current } = useCurrent(async (ask) => ({ asked, limit, ...await firstRows(ask, operation, query, limit) }), [asked, limit]);
+  const { rows = [], isCut, limit: loaded } = value?.asked === asked ? value : {};
   return {
-    ...pages,
-    rows: sorted(pages.rows).slice(0, shown),
-    hasMore: shown < pages.rows.length,
-    loadMore: () => setShown(shown + limit),
-    note: pages.next && html`<p class="warning">Only the first ${count(SORTED_MAX)} are sorted. Narrow the search for the others.</p>`,
+    ...current,
+    rows: sorting.sorted(rows, current.loadedAt).slice(0, shown),
+    page: value?.page,
+    isLoading: loaded !== limit && !current.failure,
+    isPartlySorted: sorting.isSorted && loaded === limit && isCut,
+    hasMore: rows.length > shown || (isCut && !sorting.isSorted),
+    showMore: () => setMore({ asked, shown: shown + step }),
   };
+}
+
+/** The rows of a list, with the list's state around them.
+    list: See useList.
+    empty: What to show if the list has no rows.
+    more: What to show if the list has more rows, instead of a button.
+    children: The rows. */
+export function Listing({ list, now, empty = "There are none yet.", more, children }) {
+  const focused = document.activeElement; // a row that moves loses the focus
+  useLayoutEffect(() => { if (document.activeElement === document.body) focused.focus({ preventScroll: true }); });
+  const hasRows = list.rows.length > 0;
+  return html`
+    <p role="status" class="warning"><${Sentence} text=${list.failure ?? ""} /></p>
+    <${Missing} shards=${list.page?.missing_shards ?? []} />
+    ${hasRows && html`<${Age} what="Rows" at_ms=${list.loadedAt} now=${now} />`}
+    ${hasRows && children}
+    <p role="status" class="soft">${list.isLoading ? "Loading ..." : !hasRows && !list.failure && empty}</p>
+    ${list.isPartlySorted && html`<p class="warning">Only the first ${count(SORTED_MAX)} are sorted. Narrow the search for the others.</p>`}
+    ${more ?? (list.hasMore && html`<button class="plain" onClick=${list.showMore}>Show more</button>`)}`;
 }

@@ -1,7 +1,8 @@
-// A button that shows the payload of a message. Reading a payload needs the admin token.
+// A button that shows the payload of a message.
 
-import { useEffect, useRef, useState } from "./vendor/preact.js";
+import { useEffect, useState } from "./vendor/preact.js";
 import { ask } from "./api.js";
+import { popUp } from "./dialog.js";
 import { count, size } from "./format.js";
 import { html } from "./markup.js";
 
@@ -26,11 +27,9 @@ function Content({ topic, qos, payload = "", payload_bytes = 0 }) {
     <pre>${text}</pre>`;
 }
 
-function Viewer({ operation, requests, onClose }) {
-  const dialog = useRef();
+function Viewer({ operation, requests }) {
   const [place, setPlace] = useState(0);
   const [shown, setShown] = useState(null);
-  useEffect(() => dialog.current.showModal(), []);
   useEffect(() => {
     let isWanted = true;
     setShown(null);
@@ -40,26 +39,20 @@ function Viewer({ operation, requests, onClose }) {
     return () => { isWanted = false; };
   }, [place]);
   return html`
-    <dialog ref=${dialog} class="small payload" aria-label="Payload" onClose=${onClose}>
-      <form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>
-      ${shown}
-      ${requests.length > 1 && html`
-        <menu>
-          <span class="soft">${place + 1} of the oldest ${count(requests.length)}</span>
-          <button disabled=${place === 0} onClick=${() => setPlace(place - 1)}>Older</button>
-          <button disabled=${place === requests.length - 1} onClick=${() => setPlace(place + 1)}>Newer</button>
-        </menu>`}
-    </dialog>`;
+    <form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>
+    ${shown}
+    ${requests.length > 1 && html`
+      <menu>
+        <span class="soft">${place + 1} of the oldest ${count(requests.length)}</span>
+        <button disabled=${place === 0} onClick=${() => setPlace(place - 1)}>Older</button>
+        <button disabled=${place === requests.length - 1} onClick=${() => setPlace(place + 1)}>Newer</button>
+      </menu>`}`;
 }
 
 /** operation: The admin operation that returns a message with its payload.
     requests: The operation's arguments for each message, oldest first. An open dialog ignores later changes. */
-export function Payload({ operation, requests }) {
-  const [opened, setOpened] = useState(null);
-  return html`
-    <button class="plain" onClick=${() => setOpened(requests)}>Payload</button>
-    ${opened && html`<${Viewer} operation=${operation} requests=${opened} onClose=${() => setOpened(null)} />`}`;
-}
+export const Payload = ({ operation, requests }) => html`
+  <button class="plain" onClick=${() => popUp("Payload", html`<${Viewer} operation=${operation} requests=${requests} />`, "payload")}>Payload</button>`;
 
 /** shard: The shard whose history has the offsets, if there are shards. */
 export const StoredPayload = ({ offsets, shard }) => html`<${Payload} operation="message_show" requests=${offsets.map((offset) => ({ offset, shard }))} />`;

@@ -1,6 +1,7 @@
 // Publishes a test message.
 
 import { useState } from "./vendor/preact.js";
+import { acceptClick } from "./action.js";
 import { ask } from "./api.js";
 import { count } from "./format.js";
 import { html } from "./markup.js";
@@ -18,6 +19,7 @@ export function Publish() {
   const [isBusy, setIsBusy] = useState(false);
   const submit = async (event) => {
     event.preventDefault();
+    if (isBusy) return;
     const { topic, payload, qos, retain } = event.target.elements;
     const message = { topic: topic.value, payload: payload.value, qos: Number(qos.value), retain: retain.checked };
     setOutcome(null);
@@ -37,7 +39,7 @@ export function Publish() {
         <input name="payload" class="wide" placeholder="Payload" aria-label="Payload" autocomplete="off" />
         <select name="qos" aria-label="QoS">${[1, 2, 0].map((qos) => html`<option value=${qos}>QoS ${qos}</option>`)}</select>
         <label><input name="retain" type="checkbox" /> retain</label>
-        <button disabled=${isBusy}>Publish</button>
+        <button aria-disabled=${isBusy} onClick=${acceptClick}>Publish</button>
       </form>
       <p role="status">${outcome}</p>
     </section>`;

@@ -5,13 +5,19 @@ import { Action } from "./action.js";
 import { ask } from "./api.js";
 import { count, duration, size } from "./format.js";
 import { html, Name } from "./markup.js";
-import { useSortedPages } from "./paging.js";
+import { Listing, useList } from "./paging.js";
 import { Payload } from "./payload.js";
+import { Search } from "./search.js";
 import { useSorting } from "./table.js";
 
 const PAGE = 10;
 
-/** total: The number of retained messages in the broker. */
+const deleting = ({ topic, payload_bytes }) => ({
+  title: html`Delete the retained message of <bdi>${topic}</bdi>?`,
+  loss: `Its payload of ${size(payload_bytes)} will be lost, and new subscribers will not receive it.`,
+});
+
+/** total: The number of retained messages in the broker, if it is known. */
 export function Retained({ total, now }) {
   const [filter, setFilter] = useState("#");
   const sorting = useSorting([
@@ -22,25 +28,19 @@ export function Retained({ total, now }) {
     { title: "Expires", by: (one) => one.expires_ms || Number.MAX_SAFE_INTEGER },
     {},
   ]);
-  const version = filter === "#" && !sorting.isSorted && total;
-  const { rows, hasMore, note, failure, loadedAt, loadMore, reload } = useSortedPages("retained", { topic_filter: filter }, PAGE, version, sorting);
-  const search = (event) => {
-    event.preventDefault();
-    const typed = event.target.elements.filter.value || "#";
-    if (typed === filter) reload(); else setFilter(typed);
-  };
+  const list = useList("retained", { topic_filter: filter }, PAGE, sorting);
   return html`
     <section aria-labelledby="retained">
       <div class="head">
-        <h2 id="retained">Retained messages <span class="soft">${count(total)}</span></h2>
-        <form role="search" onSubmit=${search}><input name="filter" type="search" placeholder="Topic filter" aria-label="Topic filter" /></form>
+        <h2 id="retained">Retained messages <span class="soft">${total > 0 && count(total)}</span></h2>
+        <${Search} onSearch=${(typed) => setFilter(typed.filter || "#")}>
+          <input name="filter" type="search" placeholder="Topic filter" aria-label="Topic filter" />
+        <//>
       </div>
-      ${failure && html`<p role="status">${failure}</p>`}
-      ${loadedAt && rows.length === 0 && html`<p class="soft">No retained message matches ${filter}.</p>`}
-      ${(rows.length > 0 || sorting.isSorted) && html`
+      <${Listing} list=${list} now=${now} empty=${filter === "#" ? "There are none." : `No retained message matches ${filter}.`}>
         <table>
           ${sorting.head}
-          <tbody>${rows.map((one) => html`
+          <tbody>${list.rows.map((one) => html`
             <tr key=${one.topic}>
               <th scope="row"><${Name} text=${one.topic} /></th>
               <td data-label="QoS">${one.qos}</td>
@@ -49,11 +49,10 @@ export function Retained({ total, now }) {
               <td class="short" data-label="expires">${one.expires_ms > 0 ? `in ${duration(one.expires_ms - now)}` : "never"}</td>
               <td class="actions">
                 <${Payload} operation="retained_show" requests=${[{ topic: one.topic }]} />
-                <${Action} run=${() => ask("retained_delete", { topic: one.topic }).then(reload)} sure="Confirm delete">Delete<//>
+                <${Action} run=${() => ask("retained_delete", { topic: one.topic }).then(list.reload)} question=${deleting(one)}>Delete<//>
               </td>
             </tr>`)}</tbody>
-        </table>`}
-      ${note}
-      ${hasMore && html`<button class="plain" onClick=${loadMore}>Show more topics</button>`}
+        </table>
+      <//>
     </section>`;
 }

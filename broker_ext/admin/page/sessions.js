@@ -1,23 +1,23 @@
 // Sessions, the most urgent first. The broker searches and pages them.
 
-import { useEffect, useState } from "./vendor/preact.js";
+import { useState } from "./vendor/preact.js";
 import { Age } from "./age.js";
 import { count, duration, size } from "./format.js";
 import { html, plain } from "./markup.js";
-import { useSortedPages } from "./paging.js";
+import { Listing, useList } from "./paging.js";
 import { ClientName, problemNames } from "./problems.js";
+import { Search } from "./search.js";
 import { useSorting } from "./table.js";
 
 const MOMENT_MS = 5000;
 const CALM_MAX = 8;
 const PAGE = 50;
-const TYPING_MS = 300; // the search begins after this pause
-const NO_SEARCH = { search: "", user: "", state: "" };
+const URGENT_MAX = 20;
 
 /** What the client would get if it reconnected now. */
-function Outlook({ outlook, left_ms, near }) {
+function Outlook({ outlook, isOnline, left_ms, near }) {
   if (!outlook) return html`<span class="soft">clean session</span>`;
-  if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>is reset</span>`;
+  if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>${isOnline ? "was reset" : "is reset"}</span>`;
   const verdict = { 200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap" }[outlook.code];
   return html`<span class=${left_ms > 0 || near ? "loss" : "soft"} title=${outlook.text}>${verdict}${left_ms > 0 && ` for ${duration(left_ms)}`}${near && `, near ${near}`}</span>`;
 }
@@ -28,19 +28,19 @@ const isAtRisk = (one) => Boolean(one.near_limit || one.loses_ms > 0 || one.now?
 function SessionStatus({ one, now }) {
   const problems = one.problems.map((problem, i) => html`${i > 0 && ", "}<span class="warning" title=${plain(problem.text)}>${problemNames(problem.kind).label}</span>`);
   if (problems.length > 0 && !isAtRisk(one)) return problems;
-  return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
+  return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} isOnline=${one.connected} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
 }
 
 /** Messages that were just sent to an online client do not count as a backlog. */
 const isBehind = (one, now) => one.waits > 0 && (!one.connected || now - one.oldest_ms > MOMENT_MS);
 
-const columns = (now) => [
+const columns = [
   { title: "Client", by: (one) => one.client_id },
-  { title: "State", by: (one) => one.connected ? 0 : 1 + now - one.since_ms },
+  { title: "State", by: (one) => one.connected ? -Number.MAX_SAFE_INTEGER : -one.since_ms },
   { title: "Address", by: (one) => one.address },
-  { title: "Backlog", by: (one) => isBehind(one, now) ? one.waits : 0, isNumber: true },
-  { title: "Oldest", by: (one) => isBehind(one, now) && one.oldest_ms ? now - one.oldest_ms : 0, isNumber: true },
-  { title: "Size", by: (one) => isBehind(one, now) ? one.holds : 0, isNumber: true },
+  { title: "Backlog", by: (one, now) => isBehind(one, now) ? one.waits : 0, isNumber: true },
+  { title: "Oldest", by: (one, now) => isBehind(one, now) && one.oldest_ms ? now - one.oldest_ms : 0, isNumber: true },
+  { title: "Size", by: (one, now) => isBehind(one, now) ? one.holds : 0, isNumber: true },
   { title: "Status" },
 ];
 
@@ -67,58 +67,35 @@ function Counts({ online, clean, offline, counted_ms, now }) {
     ${counted_ms > 0 && html`<${Age} what="Offline sessions" at_ms=${counted_ms} now=${now} />`}`;
 }
 
-/** onSearch: Gets the arguments of the operation `sessions`, or null when the form is empty. */
-function Search({ onSearch }) {
-  const [typed, setTyped] = useState(NO_SEARCH);
-  const send = () => {
-    const { search, user, state } = typed;
-    onSearch(search || user || state ? { search, user: user || null, state: state || null } : null);
-  };
-  useEffect(() => {
-    const timer = setTimeout(send, TYPING_MS);
-    return () => clearTimeout(timer);
-  }, [typed]);
-  const change = ({ target: { name, value } }) => setTyped((before) => ({ ...before, [name]: value }));
-  return html`
-    <form role="search" class="ask" onInput=${change} onChange=${change} onSubmit=${(event) => event.preventDefault()}>
-      <input name="search" type="search" placeholder="Part of a client id" aria-label="Part of a client id" />
-      <input name="user" type="search" placeholder="User" aria-label="User" size="10" />
-      <select name="state" aria-label="State">
-        <option value="">Any state</option><option value="online">Online</option><option value="offline">Offline</option>
-      </select>
-    </form>`;
-}
-
-/** first: The first page, which the stream of updates keeps current.
-    at_ms: When the broker read that page.
-    isLong: Whether more than the urgent sessions are listed. */
-export function Sessions({ first, counts, at_ms, now, isLong }) {
-  const [query, setQuery] = useState(null);
-  const sorting = useSorting(columns(at_ms));
-  const isLive = !query && !sorting.isSorted;
-  const loaded = useSortedPages("sessions", query ?? (isLive && !isLong ? null : {}), PAGE, null, sorting);
-  const live = isLive ? first.sessions.filter((one, i) => isLong || i < CALM_MAX || isAtRisk(one)) : [];
-  const rows = [...new Map([...live, ...loaded.rows, ...live].map((one) => [one.client_id, one])).values()];
-  const isLoading = loaded.isLoading || (!isLive && !loaded.loadedAt && !loaded.failure);
+/** isLong: Whether more than the urgent sessions are listed. */
+export function Sessions({ counts, now, isLong }) {
+  const [{ search, user, state }, setTyped] = useState({});
+  const isSearch = Boolean(search || user || state);
+  const sorting = useSorting(columns);
+  const isShort = !isLong && !isSearch && !sorting.isSorted;
+  const query = isSearch ? { search, user: user || null, state: state || null } : {};
+  const list = useList("sessions", query, isShort ? URGENT_MAX : PAGE, sorting);
+  const rows = list.rows.filter((one, i) => !isShort || i < CALM_MAX || isAtRisk(one));
+  const more = isShort ? (list.hasMore || rows.length < list.rows.length) && html`<a class="more" href="#sessions">All sessions</a>` : undefined;
+  const noMatch = html`No session matches. ${search && html`<a href="#session/${encodeURIComponent(search)}">Show the events of this client id</a>`}`;
   return html`
     <section aria-labelledby="sessions">
       <div class="head">
         <h2 id="sessions">Sessions</h2>
-        <${Search} onSearch=${setQuery} />
+        <${Search} onSearch=${setTyped}>
+          <input name="search" type="search" placeholder="Part of a client id" aria-label="Part of a client id" />
+          <input name="user" type="search" placeholder="User" aria-label="User" size="10" />
+          <select name="state" aria-label="State">
+            <option value="">Any state</option><option value="online">Online</option><option value="offline">Offline</option>
+          </select>
+        <//>
       </div>
       ${counts && html`<${Counts} ...${counts} now=${now} />`}
-      ${isLive && html`<${Age} what="Sessions" at_ms=${at_ms} now=${now} />`}
-      ${(rows.length > 0 || sorting.isSorted) && html`
+      <${Listing} list=${list} now=${now} empty=${isSearch ? noMatch : undefined} more=${more}>
         <table>
           ${sorting.head}
-          <tbody>${rows.map((one) => html`<${Row} key=${one.client_id} one=${one} now=${at_ms} />`)}</tbody>
-        </table>`}
-      <p class="soft" role="status">${loaded.failure ?? (isLoading ? `Searching ... ${loaded.found > PAGE ? count(loaded.found) : ""}` : rows.length === 0 && (query
-        ? html`No session matches. ${query.search && html`<a href="#session/${encodeURIComponent(query.search)}">Show the events of this client id</a>`}`
-        : !first.next && "There are none yet."))}</p>
-      ${loaded.loadedAt && html`<${Age} what=${isLive ? "Added rows" : "Results"} at_ms=${loaded.loadedAt} now=${Date.now()} />`}
-      ${loaded.note}
-      ${loaded.hasMore && !isLoading && html`<button class="plain" onClick=${loaded.loadMore}>Show more</button>`}
-      ${isLive && !isLong && (first.next || rows.length < first.sessions.length) && html`<a class="more" href="#sessions">All sessions</a>`}
+          <tbody>${rows.map((one) => html`<${Row} key=${one.client_id} one=${one} now=${list.loadedAt} />`)}</tbody>
+        </table>
+      <//>
     </section>`;
 }

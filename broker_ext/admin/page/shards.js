@@ -13,11 +13,8 @@ const ShardLink = ({ number }) => html`<a href="#shards">Shard ${number}</a>`;
 export function* shardTroubles({ shards, log }) {
   if (!shards.some((one) => !one.trouble)) return yield html`<a href="#shards">No shard</a> answers.`;
   if (log.trouble) yield html`Nothing is being acknowledged: <${Sentence} text=${log.trouble} />.`;
-  for (const { number, state, trouble, pins_log } of shards) {
-    const facts = [
-      state !== "up" ? `is ${STATES[state] ?? state}` : trouble && "does not answer",
-      pins_log && "pins the log",
-    ].filter(Boolean);
+  for (const { number, state, pins_log } of shards) {
+    const facts = [state !== "up" && `is ${STATES[state] ?? state}`, pins_log && "pins the log"].filter(Boolean);
     if (facts.length > 0) yield html`<${ShardLink} number=${number} /> ${facts.join(" and ")}.`;
   }
 }

@@ -7,7 +7,8 @@ const { compare } = new Intl.Collator("en", { numeric: true });
 
 /** columns: Each has a `title`, and may have a `hint` and be `isNumber`. A column with `by`, which returns
       the value of a row, can be sorted. A column without a title holds buttons. Falsy entries are left out.
-    Returns { head, isSorted, sorted(rows) }. A third click restores the order of the broker. */
+    Returns { head, isSorted, sorted(rows, at_ms) }. `by` also gets at_ms, the time at which the rows were read.
+    A third click restores the order of the broker. */
 export function useSorting(columns) {
   const [order, setOrder] = useState(null);
   const shown = columns.filter(Boolean);
@@ -29,6 +30,6 @@ export function useSorting(columns) {
   return {
     head: html`<thead><tr>${shown.map(cell)}</tr></thead>`,
     isSorted: Boolean(column),
-    sorted: (rows) => column ? rows.toSorted((a, b) => order.sign * difference(column.by(a), column.by(b))) : rows,
+    sorted: (rows, at_ms) => column ? rows.toSorted((a, b) => order.sign * difference(column.by(a, at_ms), column.by(b, at_ms))) : rows,
   };
 }

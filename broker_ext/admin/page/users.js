@@ -1,11 +1,12 @@
-// Lists and edits the users of the password files. Even the list needs the admin token.
+// Lists and edits the users of the password files.
 
 import { useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
 import { ask } from "./api.js";
 import { count } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
-import { usePages } from "./paging.js";
+import { Listing, useList } from "./paging.js";
+import { Search } from "./search.js";
 import { Missing } from "./shards.js";
 
 const PAGE = 20;
@@ -13,10 +14,21 @@ const PAGE = 20;
 const Credentials = ({ user, password }) => html`
   <p class="problem">The password of <bdi>${user}</bdi> is <code class="secret">${password}</code>. Copy it now: it cannot be shown again.</p>`;
 
-export function Users() {
-  const [query, setQuery] = useState({ search: "", file: "" });
+const replacing = (user) => ({
+  title: html`Replace the password of <bdi>${user}</bdi>?`,
+  loss: "The old password will be lost, and the clients that use it are disconnected.",
+});
+
+const deleting = (user) => ({
+  title: html`Delete the user <bdi>${user}</bdi>?`,
+  loss: "The password will be lost, and the user's clients are disconnected. Their sessions stay.",
+});
+
+export function Users({ now }) {
+  const [query, setQuery] = useState({ search: "" });
   const [outcome, setOutcome] = useState(null);
-  const { rows, next, page, failure, loadedAt, loadMore, reload } = usePages("users", query, PAGE);
+  const list = useList("users", query, PAGE);
+  const { page } = list;
   const change = async (operation, user) => {
     setOutcome(null);
     try {
@@ -25,41 +37,40 @@ export function Users() {
     } catch (error) {
       setOutcome(html`<p class="loss"><${Sentence} text=${error.message} /></p>`);
     }
-    await reload();
+    list.reload();
   };
   const add = (event) => {
     event.preventDefault();
-    change("user_add", event.target.elements.name.value);
+    change("user_add", event.target.elements.name.value.trim());
     event.target.reset();
   };
-  const choose = ({ target: { name, value } }) => setQuery((before) => ({ ...before, [name]: value }));
   return html`
     <section aria-labelledby="users">
       <div class="head">
         <h2 id="users">Users <span class="soft">${page && count(page.total)}</span></h2>
-        <form role="search" class="ask" hidden=${!page} onInput=${choose} onSubmit=${(event) => event.preventDefault()}>
-          ${page?.files.length > 1 && html`<select name="file" aria-label="Password file">${page.files.map((file) => html`<option value=${file}>${file}</option>`)}</select>`}
-          <input name="search" type="search" placeholder="Part of a name" aria-label="Part of a name" />
-        </form>
+        ${page && html`
+          <${Search} onSearch=${setQuery}>
+            ${page.files.length > 1 && html`<select name="file" aria-label="Password file">${page.files.map((file) => html`<option value=${file}>${file}</option>`)}</select>`}
+            <input name="search" type="search" placeholder="Part of a name" aria-label="Part of a name" />
+          <//>`}
       </div>
-      ${failure && html`<p role="status"><${Sentence} text=${failure} /> <button class="plain" onClick=${reload}>Try again</button></p>`}
       ${page && html`
         <form class="ask" onSubmit=${add}>
           <input name="name" class="wide" placeholder="Name of a new user" aria-label="Name of a new user" autocomplete="off" required />
           <button>Add with a generated password</button>
         </form>`}
       <div role="status" class="outcome">${outcome}</div>
-      ${loadedAt && rows.length === 0 && html`<p class="soft">${query.search ? "No user matches." : "There are none yet."}</p>`}
-      <table>
-        <tbody>${rows.map(({ user }) => html`
-          <tr key=${user}>
-            <th scope="row"><${Name} text=${user} /></th>
-            <td class="actions">
-              <${Action} run=${() => change("user_change", user)} sure="Replace the password">New password<//>
-              <${Action} run=${() => change("user_delete", user)} sure="Delete and disconnect">Delete<//>
-            </td>
-          </tr>`)}</tbody>
-      </table>
-      ${next && html`<button class="plain" onClick=${loadMore}>Show more users</button>`}
+      <${Listing} list=${list} now=${now} empty=${query.search ? "No user matches." : undefined}>
+        <table>
+          <tbody>${list.rows.map(({ user }) => html`
+            <tr key=${user}>
+              <th scope="row"><${Name} text=${user} /></th>
+              <td class="actions">
+                <${Action} run=${() => change("user_change", user)} question=${replacing(user)}>New password<//>
+                <${Action} run=${() => change("user_delete", user)} question=${deleting(user)}>Delete<//>
+              </td>
+            </tr>`)}</tbody>
+        </table>
+      <//>
     </section>`;
 }

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 
+from tests.broker_ext.admin.dashboard import PHONE
 from tests.broker_ext.conftest import broker, disk, durable_broker
 
 __all__ = ["broker", "chromium", "disk", "durable_broker"]
@@ -31,3 +32,11 @@ def chromium():
     started = webdriver.Chrome(options, webdriver.ChromeService(shutil.which(driver)))
     yield started
     started.quit()
+
+
+@pytest.fixture
+def phone(chromium):
+    """Chromium with the screen of a phone."""
+    chromium.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", PHONE)
+    yield chromium
+    chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})

@@ -13,7 +13,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webdriver import WebDriver
 
 from storage.api import Prune
-from tests.broker_ext.admin.dashboard import EVIL, opened
+from tests.broker_ext.admin.dashboard import EVIL, opened, visited
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import admin_listener_of
 from tests.broker_ext.admin.steps import dead_letter
@@ -102,7 +102,7 @@ async def test_imminent_and_past_message_losses_are_highlighted(
             await asyncio.to_thread(page.shows, "device-7 lost messages.", ".verdict.loss")
 
 
-async def test_a_cluster_is_shown_and_a_standby_says_who_owns_the_sessions(
+async def test_a_cluster_is_shown_and_a_standby_puts_its_warnings_first(
     broker: Broker, tmp_path: Path, chromium: WebDriver
 ) -> None:
     async with opened(broker, tmp_path, chromium) as (page, _):
@@ -114,28 +114,10 @@ async def test_a_cluster_is_shown_and_a_standby_says_who_owns_the_sessions(
         await asyncio.to_thread(page.shows, "not up to date: nats-2", "section:has(#nodes)")
         broker.core.cluster.name = "site-2"
         broker.core.is_loaded = False
-        await asyncio.to_thread(page.shows, "Standby. site-1 owns the sessions.", ".verdict")
+        await asyncio.to_thread(page.click, "Overview")
+        await asyncio.to_thread(page.shows, "Standby. site-1 owns the sessions.", ".also")
+        assert "NATS servers without the whole log" in page.text(".verdict.warning")
         assert "Messages" not in await asyncio.to_thread(page.text, "nav")
-
-
-async def test_a_dead_letter_is_sent_again_with_the_token(
-    broker: Broker, tmp_path: Path, chromium: WebDriver
-) -> None:
-    await dead_letter(broker, b"alerts/boiler")
-    async with opened(broker, tmp_path, chromium, "/#letters") as (page, operator):
-
-        def reissue(token: str) -> None:
-            page.click("Send again")
-            page.shows("Admin token required", "dialog[open]")
-            page.type("token", token)
-
-        await asyncio.to_thread(page.shows, "rejected", "section:has(#letters)")
-        await asyncio.to_thread(reissue, "not the token at all")
-        await asyncio.to_thread(page.shows, "Wrong token.", "dialog[open]")
-        await asyncio.to_thread(page.type, "token", operator.token)
-        await asyncio.to_thread(page.shows, "There are none.", "section:has(#letters)")
-    (record,) = await broker.store.outbox.audit(0, 10)
-    assert record.actor == b"the page"
 
 
 async def test_a_session_can_be_opened_and_closed_by_keyboard(
@@ -205,19 +187,72 @@ async def test_a_page_of_another_origin_cannot_read_the_api(
             assert found == [told, told]
 
 
-async def test_the_dashboard_fits_the_width_of_a_phone(
-    broker: Broker, tmp_path: Path, chromium: WebDriver
+async def test_long_names_can_be_read_on_a_phone(
+    broker: Broker, tmp_path: Path, phone: WebDriver
 ) -> None:
     await broker.offline_session(b"x" * 200, b"a/" + b"y" * 200)
     await dead_letter(broker, b"z" * 200)
-    size = {"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": True}
-    chromium.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-    try:
-        async with opened(broker, tmp_path, chromium) as (page, _):
-            for view, name in (("Overview", "x"), ("Delivery", "z"), ("Events", "x")):
-                await asyncio.to_thread(page.click, view)
-                await asyncio.to_thread(page.shows, name * 200)
-                script = "return document.documentElement.scrollWidth"
-                assert chromium.execute_script(script) == 360
-    finally:
-        chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+    cut = """
+        return [...document.querySelectorAll(".name, .brief")].filter((one) => (
+            one.scrollWidth > one.clientWidth + 1 || one.scrollHeight > one.clientHeight + 1
+        )).length;
+    """
+    async with visited(broker, tmp_path, phone) as (page, _):
+        for view, name in (("Delivery", "z"), ("Events", "x"), ("Overview", "x"), ("x" * 200, "y")):
+            await page.click(view)
+            await page.shows(name * 200)
+            assert await page.script("return document.documentElement.scrollWidth") == 360
+            assert await page.script(cut) == 0
+
+
+async def test_a_typed_fragment_and_a_pasted_id_find_their_session(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    for client_id in (b"50%", b"why?", b"pump"):
+        await broker.offline_session(client_id, b"a")
+    async with visited(broker, tmp_path, chromium, "/#session/50%") as (page, _):
+        await page.shows("resumes", "dialog[aria-label='50%']")
+        await page.go("#session/why?")
+        await page.shows("resumes", "dialog[aria-label='why?']")
+        await page.press(Keys.ESCAPE)
+        await page.comes_true("location.hash === '#overview' && !document.querySelector('dialog')")
+        await page.type("search", "pump ")
+        await page.lists(["pump"], "section:has(#sessions)")
+
+
+async def test_back_does_not_reopen_a_closed_session(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    await broker.offline_session(b"pump", b"a")
+    async with visited(broker, tmp_path, chromium, "/#events") as (page, _):
+        await page.click("Sessions")
+        for close, how in ((page.press, Keys.ESCAPE), (page.script, "history.back()")):
+            await page.double_click("pump")
+            await page.shows("resumes", "dialog[open]")
+            await close(how)
+            await page.comes_true("location.hash === '#sessions'")
+            await page.comes_true("document.activeElement.innerText === 'pump'")
+        await page.script("history.back()")
+        await page.comes_true("location.hash === '#events' && !document.querySelector('dialog')")
+
+
+async def test_the_navigation_does_not_hide_the_focused_control(
+    broker: Broker, tmp_path: Path, chromium: WebDriver
+) -> None:
+    for number in range(50):
+        await broker.offline_session(b"device-%02d" % number, b"a")
+    gap = """
+        const top = document.activeElement.getBoundingClientRect().top;
+        return top - document.querySelector("nav").getBoundingClientRect().bottom;
+    """
+    async with opened(broker, tmp_path, chromium, "/#sessions") as (page, _):
+
+        def tab_upwards() -> None:
+            page.script("arguments[0].focus()", page.control("device-49"))
+            for _ in range(49):
+                back = ActionChains(chromium).key_down(Keys.SHIFT).send_keys(Keys.TAB)
+                back.key_up(Keys.SHIFT).perform()
+                assert page.script(gap) >= 0
+            assert chromium.switch_to.active_element.text == "device-00"
+
+        await asyncio.to_thread(tab_upwards)

@@ -69,13 +69,12 @@ async def test_a_test_message_is_published_traced_and_listed_as_retained(
     broker, tmp_path, chromium
 ):
     await broker.offline_session(b"device-7", b"cmd/#")
-    async with opened(broker, tmp_path, chromium, "/#messages") as (page, operator):
+    async with opened(broker, tmp_path, chromium, "/#messages") as (page, _):
 
         def publish():
             page.until(lambda: chromium.find_elements(By.NAME, "topic"))[0].send_keys("cmd/7?")
             chromium.find_element(By.NAME, "retain").click()
             page.type("payload", "open")
-            page.type("token", operator.token)
             page.shows("stored at offset 1", "section:has(#publish)")
             page.click("Trace it")
             page.shows("device-7\tqueued", "section:has(#message)")

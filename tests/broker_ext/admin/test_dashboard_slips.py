@@ -1,0 +1,108 @@
+"""A double click on the dashboard destroys nothing, in a real Chromium."""
+
+import asyncio
+
+import pytest
+from selenium.webdriver.common.keys import Keys
+
+from tests.broker_ext.admin.dashboard import QUESTION, visited
+from tests.broker_ext.admin.steps import dead_letter
+
+pytestmark = pytest.mark.campaign
+
+
+async def test_each_destructive_button_asks_first(broker, tmp_path, chromium):
+    await broker.offline_session(b"pump", b"cmd")
+    publisher = await broker.connect(b"sensor", clean=True)
+    publisher.publish(b"door", b"open", qos=0, retain=True)
+    await publisher.deliver(b"cmd", b"1", b"2", b"3")
+    await dead_letter(broker, b"order/7")
+
+    async def state():
+        return (
+            len(broker.core.retained),
+            len(await broker.store.outbox.dead_letters(b"erp", (0, 0), 10)),
+            (tmp_path / "passwd").read_text(),
+            len((await operator.call("sessions", search="pump"))[1]["result"]["sessions"]),
+            b"sensor" in broker.core.registry.owners,
+        )
+
+    async with visited(broker, tmp_path, chromium) as (page, operator):
+        for place, button, title, loss in (
+            ("#retained", "Delete", "retained message of door?", "payload of 4 B will be lost"),
+            ("#letters", "Delete", "dead letter order/7 for erp?", "message will be lost"),
+            ("#users", "New password", "password of alice?", "old password will be lost"),
+            ("#users", "Delete", "user alice?", "clients are disconnected"),
+            ("#session/pump", "Delete", "session of pump?", "3 queued messages and 1 subscription"),
+            ("#session/sensor", "Disconnect", "Disconnect sensor?", "clean session ends"),
+        ):
+            within = f"dialog[aria-label={place[9:]}]" if "/" in place else f"main:has({place})"
+            before = await state()
+            await page.go(place)
+            await page.double_click(button, within)
+            await page.shows(title, QUESTION)
+            await page.shows(loss, QUESTION)
+            await page.press(Keys.ENTER)  # Cancel is the default
+            await page.lacks("Cancel")
+            assert await state() == before
+            await page.act(button, within)
+            await page.act(button, QUESTION)
+            await page.lacks("Cancel")
+            await page.comes_true("!document.querySelector('[aria-disabled=true]')")
+            if "/" in place:
+                await page.lacks(button, within)
+            assert await state() != before
+
+
+async def test_the_second_tap_does_not_confirm_although_it_hits_the_button(
+    broker, tmp_path, chromium
+):
+    taps = """
+        const [button, done] = arguments;
+        const stamp = performance.now();
+        const tap = (target, after_ms) => {
+            const event = new MouseEvent("click", { bubbles: true, cancelable: true, detail: 1 });
+            Object.defineProperty(event, "timeStamp", { value: stamp + after_ms });
+            target.dispatchEvent(event);
+        };
+        tap(button, 0);
+        const second = setInterval(() => {
+            const confirm = document.querySelector("dialog[open] button.loss");
+            if (!confirm) return;
+            clearInterval(second);
+            tap(confirm, 200);
+            done(confirm.closest("dialog").open);
+        });
+    """
+    async with visited(broker, tmp_path, chromium, "/#users") as (page, _):
+        button = await page.control("Delete")
+        assert await asyncio.to_thread(chromium.execute_async_script, taps, button)
+        await page.click("Cancel")
+        await page.lists(["alice", "bob"], "main")
+
+
+async def test_a_double_click_publishes_once_and_sends_one_dead_letter(broker, tmp_path, chromium):
+    await broker.offline_session(b"pump", b"cmd")
+    for topic in (b"first", b"second"):
+        await dead_letter(broker, topic)
+    async with visited(broker, tmp_path, chromium, "/#messages") as (page, _):
+        await page.fill("topic", "cmd")
+        await page.fill("payload", "open")
+        await page.double_click("Publish")
+        await page.shows("stored at offset 1")
+        await page.act("Publish")
+        await page.shows("stored at offset 2")
+        await page.click("Delivery")
+        await page.double_click("Send again")
+        await page.lists(["second"], "section:has(#letters)")
+    assert await broker.history() == [b"open", b"open"]
+    assert len(await broker.store.outbox.audit(0, 10)) == 1
+
+
+async def test_a_change_that_fails_says_so(broker, tmp_path, chromium):
+    await dead_letter(broker, b"order")
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, operator):
+        await page.act("Delete")
+        await operator.listener.stop()
+        await page.act("Delete", QUESTION)
+        await page.shows("The broker is not responding.", "dialog[aria-label=Failure]")
