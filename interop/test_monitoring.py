@@ -24,7 +24,7 @@ from broker_ext.metrics.problem_kinds import ProblemKind
 from interop.support.prometheus import FIRING, check_alerts, require, scrape
 from tests.broker_ext.admin.conftest import chromium
 from tests.broker_ext.admin.control_socket import command
-from tests.broker_ext.admin.dashboard import Page
+from tests.broker_ext.admin.dashboard import Page, link_to
 from tests.broker_ext.admin.fake_cluster import OWNER, FakeCluster
 from tests.broker_ext.attach.programs import Host
 from tests.broker_ext.inline.conftest import data_directory
@@ -147,7 +147,7 @@ async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chr
 
         def look():
             page = Page(chromium)
-            chromium.get(f"{site.url}/#token={(tmp_path / 'admin.token').read_text().strip()}")
+            chromium.get(link_to(site.url, (tmp_path / "admin.token").read_text().strip()))
             page.shows("connection", ".facts")
             page.until(lambda: len(re.findall(words, page.text(".need [role=status]"))) == 1)
             chromium.get("about:blank")

@@ -21,7 +21,7 @@ from interop.support.prometheus import prometheus, scrape
 from tests.broker_ext.access.tls import openssl
 from tests.broker_ext.admin.conftest import chromium
 from tests.broker_ext.admin.control_socket import command
-from tests.broker_ext.admin.dashboard import Page
+from tests.broker_ext.admin.dashboard import Page, link_to
 from tests.support.ports import free_port, is_listening
 from tests.support.processes import COMMAND, IN_MOUNT_NAMESPACE, background
 from tests.support.remote import Remote
@@ -112,7 +112,7 @@ class Site:
         """Return whether each view shows the outage."""
         token = (self.data / "admin.token").read_text().strip()
         page.driver.get("about:blank")  # a link that differs only in its fragment loads no page
-        page.driver.get(f"http://{self.admin}/#token={token}")
+        page.driver.get(link_to(f"http://{self.admin}", token))
         page.shows("connection", ".facts")
         page.driver.save_screenshot(self.folder / screenshot)
         texts = {

@@ -24,18 +24,15 @@ SHOWN: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "about": ("about", {}),
     "history": ("history", {}),
     "losses": ("losses", {}),
-    "sessions": ("sessions", {"limit": 20}),
     "session_counts": ("session_counts", {}),
     "problems": ("problems", {"limit": 20}),
-    "groups": ("groups", {"limit": 20}),
-    "events": ("events", {"limit": 50, "per_client": 2}),
     "queues": ("outbox_backlog", {}),
     "figures": ("figures", {}),
     "hour": ("hour", {}),
     "cluster": ("cluster", {}),
     "shards": ("shards", {}),
 }
-"""The operation and arguments for each part of an update."""
+"""The operation and arguments for each part of an update. The page loads its lists itself."""
 
 
 class Updates:
@@ -46,9 +43,7 @@ class Updates:
         self._operations = operations
         self._clock = operations.clock
         self._parts = {
-            name: CachedAnswer(
-                self._clock, partial(self._first_rows if name == "sessions" else self._call, *call)
-            )
+            name: CachedAnswer(self._clock, partial(self._call, *call))
             for name, call in SHOWN.items()
         }
         self._parts["checks"] = CachedAnswer(self._clock, self._checks)
@@ -116,17 +111,6 @@ class Updates:
     async def _checks(self) -> Any:
         _, report = await self._health.ready()
         return report["checks"]
-
-    async def _first_rows(self, operation: str, arguments: dict[str, Any]) -> Any:
-        """Join pages until they have ``limit`` rows. The ids of deleted sessions can fill pages."""
-        rows: list[Any] = []
-        asked = arguments
-        while (page := await self._call(operation, asked)) is not None:
-            rows += page[operation]
-            asked = {"after": page["next"], "limit": arguments["limit"] - len(rows)}
-            if not page["next"] or asked["limit"] <= 0:
-                return {**page, operation: rows}
-        return None
 
     async def _call(self, operation: str, arguments: dict[str, Any]) -> Any:
         _, answer = await self._operations.answer(

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from broker_ext.admin import session_scan
-from broker_ext.admin.catalog import OPERATIONS
-from broker_ext.admin.health import Health
-from broker_ext.admin.operations import Operations
 from broker_ext.admin.session_scan import session_counts
 from broker_ext.admin.sessions import session, sessions
-from broker_ext.admin.updates import Updates
 from tests.broker_ext.admin.control_socket import command, controlled
 
 
@@ -109,7 +103,7 @@ async def test_a_session_has_the_address_of_its_last_connection(broker):
 
 @pytest.mark.unix_socket
 @pytest.mark.usefixtures("records_read")
-async def test_the_dashboard_and_top_list_sessions_behind_pages_of_deleted_ids(broker, tmp_path):
+async def test_top_lists_sessions_behind_pages_of_deleted_ids(broker, tmp_path):
     for number in range(40):
         await broker.offline_session(b"app-%d" % number, b"news")
         await broker.core.forget(b"app-%d" % number)
@@ -119,12 +113,6 @@ async def test_the_dashboard_and_top_list_sessions_behind_pages_of_deleted_ids(b
     async with controlled(broker, tmp_path):
         top = (await command(tmp_path, "top", "--once")).output
     assert [name for name in names if name in top] == names
-    updates = Updates(
-        Operations(broker.core, OPERATIONS), Health(broker.core, Path(), lambda: True)
-    )
-    page = await anext(one["sessions"] async for one in updates.stream() if "sessions" in one)
-    await updates.stop()
-    assert ([row["client_id"] for row in page["sessions"]], page["next"]) == (names, "")
 
 
 @pytest.mark.usefixtures("records_read")

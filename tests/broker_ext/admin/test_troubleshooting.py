@@ -26,7 +26,7 @@ from storage.api import Acquire, Acquired, Advance, Detach, Entry, Subscribe, Su
 from storage.api.outbox import DeadLetter, Failure
 from storage.commit.committer import Committer
 from storage.system.clock import SystemClock
-from tests.broker_ext.admin.dashboard import Page
+from tests.broker_ext.admin.dashboard import Page, link_to
 from tests.support.processes import run, serving
 from tests.support.waiting import wait_until
 
@@ -138,7 +138,7 @@ def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None
 
 def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: WebDriver) -> None:
     page = Page(chromium)
-    chromium.get(f"{asked.url}/#token={asked.token}")
+    chromium.get(link_to(asked.url, asked.token))
     # Who has lost messages, or will lose messages soon?
     page.shows("meter loses messages in ", ".verdict.loss")
     page.shows("pump lost messages.", ".also.loss")
