@@ -55,11 +55,19 @@ function firstPlace() {
   return placeAfter({ depth: 0, view: "overview", section: "overview" });
 }
 
+/** Scroll to a section, and again as lists load, until the user takes over. Returns the function that ends this. */
+function holdInView(id) {
+  const growth = new ResizeObserver(() => document.getElementById(id)?.scrollIntoView());
+  const end = () => growth.disconnect();
+  growth.observe(document.body);
+  for (const input of ["wheel", "pointerdown", "keydown"]) addEventListener(input, end, { once: true, passive: true });
+  return end;
+}
+
 /** Follow the URL fragment, and scroll to its section.
-    isLoaded: Whether the sections have been rendered.
     Returns the `hash`, the ids of the `view` and of its chosen `section`, the parts of #SECTION/NAME?OFFSET,
     and the id of the open `session`, if there is one. */
-export function usePlace(isLoaded) {
+export function usePlace() {
   const [place, setPlace] = useState(firstPlace);
   useLayoutEffect(() => {
     const follow = () => setPlace(placeAfter);
@@ -67,9 +75,9 @@ export function usePlace(isLoaded) {
     return () => removeEventListener("hashchange", follow);
   }, []);
   useEffect(() => {
-    const heading = place.section !== place.view && document.getElementById(place.section);
-    if (heading) heading.scrollIntoView(); else scrollTo(0, 0);
-  }, [place.section, isLoaded]);
+    if (place.section && place.section !== place.view) return holdInView(place.section);
+    scrollTo(0, 0);
+  }, [place.section, place.name, place.offset]);
   return place;
 }
 

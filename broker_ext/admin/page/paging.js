@@ -8,7 +8,7 @@ import { html, Sentence } from "./markup.js";
 import { Missing } from "./shards.js";
 
 const REFRESH_MS = 2000;
-const PAUSE_FACTOR = 20; // all refreshes together take at most a twentieth of the broker's time
+const PAUSE_FACTOR = 25; // together with the stream of updates, refreshes take at most a twentieth of the broker's time
 const WORK_MS_MAX = 500; // a request does bounded work, so a slower request has waited for an outage
 const REQUEST_ROWS_MAX = 100;
 const SORTED_MAX = 5000; // sorting happens in the browser, which must first load the rows
@@ -26,7 +26,7 @@ const LISTS = {
   events: { id: "number", rows: (page) => page.events.toReversed(), after: "before", next: "earlier" },
 };
 
-let refreshers = 0; // they share the twentieth equally
+let refreshers = 0; // each gets an equal part of that time
 
 /** Call `load` at once, and again and again while the tab is visible. The longer it takes, the longer is the pause.
     load: Returns the value. It must make its requests with its argument, which works like `ask`.

@@ -88,7 +88,6 @@ export function Trace({ asked, offset, shards }) {
     if (!asked) return;
     field.current.value = asked; // set only once, so that an update does not overwrite what the user types
     trace([{ topic: asked, offset }]);
-    document.getElementById("message").scrollIntoView();
   }, [asked, offset]);
   const traceTyped = (readings) => {
     const { at, shard } = field.current.form.elements;

@@ -37,6 +37,8 @@ async def test_a_webhook_that_answers_500_to_its_only_message_is_failing(tmp_pat
 
 async def test_a_backlog_of_a_group_and_a_denied_publish_are_shown(broker, tmp_path, chromium):
     await broker.offline_session(b"worker", b"$share/pool/jobs")
+    for number in range(40):
+        await broker.offline_session(b"device-%d" % number, b"a")
     await publish(broker, *[b"1"] * 37, topic=b"jobs")
     broker.slow = True  # the hooks check the topics of publishers
     (await broker.connect(b"intruder", clean=True)).publish(b"forbidden/door", b"1", qos=0)
@@ -46,6 +48,8 @@ async def test_a_backlog_of_a_group_and_a_denied_publish_are_shown(broker, tmp_p
         await page.click("$share/pool/jobs")
         ((_, members, backlog, *_),) = await page.rows("section:has(#groups)")
         assert (members, backlog) == ("0 online, 1 persistent", "37")
+        await page.shows("device-39")
+        await page.comes_true("groups.getBoundingClientRect().bottom < innerHeight && scrollY > 0")
         await page.click("Events")
         await page.shows("forbidden/door", "section:has(#events)")
 
