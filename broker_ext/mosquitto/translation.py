@@ -60,7 +60,8 @@ class Translation:
     def config(self) -> dict[str, Any]:
         """Return the content of the YAML file."""
         expiry = {"session_expiry_interval": self.expiry_s} if self.expiry_s else {}
-        plugins = {**self.plugins, "broker_ext.DurableSessionPlugin": self.options}
+        literal = {"expand_env": False} if "${" in str((self.listeners, self.options)) else {}
+        plugins = {**self.plugins, "broker_ext.DurableSessionPlugin": self.options | literal}
         return {"listeners": self.listeners, **expiry, "plugins": plugins}
 
     def drop(

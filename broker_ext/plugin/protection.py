@@ -115,7 +115,7 @@ class Protection:
         )
         # Only these logins reserve user names. Any other plugin that abstains may be just a ban
         # list, combined with topic plugins that need the name of every client.
-        self.guards_names = has_login_option or any(
+        self.guards_names = bool(has_login_option or methods) or any(
             one is self.function or decides_as(one, JWT_PLUGIN) for one in verifiers
         )
         # The old section is often left over, so it never offers a way around a real login.

@@ -32,7 +32,6 @@ from broker_ext.plugin.authenticators import (
 )
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
-from broker_ext.plugin.process import script_config_file
 from broker_ext.plugin.protection import ListenerProtection, Protection, Unverified
 
 _CHECKS: Final = {"authenticate": BaseAuthPlugin, "topic_filtering": BaseTopicPlugin}
@@ -164,10 +163,13 @@ class Refusals:
         """Describe what one of amqtt's plugins would allow, because an option is missing."""
         name, options = type(plugin).__name__, plugin.context.config
         if is_http_plugin(plugin) and "request_method" not in section:
+            # amqtt's own Broker does not convert text to an enum
+            post, get = ("post", "get") if self._stated else ("RequestMethod.POST", "GET")
             if options.request_method == "get":
                 yield (
                     f"{name} would send GET, so that logs may record passwords and a cache may "
-                    f"repeat a consent: {self._request_method_cure()}"
+                    f"repeat a consent: give the plugin `request_method: {post}`, or `{get}` if "
+                    "you intend that"
                 )
         elif _is_jwt_plugin(plugin) and not getattr(options, "secret_key", True):
             yield f"{name} has an empty secret_key, so anybody could sign a token: set the key"
@@ -186,13 +188,6 @@ class Refusals:
                 )
             if {*publishers, *(plugin._get_config_option("acl", None) or ())} - {"anonymous"}:
                 yield from self._claimed_names(name, self._served)
-
-    def _request_method_cure(self) -> str:
-        """Only `serve` and ``DurableBroker`` convert the text to amqtt's enum."""
-        cure = "give the plugin `request_method: post`, or `get` if you intend that"
-        if script_config_file() is not None:
-            return f"{cure}, and start with `amqtt-durable serve --config`"
-        return cure if self._stated else "set its request_method to RequestMethod.POST or GET"
 
     # -------------------------------------------------------------------------------- warnings
 

@@ -205,7 +205,6 @@ CASES = {
         [http(request_method="post"), http(request_method="get")],
         COMPLETING,
     ),
-    "GET, script": Case("would send GET.*start with `amqtt-durable serve", http(), [], (SCRIPT,)),
     "GET, enum": Case("would send GET.*RequestMethod.POST", http(), [], (AMQTT,)),
     "login, base class": Case(r"authenticate\(\) is never called", own(LoginOnPlainBase)),
     "topics, base class": Case(

@@ -260,6 +260,17 @@ async def test_a_ban_list_is_no_way_around_amqtts_jwt_plugin():
         assert await broker.admits(b"alice", password=signed.encode())
 
 
+async def test_a_guest_cannot_claim_the_user_of_an_authentication_method():
+    rules = {"acl": {"alice": ["secret"]}, "publish_acl": {"alice": []}}
+    plugins = {
+        "tests.broker_ext.plugin.auth_plugins.Riddle": {},
+        "amqtt.plugins.authentication.AnonymousAuthPlugin": {},
+        "amqtt.plugins.topic_checking.TopicAccessControlListPlugin": rules,
+    }
+    async with deployed(plugins=plugins) as broker:
+        assert await (await broker.login(b"alice")).subscribe(b"secret") == b"\x80"
+
+
 @pytest.mark.parametrize("has_guests", [False, True])
 async def test_an_authentication_method_is_required_unless_guests_are_invited(has_guests):
     plugins = {"tests.broker_ext.plugin.auth_plugins.Riddle": {}}

@@ -211,3 +211,8 @@ def test_a_crl_that_revokes_nothing_is_reported(translated):
     translation = translated("listener 1\ncertfile c\nkeyfile k\ncafile ca\ncrlfile crl")
     assert [one.directive.name for one in translation.dropped] == ["crlfile"]
     assert "crl_file" not in access(translation)[0]
+
+
+def test_text_that_looks_like_a_variable_stays_text(translated):
+    config = translated("listener 1\npassword_file ${site}/passwd").config()
+    assert config["plugins"]["broker_ext.DurableSessionPlugin"]["expand_env"] is False
