@@ -159,7 +159,7 @@ async def test_a_token_is_not_sent_to_the_dashboard_under_another_path(browser):
             page = unlocked(browser, nginx.dashboard)
             page.shows("There are none yet.")
             browser.get(f"{nginx.dashboard}../other/")
-            page.shows("Admin token required", "dialog[open]")
+            page.shows("Admin token required", ".token")
 
         await asyncio.to_thread(look)
 
