@@ -82,7 +82,9 @@ def test_groups_are_listed(tmp_path: Path) -> None:
         client.sendall(b"\x82\x0f\x00\x01\x00\x0a$share/g/t\x01")
         assert client.recv(5) == b"\x90\x03\x00\x01\x01"
         heads, row = run("groups", *data).out.splitlines()
-        assert " ".join(heads.split()) == "group kind connected stored backlog lag waiting in flight"
+        assert (
+            " ".join(heads.split()) == "group kind connected stored backlog lag waiting in flight"
+        )
         assert row.split() == ["$share/g/t", "persistent", "1", "1", "0", "0", "0", "0"]
         told = json.loads(run("groups", *data, "--json").out)
         assert ([g["name"] for g in told["groups"]], told["more"]) == (["$share/g/t"], False)
