@@ -122,6 +122,10 @@ def test_an_unusual_name_is_no_slip(name, caplog):
     assert not caplog.records
 
 
+def test_a_user_name_may_end_with_a_number_sign_and_a_number():
+    assert list(read_acl(write("acl", "user Pump #3\ntopic a")).users) == [b"Pump #3"]
+
+
 def test_an_invisible_character_in_a_line_that_grants_gets_a_warning(caplog):
     read_acl(write("acl", "topic read news\xa0"))
     (warning,) = caplog.messages
