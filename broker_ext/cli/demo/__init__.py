@@ -42,7 +42,8 @@ from broker_ext.cli.demo.receiver import (
     judge_alerts,
 )
 from broker_ext.cli.demo.report import Timings, report
-from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN
+from broker_ext.config.yaml_file import PLUGIN
+from broker_ext.hosting.configuration import ANONYMOUS
 
 __all__ = ["run"]
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from broker_ext.cli.demo.broker import HOST, BrokerProcess, DemoFailed, free_ports
-from broker_ext.hosting.configuration import PLUGIN
+from broker_ext.config.yaml_file import PLUGIN
 
 SERVERS: Final = 3
 CONFIG: Final = """\
