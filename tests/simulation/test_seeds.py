@@ -16,7 +16,7 @@ SEEDS = {
     "handlers": 80,
     "attached": 32,
     "crowd": 16,
-    "bridge": 130,
+    "bridge": 140,
     "shards": 75,
     "cluster": 40,
 }

@@ -59,7 +59,7 @@ OF_REMOTE = {
     "sends_copies": [None, True],
     "refused_subscribes": [None] * 6 + [1, 2],
     "refuses_wide": [None, None, True],
-    "passes_invalid": [None, None, True],
+    "passes_invalid": [None, True, True],
     "downloads": [None] * 7 + ["exact"],
     "knows_bridges": [None] * 7 + [False],
 }
