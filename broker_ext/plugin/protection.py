@@ -20,6 +20,7 @@ from broker_ext.plugin.authenticators import (
     decides_as,
     is_anonymous_plugin,
     is_certificate_plugin,
+    verifies_no_name,
     verifies_only_client_id,
 )
 from broker_ext.plugin.login_function import ProgramLogin
@@ -193,7 +194,12 @@ class Protection:
 
     def _admitted(self, listener: ListenerProtection) -> Iterator[str]:
         """Name each group of clients that the configuration admits on a listener."""
-        options, verifiers = listener.options, listener.verifiers
+        options = listener.options
+        verifiers = [
+            one
+            for one in listener.verifiers
+            if verifies_only_client_id(one) or not verifies_no_name(one)
+        ]
         if options.user_from:
             yield f"users with a client certificate (named by its {options.user_from})"
             return
@@ -210,7 +216,7 @@ class Protection:
         elif listener.unverified is Unverified.TRUST_NAME:
             yield "anyone, as any user, without a password"
         elif listener.unverified is Unverified.ADMIT_ANONYMOUSLY:
-            has_plugin = not all(isinstance(verifier, Users) for verifier in verifiers)
+            has_plugin = not all(isinstance(verifier, Users) for verifier in listener.verifiers)
             if has_plugin and not options.admits_anonymous:
                 yield "anyone whom no plugin refuses, as an anonymous client"
             else:

@@ -26,9 +26,9 @@ from broker_ext.plugin.amqtt_config import allows_anonymous, stated_listeners
 from broker_ext.plugin.amqtt_plugins import Plugins, declared
 from broker_ext.plugin.authenticators import (
     BASE_PLUGIN,
-    CERTIFICATE_PLUGIN,
     JWT_PLUGIN,
     is_certificate_plugin,
+    is_undeclared,
 )
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
@@ -90,6 +90,7 @@ class Refusals:
         yield from self._added_listener()
         for name, listener in self._served.items():
             yield from self._web_pages(name, listener)
+            yield from self._ban_lists(name, listener)
             yield from self._certificates(name, tls.get(name))
 
     # ------------------------------------------------------------------------------- listeners
@@ -117,6 +118,20 @@ class Refusals:
         is_open = listener.is_open and not (listener.has_login or options.require_certificate)
         if self._configs[name].type == ListenerType.WS and is_open and not is_intended:
             yield f"any web page in a browser could connect to listener {name!r}: {_login(name)}"
+
+    def _ban_lists(self, name: str, listener: ListenerProtection) -> Iterator[str]:
+        """Unlike a password file, tokens and methods have no opinion on an ordinary password."""
+        methods = list(self._protection.methods.values())
+        has_file = any(isinstance(verifier, Users) for verifier in listener.verifiers)
+        if has_file or listener.options.user_from or not (listener.options.jwt or methods):
+            return
+        for plugin in listener.verifiers:
+            if is_undeclared(plugin) and plugin not in methods:
+                yield (
+                    f"if {type(plugin).__name__} only blocks clients, its True would let any "
+                    f"password in on listener {name!r}: give the class `verifies_user_name = "
+                    "False`, or `verifies_user_name = True` if it checks passwords"
+                )
 
     def _claimed_names(self, acl: str, served: Mapping[str, ListenerProtection]) -> Iterator[str]:
         for name, listener in served.items():
@@ -173,7 +188,7 @@ class Refusals:
                 )
         elif _is_jwt_plugin(plugin) and not getattr(options, "secret_key", True):
             yield f"{name} has an empty secret_key, so anybody could sign a token: set the key"
-        elif _leaves_user_name_open(plugin):
+        elif is_certificate_plugin(plugin) and is_undeclared(plugin):
             yield (
                 f"{name} overrides authenticate() of UserAuthCertPlugin, which verifies only the "
                 "client id: give the class `verifies_user_name = True` if it checks or sets "
@@ -283,13 +298,6 @@ def _function(plugin: object, method: str) -> object:
 
 def _module_of(plugin: object, method: str) -> str:
     return getattr(declared(plugin, method), "__module__", "")
-
-
-def _leaves_user_name_open(plugin: object) -> bool:
-    """Whether a subclass of UserAuthCertPlugin does not say what its ``authenticate`` verifies."""
-    if not is_certificate_plugin(plugin) or hasattr(type(plugin), "verifies_user_name"):
-        return False
-    return _module_of(plugin, "authenticate") != CERTIFICATE_PLUGIN
 
 
 def _is_jwt_plugin(plugin: object) -> bool:

@@ -57,8 +57,21 @@ class Method(BasePlugin):
     def authentication_exchange(self, *, client_id): ...
 
 
-def own(plugin):
-    return {"plugins": {f"{__name__}.{plugin.__name__}": {}}}
+class Bans(BaseAuthPlugin):
+    async def authenticate(self, *, session):
+        return session.username != "mallory"
+
+
+class DeclaredBans(Bans):
+    verifies_user_name = False
+
+
+class DeclaredLogin(Bans):
+    verifies_user_name = True
+
+
+def own(*plugins):
+    return {"plugins": {f"{__name__}.{plugin.__name__}": {} for plugin in plugins}}
 
 
 def on(listener, common=None, **options):
@@ -212,6 +225,11 @@ CASES = {
     ),
     "login, method name": Case("does not define authenticate", own(MisspelledLogin)),
     "topics, method name": Case("does not define topic_filtering", own(MisspelledTopics)),
+    "ban list beside a method": Case(
+        "if Bans only blocks clients, its True would let any password in on listener 'default'",
+        own(Method, Bans),
+        [own(Method, DeclaredBans), own(Method, DeclaredLogin), {"access": LOGIN}],
+    ),
     "certfile": Case(
         "listener 'default' has a certfile and a keyfile, but would serve plain text",
         {"listeners": {"default": CERTFILE}, "access": LOGIN},

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import jwt
 import pytest
+from amqtt.errors import BrokerError
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -22,6 +23,7 @@ from broker_ext.config.access import access_settings
 from broker_ext.wire import Disconnect
 from storage.system.clock import SystemClock
 from tests.broker_ext.access.deployment import TCP, deployed, read, users, write
+from tests.broker_ext.access.refused import Bans, DeclaredBans, own
 from tests.broker_ext.access.tokens import (
     _GENERATORS,
     FROM_FILE,
@@ -407,3 +409,14 @@ async def test_the_keys_are_fetched_through_a_proxy():
             assert await answer(broker, token()) == 0
     assert requests[0].startswith(b"CONNECT localhost:")
     assert b"Basic YW5uOnB3" in requests[0]
+
+
+async def test_a_ban_list_beside_tokens_admits_no_password():
+    write("keys", pem("ES256"))
+    access = {"jwt": FROM_FILE}
+    with pytest.raises(BrokerError, match="if Bans only blocks clients"):
+        async with deployed(access=access, **own(Bans)):
+            pass
+    async with deployed(access=access, **own(DeclaredBans)) as broker:
+        assert not await broker.admits(b"alice", password=b"a guess")
+        assert await broker.admits(b"alice", password=token())
