@@ -8,8 +8,8 @@ import { html, Sentence } from "./markup.js";
 import { Missing } from "./shards.js";
 
 const REFRESH_MS = 2000;
-const PAUSE_FACTOR = 25; // together with the stream of updates, refreshes take at most a twentieth of the broker's time
-const WORK_MS_MAX = 500; // a request does bounded work, so a slower request has waited for an outage
+const PAUSE_FACTOR = 30; // together with the stream of updates, refreshes take at most a twentieth of the broker's time
+const WORK_MS_MAX = 400; // a request does bounded work, so a slower request has waited for an outage
 const REQUEST_ROWS_MAX = 100;
 const SORTED_MAX = 5000; // sorting happens in the browser, which must first load the rows
 
