@@ -108,7 +108,9 @@ async def test_a_pattern_that_is_removed_from_a_bridge_is_logged_once(broker, ca
         await edge.restart(bridges=bridged(broker.port, OUT))
         await connected(edge)
         assert await warnings(edge) == []
-        assert logged(caplog) == ["bridge 'up' drops the backlog of ['power/#']"]
+        assert logged(caplog) == [
+            "bridge 'up' drops the backlog of ['power/#'] that matches no pattern"
+        ]
 
 
 @pytest.mark.main_path
