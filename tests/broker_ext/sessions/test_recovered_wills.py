@@ -100,6 +100,24 @@ async def test_a_program_under_a_new_id_supersedes_its_will(broker, outage):
     assert await wills(broker) == [b"offline"]  # that of the second connection
 
 
+@pytest.mark.parametrize("returning", [1, 4, 5])
+async def test_each_client_under_a_new_id_supersedes_one_of_several_equal_wills(broker, returning):
+    for number in range(5):
+        await application(broker, b"old-%d" % number, retain=False)
+    await broker.crash_and_restart()
+    for number in range(returning):
+        await application(broker, b"new-%d" % number, retain=False)
+    assert await recover(broker) == ([b"offline"] * (5 - returning), b"online")
+
+
+async def test_a_program_under_a_new_id_supersedes_its_wills_of_two_restarts(broker):
+    for client_id in (b"first", b"second"):
+        await application(broker, client_id, retain=False)
+        await broker.crash_and_restart()
+    await application(broker, b"third", retain=False)
+    assert await recover(broker) == ([], b"online")
+
+
 @pytest.mark.parametrize("other", ["old id", "other user", "other payload", "has left"])
 async def test_another_client_does_not_supersede_a_will(broker, other):
     async def device(client_id, payload=b"offline", user=b"fleet"):
