@@ -42,7 +42,7 @@ MISTAKES = {
     "b.yaml:4: 'plugins' is already set in line 1": OURS + "data: a\nplugins: {}",
     "b.yaml:4: 'data' is already set in line 3": OURS + "data: a\n    'data': b",
     "b.yaml:3: 'a.B' is already set in line 2": "plugins:\n- a.B: {c: 1}\n- a.B",
-    "cannot import plugin 'broker_ext.p": OURS + "\n  broker_ext.plugin.DurableSessionPlugin:",
+    "write broker_ext.DurableSessionPlugin": OURS + "\n  broker_ext.plugin.DurableSessionPlugin:",
     "b.yaml:3: max_age is 24:00": OURS + "max_age: 24:00",
     "max_inflight is 010": OURS + "max_inflight: 010",
     "months as days": OURS + "max_age: 6M",
